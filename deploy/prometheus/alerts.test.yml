@@ -17,8 +17,12 @@ tests:
         values: 1x3 0 0 1x27
       - series: 'raftkv_peer_up{job="raftkv", instance="b", peer="1"}'
         values: 1 0 0 1x30
-      - series: 'raftkv_raft_leader{job="raftkv", instance="a"}'
-        values: 1 0 2x30
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="MemberUnreachable", member="2"}'
+        values: _x3 1x4 stale
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="NoLeader", member="1"}'
+        values: _ 1 stale
+      - series: 'raftkv_accepts_writes{job="raftkv", instance="a"}'
+        values: 1 0 1x30
       - series: 'raftkv_raft_leader_changes_total{job="raftkv", instance="a"}'
         values: 1+1x6 7x26
       - series: 'raftkv_build_info{job="raftkv", instance="a"}'
@@ -85,19 +89,19 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvMemberDown", job="raftkv", instance="a"}'}
           - {value: 1, labels: '{alertname="RaftkvClusterDown", job="raftkv"}'}
 
-  - name: the quorum is lost
+  - name: a member is cut off, and then the quorum is lost
     interval: 1m
     input_series:
-      - series: 'raftkv_raft_leader{job="raftkv", instance="a"}'
-        values: 0x10
-      - series: 'raftkv_raft_leader{job="raftkv", instance="b"}'
-        values: 2x2 0x7
-      - series: 'raftkv_raft_leader{job="raftkv-other", instance="c"}'
-        values: 1x10
-      - series: 'raftkv_peer_up{job="raftkv", instance="a", peer="3"}'
-        values: 1x2 0x7
-      - series: 'raftkv_peer_up{job="raftkv-other", instance="c", peer="3"}'
-        values: 1x10
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="NoQuorum", member="1"}'
+        values: 1x15
+      - series: 'raftkv_accepts_writes{job="raftkv", instance="a"}'
+        values: 0x15
+      - series: 'raftkv_accepts_writes{job="raftkv", instance="b"}'
+        values: 1x2 0x12
+      - series: 'raftkv_problem{job="raftkv", instance="b", name="NoLeader", member="2"}'
+        values: _x3 1x12
+      - series: 'raftkv_accepts_writes{job="raftkv-other", instance="c"}'
+        values: 1x15
     promql_expr_test:
       - expr: *firing
         eval_time: 2m
@@ -105,12 +109,44 @@ tests:
       - expr: *firing
         eval_time: 5m
         exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvNoQuorum", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvNoLeader", job="raftkv"}'}
+
+  - name: a link between followers breaks
+    interval: 1m
+    input_series:
+      - series: 'raftkv_peer_up{job="raftkv", instance="a", peer="3"}'
+        values: 1x2 0x9
+      - series: 'raftkv_peer_up{job="raftkv-other", instance="c", peer="3"}'
+        values: 1x12
+    promql_expr_test:
       - expr: *firing
-        eval_time: 9m
+        eval_time: 8m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
         exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvNoLeader", job="raftkv"}'}
-          - {value: 1, labels: '{alertname="RaftkvPeerUnreachable", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvMemberUnreachable", job="raftkv"}'}
+
+  - name: a link stalls and recovers again and again
+    interval: 15s
+    input_series:
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="MemberUnreachable", member="3"}'
+        values: &alternating >-
+          1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale
+          1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale
+          1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="MemberStuck", member="3"}'
+        values: *alternating
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvMemberUnreachable", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvMemberStuck", job="raftkv"}'}
 
   - name: a member crashes repeatedly
     interval: 1m
@@ -208,8 +244,6 @@ tests:
         values: 3x4 4x25
       - series: 'raftkv_watchers_canceled_total{job="raftkv", instance="a"}'
         values: 3x4 4x25
-      - series: 'raftkv_snapshot_failures_total{job="raftkv", instance="a"}'
-        values: 3x4 4x25
       - series: 'raftkv_login_failures_total{job="raftkv", instance="a"}'
         values: 0+1x4 200x25
     promql_expr_test:
@@ -221,7 +255,6 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvClientsEvicted", job="raftkv", instance="a"}'}
           - {value: 1, labels: '{alertname="RaftkvWatchersCanceled", job="raftkv", instance="a"}'}
-          - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv", instance="a"}'}
           - {value: 1, labels: '{alertname="RaftkvLoginsFailing", job="raftkv"}'}
       - expr: *firing
         eval_time: 25m
@@ -243,57 +276,64 @@ tests:
         eval_time: 70m
         exp_samples: []
 
-  - name: store and memory fill up
+  - name: a problem that all members report raises one alert
     interval: 1m
     input_series:
-      - series: 'raftkv_store_size_bytes{job="raftkv", instance="a"}'
-        values: 79x11 81x11 96x5
-      - series: 'raftkv_store_quota_bytes{job="raftkv", instance="a"}'
-        values: 100x30
-      - series: 'process_resident_memory_bytes{job="raftkv", instance="a"}'
-        values: 89x11 91x18
-      - series: 'raftkv_memory_limit_bytes{job="raftkv", instance="a"}'
-        values: 100x30
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="StoreFull", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="DiskFull", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="DiskHung", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="SnapshotsFailing", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="BackupsFillingDisk", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="WritesTimingOut", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="StoreFilling", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="MemoryHigh", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="MemoryTooSmall", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="PromotionWaiting", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="VerificationFailing", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="b", name="DiskFull", member="2"}'
+        values: 1x15
     promql_expr_test:
       - expr: *firing
-        eval_time: 11m
+        eval_time: 0m
         exp_samples: []
       - expr: *firing
-        eval_time: 23m
+        eval_time: 9m
         exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvStoreFilling", job="raftkv"}'}
-          - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv", instance="a"}'}
-      - expr: *firing
-        eval_time: 26m
-        exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvStoreFilling", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
-          - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv", instance="a"}'}
-
-  - name: another process fills the container
-    interval: 1m
-    input_series:
-      - series: 'process_resident_memory_bytes{job="raftkv", instance="a"}'
-        values: 30x12
-      - series: 'raftkv_memory_bytes{job="raftkv", instance="a", part="store"}'
-        values: 30x12
-      - series: 'raftkv_memory_bytes{job="raftkv", instance="a", part="others"}'
-        values: 61x12
-      - series: 'raftkv_memory_limit_bytes{job="raftkv", instance="a"}'
-        values: 100x12
-    promql_expr_test:
+          - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvBackupsFillingDisk", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvWritesTimingOut", job="raftkv"}'}
       - expr: *firing
         eval_time: 11m
         exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv", instance="a"}'}
+          - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvBackupsFillingDisk", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvWritesTimingOut", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvStoreFilling", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvMemoryTooSmall", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvPromotionWaiting", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvVerificationFailing", job="raftkv"}'}
 
-  - name: disks fail and a member lags
+  - name: a member lags
     interval: 1m
     input_series:
-      - series: 'raftkv_wal_disk_full{job="raftkv", instance="a"}'
-        values: 0x11 1x12
-      - series: 'raftkv_wal_disk_hung{job="raftkv", instance="b"}'
-        values: 0x11 1x12
       - series: 'raftkv_raft_commit_index{job="raftkv", instance="a"}'
         values: 0+9000x24
       - series: 'raftkv_raft_applied_index{job="raftkv", instance="a"}'
@@ -305,8 +345,6 @@ tests:
       - expr: *firing
         eval_time: 23m
         exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv", instance="a"}'}
-          - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv", instance="b"}'}
           - {value: 1, labels: '{alertname="RaftkvApplyLagging", job="raftkv", instance="a"}'}
 
   - name: backups fail until a new leader succeeds
@@ -318,8 +356,8 @@ tests:
         values: 60x80
       - series: 'raftkv_backup_last_success_timestamp_seconds{job="raftkv", instance="b"}'
         values: 0x69 4200x10
-      - series: 'raftkv_backup_failing{job="raftkv", instance="a"}'
-        values: 0x20 1x48 0x10
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="BackupFailing", member="1"}'
+        values: _x21 1x48 stale
       - series: 'raftkv_backup_interval_seconds{job="raftkv-other", instance="c"}'
         values: 86400x80
       - series: 'raftkv_backup_last_success_timestamp_seconds{job="raftkv-other", instance="c"}'
@@ -350,8 +388,8 @@ tests:
         values: 0x9 1x400
       - series: 'raftkv_backup_damaged_files{job="raftkv", instance="a"}'
         values: 0x410
-      - series: 'raftkv_backup_other_writers{job="raftkv", instance="a"}'
-        values: 0x389 1x20
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="BackupTargetShared"}'
+        values: _x390 1x20
     promql_expr_test:
       - expr: *firing
         eval_time: 5m
@@ -388,8 +426,8 @@ tests:
     input_series:
       - series: 'raftkv_integrity_findings_total{job="raftkv", instance="a", kind="file"}'
         values: 0 1x19 2x80
-      - series: 'raftkv_integrity_open_findings{job="raftkv", instance="a"}'
-        values: 0 1 0x18 1x80
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="CorruptionUnrepaired", member="1"}'
+        values: _ 1 stale _x18 1x80
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
@@ -436,4 +474,4 @@ tests:
           - exp_labels: {severity: warning, job: raftkv, instance: a, certificate: server}
             exp_annotations:
               summary: The server certificate of a expires within 14 days.
-              runbook_url: docs/monitoring.md#raftkvcertificateexpiring
+              runbook_url: docs/troubleshooting.md#certificateexpiring

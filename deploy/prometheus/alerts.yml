@@ -1,4 +1,7 @@
-# Alert rules for raftkv. docs/monitoring.md has the procedure for each one.
+# Alert rules for raftkv. docs/troubleshooting.md has the procedure for each one.
+#
+# A rule with raftkv_problem only repeats the members' verdict, under the same name. Behind a link
+# that stalls and recovers, a member's problem keeps changing, so some rules look back a minute.
 #
 # The labels "namespace" and "job" identify a cluster. Outside Kubernetes, "job" is enough.
 groups:
@@ -11,16 +14,39 @@ groups:
           severity: critical
         annotations:
           summary: "No member of {{ $labels.job }} responds."
-          runbook_url: docs/monitoring.md#raftkvclusterdown
+          runbook_url: docs/troubleshooting.md#clusterdown
+
+      # A member that is cut off reports this, too, while the others work.
+      - alert: RaftkvNoQuorum
+        expr: |
+          max by (namespace, job) (max_over_time(raftkv_problem{name="NoQuorum"}[1m]))
+          unless max by (namespace, job) (raftkv_accepts_writes) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} has no quorum and rejects requests."
+          runbook_url: docs/troubleshooting.md#noquorum
 
       - alert: RaftkvNoLeader
-        expr: max by (namespace, job) (raftkv_raft_leader) == 0
+        expr: |
+          max by (namespace, job) (max_over_time(raftkv_problem{name="NoLeader"}[1m]))
+          unless max by (namespace, job) (raftkv_accepts_writes) == 1
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has no leader and rejects requests."
-          runbook_url: docs/monitoring.md#raftkvnoleader
+          runbook_url: docs/troubleshooting.md#noleader
+
+      - alert: RaftkvWritesTimingOut
+        expr: max by (namespace, job, member) (max_over_time(raftkv_problem{name="WritesTimingOut"}[1m]))
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Writes at member {{ $labels.member }} of {{ $labels.job }} time out."
+          runbook_url: docs/troubleshooting.md#writestimingout
 
       - alert: RaftkvMemberDown
         expr: up{job=~".*raftkv.*"} == 0
@@ -29,16 +55,37 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not respond."
-          runbook_url: docs/monitoring.md#raftkvmemberdown
+          runbook_url: docs/troubleshooting.md#memberdown
 
-      - alert: RaftkvPeerUnreachable
-        expr: min by (namespace, job, peer) (raftkv_peer_up) == 0
-        for: 5m
+      # The second line covers the links between followers.
+      - alert: RaftkvMemberUnreachable
+        expr: |
+          max by (namespace, job, member) (max_over_time(raftkv_problem{name="MemberUnreachable"}[1m]))
+          or min by (namespace, job, member) (label_replace(raftkv_peer_up, "member", "$1", "peer", "(.*)")) == 0
+        for: 6m
         labels:
           severity: warning
         annotations:
-          summary: "Member {{ $labels.peer }} of {{ $labels.job }} is unreachable for another member."
-          runbook_url: docs/monitoring.md#raftkvpeerunreachable
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} is unreachable for another member."
+          runbook_url: docs/troubleshooting.md#memberunreachable
+
+      - alert: RaftkvMemberStuck
+        expr: max by (namespace, job, member) (max_over_time(raftkv_problem{name="MemberStuck"}[1m]))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} is far behind the leader."
+          runbook_url: docs/troubleshooting.md#memberstuck
+
+      - alert: RaftkvPromotionWaiting
+        expr: max by (namespace, job, member) (raftkv_problem{name="PromotionWaiting"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A learner waits for the repair or the removal of member {{ $labels.member }} of {{ $labels.job }}."
+          runbook_url: docs/troubleshooting.md#promotionwaiting
 
       - alert: RaftkvMemberRestarting
         expr: |
@@ -48,7 +95,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} restarts repeatedly."
-          runbook_url: docs/monitoring.md#raftkvmemberrestarting
+          runbook_url: docs/troubleshooting.md#memberrestarting
 
       - alert: RaftkvMemberReplaced
         expr: max by (namespace, job) (increase(raftkv_member_replacements_total[1h])) > 0
@@ -56,7 +103,7 @@ groups:
           severity: warning
         annotations:
           summary: "A member of {{ $labels.job }} lost its data and was replaced."
-          runbook_url: docs/monitoring.md#raftkvmemberreplaced
+          runbook_url: docs/troubleshooting.md#memberreplaced
 
       # A rolling restart may move the leadership once per member.
       - alert: RaftkvFrequentElections
@@ -67,7 +114,7 @@ groups:
           severity: warning
         annotations:
           summary: "The leader of {{ $labels.job }} changes frequently."
-          runbook_url: docs/monitoring.md#raftkvfrequentelections
+          runbook_url: docs/troubleshooting.md#frequentelections
 
   - name: raftkv-requests
     rules:
@@ -83,7 +130,7 @@ groups:
           severity: critical
         annotations:
           summary: "More than 5% of the requests to {{ $labels.job }} fail."
-          runbook_url: docs/monitoring.md#raftkvrequestsfailing
+          runbook_url: docs/troubleshooting.md#requestsfailing
 
       # The duration of a list depends on its size.
       - alert: RaftkvRequestsSlow
@@ -96,7 +143,7 @@ groups:
           severity: warning
         annotations:
           summary: "The p99 latency of {{ $labels.job }} is above 500 ms."
-          runbook_url: docs/monitoring.md#raftkvrequestsslow
+          runbook_url: docs/troubleshooting.md#requestsslow
 
       - alert: RaftkvClientsEvicted
         expr: increase(raftkv_client_evictions_total[10m]) > 0
@@ -104,7 +151,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} closes connections for lack of client memory."
-          runbook_url: docs/monitoring.md#raftkvclientsevicted
+          runbook_url: docs/troubleshooting.md#clientsevicted
 
       - alert: RaftkvWatchersCanceled
         expr: increase(raftkv_watchers_canceled_total[10m]) > 0
@@ -112,56 +159,65 @@ groups:
           severity: warning
         annotations:
           summary: "Watchers of {{ $labels.instance }} fall behind the history."
-          runbook_url: docs/monitoring.md#raftkvwatcherscanceled
+          runbook_url: docs/troubleshooting.md#watcherscanceled
 
   - name: raftkv-capacity
     rules:
       - alert: RaftkvStoreFull
-        expr: max by (namespace, job) (raftkv_store_size_bytes / raftkv_store_quota_bytes) > 0.95
+        expr: max by (namespace, job) (raftkv_problem{name="StoreFull"})
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} uses more than 95% of its quota."
-          runbook_url: docs/monitoring.md#raftkvstorefull
+          summary: "The store of {{ $labels.job }} is full and rejects writes."
+          runbook_url: docs/troubleshooting.md#storefull
 
       - alert: RaftkvStoreFilling
-        expr: max by (namespace, job) (raftkv_store_size_bytes / raftkv_store_quota_bytes) > 0.8
+        expr: max by (namespace, job) (raftkv_problem{name="StoreFilling"})
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} uses more than 80% of its quota."
-          runbook_url: docs/monitoring.md#raftkvstorefilling
+          summary: "{{ $labels.job }} uses more than 90% of its quota."
+          runbook_url: docs/troubleshooting.md#storefilling
 
       - alert: RaftkvMemoryHigh
-        expr: (sum without (part) (raftkv_memory_bytes) or process_resident_memory_bytes) / raftkv_memory_limit_bytes > 0.9
+        expr: max by (namespace, job, member) (raftkv_problem{name="MemoryHigh"})
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} uses more than 90% of its memory limit."
-          runbook_url: docs/monitoring.md#raftkvmemoryhigh
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} uses more than 90% of its memory limit."
+          runbook_url: docs/troubleshooting.md#memoryhigh
+
+      - alert: RaftkvMemoryTooSmall
+        expr: max by (namespace, job, member) (raftkv_problem{name="MemoryTooSmall"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} has too little memory to become a voter."
+          runbook_url: docs/troubleshooting.md#memorytoosmall
 
   - name: raftkv-storage
     rules:
       - alert: RaftkvDiskFull
-        expr: raftkv_wal_disk_full == 1
+        expr: max by (namespace, job, member) (raftkv_problem{name="DiskFull"})
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full."
-          runbook_url: docs/monitoring.md#raftkvdiskfull
+          summary: "The disk of member {{ $labels.member }} of {{ $labels.job }} is full."
+          runbook_url: docs/troubleshooting.md#diskfull
 
       - alert: RaftkvDiskHung
-        expr: raftkv_wal_disk_hung == 1
+        expr: max by (namespace, job, member) (raftkv_problem{name="DiskHung"})
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "The disk of {{ $labels.instance }} does not respond."
-          runbook_url: docs/monitoring.md#raftkvdiskhung
+          summary: "The disk of member {{ $labels.member }} of {{ $labels.job }} does not respond."
+          runbook_url: docs/troubleshooting.md#diskhung
 
       - alert: RaftkvDiskSlow
         expr: histogram_quantile(0.99, rate(raftkv_wal_fsync_seconds_bucket[5m])) > 0.25
@@ -170,15 +226,16 @@ groups:
           severity: warning
         annotations:
           summary: "The p99 fsync latency of {{ $labels.instance }} is above 250 ms."
-          runbook_url: docs/monitoring.md#raftkvdiskslow
+          runbook_url: docs/troubleshooting.md#diskslow
 
       - alert: RaftkvSnapshotsFailing
-        expr: increase(raftkv_snapshot_failures_total[15m]) > 0
+        expr: max by (namespace, job, member) (raftkv_problem{name="SnapshotsFailing"})
+        for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot take snapshots."
-          runbook_url: docs/monitoring.md#raftkvsnapshotsfailing
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot take snapshots."
+          runbook_url: docs/troubleshooting.md#snapshotsfailing
 
       - alert: RaftkvApplyLagging
         expr: raftkv_raft_commit_index - raftkv_raft_applied_index > 5000
@@ -187,7 +244,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} applies entries too slowly."
-          runbook_url: docs/monitoring.md#raftkvapplylagging
+          runbook_url: docs/troubleshooting.md#applylagging
 
   # Each member also reports the findings of its peers, so a member that has exited still counts.
   - name: raftkv-integrity
@@ -198,16 +255,25 @@ groups:
           severity: warning
         annotations:
           summary: "A member of {{ $labels.job }} failed its {{ $labels.kind }} check."
-          runbook_url: docs/monitoring.md#raftkvcorruptionfound
+          runbook_url: docs/troubleshooting.md#corruptionfound
 
       - alert: RaftkvCorruptionUnrepaired
-        expr: max by (namespace, job) (raftkv_integrity_open_findings) > 0
+        expr: max by (namespace, job, member) (raftkv_problem{name="CorruptionUnrepaired"})
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "A member of {{ $labels.job }} cannot repair itself."
-          runbook_url: docs/monitoring.md#raftkvcorruptionunrepaired
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot repair itself."
+          runbook_url: docs/troubleshooting.md#corruptionunrepaired
+
+      - alert: RaftkvVerificationFailing
+        expr: max by (namespace, job, member) (raftkv_problem{name="VerificationFailing"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot read its files to verify them."
+          runbook_url: docs/troubleshooting.md#verificationfailing
 
       - alert: RaftkvVerificationOverdue
         expr: increase(raftkv_integrity_verifications_total[1h]) == 0
@@ -216,18 +282,18 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has not verified itself for over an hour."
-          runbook_url: docs/monitoring.md#raftkvverificationoverdue
+          runbook_url: docs/troubleshooting.md#verificationoverdue
 
   - name: raftkv-backups
     rules:
       - alert: RaftkvBackupFailing
-        expr: max by (namespace, job) (raftkv_backup_failing) == 1
+        expr: max by (namespace, job) (raftkv_problem{name="BackupFailing"})
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "Scheduled backups of {{ $labels.job }} fail."
-          runbook_url: docs/monitoring.md#raftkvbackupfailing
+          runbook_url: docs/troubleshooting.md#backupfailing
 
       # Before the first backup, the time counts from the start of the oldest process.
       - alert: RaftkvBackupOverdue
@@ -241,12 +307,12 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has had no backup for two intervals."
-          runbook_url: docs/monitoring.md#raftkvbackupoverdue
+          runbook_url: docs/troubleshooting.md#backupoverdue
 
       # An old gap stays for the whole retention, so only a new or an open one fires.
       - alert: RaftkvBackupDamaged
         expr: |
-          max by (namespace, job) (raftkv_backup_gap) == 1
+          max by (namespace, job) (raftkv_problem{name="BackupDamaged"})
           or (
             time() - max by (namespace, job) (raftkv_backup_last_loss_timestamp_seconds > 0) < 6 * 3600
             and max by (namespace, job) (raftkv_backup_gaps + raftkv_backup_damaged_files) > 0
@@ -255,15 +321,24 @@ groups:
           severity: warning
         annotations:
           summary: "The backups of {{ $labels.job }} have a new gap or a damaged file."
-          runbook_url: docs/monitoring.md#raftkvbackupdamaged
+          runbook_url: docs/troubleshooting.md#backupdamaged
 
       - alert: RaftkvBackupTargetShared
-        expr: max by (namespace, job) (raftkv_backup_other_writers) > 0
+        expr: max by (namespace, job) (raftkv_problem{name="BackupTargetShared"})
         labels:
           severity: warning
         annotations:
           summary: "A clone of {{ $labels.job }} writes to its backup target."
-          runbook_url: docs/monitoring.md#raftkvbackuptargetshared
+          runbook_url: docs/troubleshooting.md#backuptargetshared
+
+      - alert: RaftkvBackupsFillingDisk
+        expr: max by (namespace, job, member) (raftkv_problem{name="BackupsFillingDisk"})
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Backups take the disk space that the log of member {{ $labels.member }} of {{ $labels.job }} needs."
+          runbook_url: docs/troubleshooting.md#backupsfillingdisk
 
   - name: raftkv-security
     rules:
@@ -274,7 +349,7 @@ groups:
           severity: warning
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."
-          runbook_url: docs/monitoring.md#raftkvcertificateexpiring
+          runbook_url: docs/troubleshooting.md#certificateexpiring
 
       - alert: RaftkvLoginsFailing
         expr: sum by (namespace, job) (increase(raftkv_login_failures_total[10m])) > 100
@@ -282,4 +357,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has rejected more than 100 logins in 10 minutes."
-          runbook_url: docs/monitoring.md#raftkvloginsfailing
+          runbook_url: docs/troubleshooting.md#loginsfailing

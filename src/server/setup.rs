@@ -123,6 +123,8 @@ impl Setup {
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
+        let metrics = self.metrics.clone();
+        tokio::spawn(service.clone().follow_verdict(move |verdict| *metrics.verdict.lock() = verdict));
         service
     }
 

@@ -8,7 +8,7 @@ story(async ({ page, see, click, check }) => {
   await request('PUT', '/v1/kv/color', 'blue');
   await request('POST', '/v1/members/2/lead');
   await page.goto(`${members[0]}/`);
-  await see('The cluster is healthy and tolerates 1 failure.');
+  await see('The cluster is healthy. It accepts writes, and tolerates 1 failure.');
   await see('just now');
   await see(/round trip [\d.]+ m?s/);
   await check('cluster');
@@ -31,7 +31,9 @@ story(async ({ page, see, click, check }) => {
   await see(/member-3 won the election for term \d+/);
 
   await order('kill', 2);
-  await see('member-3 is unreachable; the cluster is available, but has no fault tolerance.');
+  await see('The cluster has 1 problem. It accepts writes, but tolerates no failure.');
+  await see('Member 3 (member-3) does not respond');
+  await see('raftkv member remove 3');
   await fact('Leader')
     .getByText(/member-[12]/)
     .waitFor();
@@ -43,7 +45,7 @@ story(async ({ page, see, click, check }) => {
   await check('member-down');
 
   await order('kill', 1);
-  await see('No quorum: member-1 is cut off from all other members');
+  await see('The cluster has no quorum, and does not accept writes, as far as member 1 can see.');
   assert.equal(await page.getByRole('link', { name: 'member-3' }).getAttribute('href'), `${members[2]}/`);
   await check('no-quorum');
   await click('Changes');

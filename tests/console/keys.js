@@ -6,7 +6,7 @@ const get = async (key) => String(await request('GET', `/v1/kv/${key}`));
 
 story(async ({ page, see, click, check }) => {
   await page.goto(`${members[0]}/`);
-  await see('The cluster is healthy, but has no fault tolerance.');
+  await see('The cluster is healthy. It accepts writes, but tolerates no failure.');
   await click('Keys');
   await see('The store is empty.');
 

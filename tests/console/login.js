@@ -67,9 +67,9 @@ story(async ({ page, see, click, check }) => {
   // An operator needs the console most when there is no quorum.
   await order('kill', 1);
   await order('kill', 2);
-  await see('No quorum');
+  await see('The cluster has no quorum');
   await click('Log out');
   await see('Your token was not revoked');
   await logIn('admin', 'password');
-  await see('No quorum');
+  await see('The cluster has no quorum');
 }, /Failed to load resource/);

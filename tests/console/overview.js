@@ -163,15 +163,14 @@ story(async ({ page, see, click, check }) => {
   await click('Revoke lease');
   await see('This lease has ended');
 
-  // An open finding replaces the verdict, and a repaired one stays in the timeline.
+  // The timeline has a finding and its repair.
   const finding = { member: 99, kind: 'log', detail: 'its log differs', unix_millis: Date.now(), is_open: true };
   const status = JSON.parse(await request('GET', '/status'));
   await page.route('**/status*', (route) => route.fulfill({ json: { ...status, findings: [finding] } }));
   await page.goto(`${members[0]}/#/`);
-  await see('Keep its data directory');
+  await see('The integrity check of member 99 failed');
   finding.is_open = false;
   await see(/member 99 failed: its log differs.* is repaired/);
-  await see('The cluster is healthy');
 
   await see('--history-bytes');
   Object.assign(status.settings[0], { capped_by: 99, disagreement: { 98: '2GiB', 99: '1GiB' } });

@@ -345,6 +345,18 @@ impl Node {
         (self.host, self.port).into()
     }
 
+    /// Runs `raftkv status` at this node. Returns its exit code, and all that it prints, unwrapped.
+    pub fn report(&self) -> (Option<i32>, String) {
+        let (code, stdout, stderr) = run(&["status", "--output=plain", "--endpoints", &self.endpoint()]);
+        (code, stdout + &stderr)
+    }
+
+    /// Waits until [`Node::report`] has this text. Returns the exit code.
+    pub fn wait_reported(&self, text: &str) -> Option<i32> {
+        let what = || format!("{text:?} in {:?}", self.report());
+        wait_for_or(what, || Some(self.report()).filter(|(_, report)| report.contains(text))).0
+    }
+
     /// Returns the URL of the client port.
     pub fn endpoint(&self) -> String {
         format!("{}://{}", if self.secret.is_some() { "https" } else { "http" }, self.address())

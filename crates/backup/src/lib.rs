@@ -68,7 +68,7 @@ pub use self::storage::target::Target;
 pub use self::writing::metrics::Metrics;
 pub use self::writing::policy::Policy;
 pub use self::writing::schedule::{Schedule, VerifyInterval, run_without_schedule};
-pub use self::writing::status::{BackupStatus, LOG_LACKS_SPACE, Record};
+pub use self::writing::status::{BackupStatus, Record};
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.
 const PARTIAL: &str = ".partial";

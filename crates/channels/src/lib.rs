@@ -26,6 +26,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
+use raftkv_cluster::verdict::HealthReports;
 use raftkv_cluster::{ClusterId, Member};
 use tokio::sync::{mpsc, oneshot};
 
@@ -109,6 +110,8 @@ pub enum Request<A> {
     Lags { reply: oneshot::Sender<Option<Lags>> },
     /// Asks every member for its position in the log.
     Positions { reply: oneshot::Sender<Positions> },
+    /// Asks every member for its health report.
+    HealthReports { reply: oneshot::Sender<HealthReports> },
     /// Makes every member verify its memory and its files.
     Verify { reply: oneshot::Sender<Verification> },
 }
@@ -182,8 +185,10 @@ pub enum Rejection {
     NoLeader,
     #[error("too many requests in flight")]
     Busy,
-    #[error("the disk is full")]
-    DiskFull,
+    /// The write needs this member's disk, because that member serves it, leads, or is needed for a
+    /// quorum.
+    #[error("the disk of member {member} is full")]
+    DiskFull { member: u64 },
     #[error("the disk does not respond")]
     DiskHung,
     #[error("this member is behind the leader and did not catch up in time")]

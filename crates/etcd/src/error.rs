@@ -70,7 +70,7 @@ pub fn status(error: Error) -> Status {
     let mut status = match error {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
-        Error::StoreFull | Error::MemoryFull { .. } => rejection(Rejection::DiskFull),
+        Error::StoreFull | Error::MemoryFull { .. } => no_space(),
         Error::BackupRuns | Error::TooManyLogins => busy(),
         Error::EmptyRange => invalid("invalid auth management"),
         Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),
@@ -132,11 +132,16 @@ fn auth_error(error: AuthError) -> Status {
     etcd(Code::FailedPrecondition, text)
 }
 
+/// Returns the error by which etcd clients recognize a lack of space.
+fn no_space() -> Status {
+    etcd(Code::ResourceExhausted, "mvcc: database space exceeded")
+}
+
 fn rejection(rejection: Rejection) -> Status {
     match rejection {
         Rejection::NoLeader => no_leader(),
         Rejection::Busy => etcd(Code::ResourceExhausted, "too many requests"),
-        Rejection::DiskFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
+        Rejection::DiskFull { .. } => no_space(),
         Rejection::DiskHung | Rejection::Behind | Rejection::Diverged => {
             etcd(Code::Unavailable, "request timed out, waiting for the applied index took too long")
         }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use raftkv_channels::{Rejection, Request};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::{Lags, Positions};
+use raftkv_cluster::verdict::{HealthReports, Problem};
 
 pub use crate::data_dir::ReplayHook;
 use crate::handle::Handle;
@@ -70,4 +71,19 @@ pub async fn lags<S: StateMachine>(handle: &Handle<S>) -> Option<Lags> {
 /// Fails if the node is overloaded or has stopped.
 pub async fn positions<S: StateMachine>(handle: &Handle<S>) -> Result<Positions, Rejection> {
     handle.ask(|reply| Request::Positions { reply }).await
+}
+
+/// Returns the health report of this member, and of each other one that responds within 2 s. It
+/// needs no quorum.
+///
+/// # Errors
+///
+/// Fails if the node is overloaded or has stopped.
+pub async fn health_reports<S: StateMachine>(handle: &Handle<S>) -> Result<HealthReports, Rejection> {
+    handle.ask(|reply| Request::HealthReports { reply }).await
+}
+
+/// Replaces the problems that `part` of the server contributes to this member's health report.
+pub fn report_problems<S: StateMachine>(handle: &Handle<S>, part: &'static str, problems: Vec<Problem>) {
+    handle.view.usage.problems.lock().insert(part, problems);
 }

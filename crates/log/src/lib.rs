@@ -151,7 +151,7 @@ pub use raftkv_channels::{
 };
 pub use raftkv_cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
-    URLS_MAX, discovery, metrics, settings, status,
+    URLS_MAX, discovery, metrics, settings, status, verdict,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources, resolve};
 pub use raftkv_node::{Policy as SnapshotPolicy, Stopped as NodeStopped};

@@ -120,7 +120,7 @@ impl<A: Send + 'static> Node<A> {
             // the client that the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
             let reply_to = |request| {
-                let reply = self.proposals.pending.committed(request);
+                let reply = self.proposals.committed(request);
                 if has_diverged { None } else { reply }
             };
             self.commits.add(entry, &mut self.members, reply_to)?;

@@ -23,6 +23,7 @@
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `formats` | the log entries other than writes, and the calls between nodes |
 //! | `replay` | reads the log at startup |
+//! | `health` | this member's report for the verdict |
 //! | `report`, `stopped` | status requests, and the errors that stop the node |
 //! | `invariants` | what holds between two iterations, which the simulation checks |
 //!
@@ -42,6 +43,7 @@ pub mod formats;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
+mod health;
 mod integrity;
 mod invariants;
 mod iteration;
@@ -487,6 +489,7 @@ impl<A: Send + 'static> Node<A> {
             Request::Describe { reply } => channel::respond(reply, self.view()),
             Request::Lags { reply } => self.find_lags(reply),
             Request::Positions { reply } => self.find_positions(reply),
+            Request::HealthReports { reply } => self.find_health_reports(reply),
             Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
             Request::Copy { reply } => channel::respond(reply, self.copy_state()),
         }
@@ -515,8 +518,8 @@ impl<A: Send + 'static> Node<A> {
             Some(Rejection::Stopping)
         } else if self.integrity.has_diverged() {
             Some(Rejection::Diverged)
-        } else if self.wal.is_full_for(space) {
-            Some(Rejection::DiskFull)
+        } else if let Some(member) = self.wal.lacks_space_for(self.settings.id, space) {
+            Some(Rejection::DiskFull { member })
         } else if self.hung_disk.hangs() {
             Some(Rejection::DiskHung)
         } else if self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max() {

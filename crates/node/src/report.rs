@@ -13,7 +13,7 @@ use raftkv_cluster::{ClusterId, LogPosition};
 use tokio::sync::oneshot;
 
 use crate::Node;
-use crate::formats::call::{Call, ask_positions, to_json};
+use crate::formats::call::{Call, ask_members, to_json};
 use crate::timer::ticks;
 
 /// How long to wait for the positions. A member that does not respond is left out.
@@ -135,7 +135,7 @@ impl<A: Send + 'static> Node<A> {
     pub(crate) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let mut positions = Positions::from([(self.settings.id, self.position())]);
         let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| peer.id));
-        let responses = ask_positions(&*self.peers, &connected, POSITION_TIMEOUT);
+        let responses = ask_members(&*self.peers, &connected, &Call::Position, POSITION_TIMEOUT);
         tokio::spawn(async move {
             positions.extend(responses.await);
             channel::respond(reply, positions);
@@ -145,8 +145,6 @@ impl<A: Send + 'static> Node<A> {
     pub(crate) fn position(&self) -> Position {
         let core = self.core.status();
         let to_leader = self.peers.status().into_iter().find(|peer| peer.id == core.leader);
-        let lags = self.lags().unwrap_or_default();
-        let followers = lags.into_iter().filter(|(id, lag)| lag.is_up() && *id != core.id);
         Position {
             role: self.core.role(),
             term: core.term,
@@ -156,7 +154,6 @@ impl<A: Send + 'static> Node<A> {
             applied: self.commits.applied(),
             log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
-            followers: followers.map(|(id, _)| id).collect(),
             capacity_bytes: *self.usage.capacity_bytes.lock(),
         }
     }
@@ -167,8 +164,13 @@ impl<A: Send + 'static> Node<A> {
         let mut lags = Lags::new();
         for id in self.members.iter().map(|member| member.id) {
             let progress = self.core.progress(id)?;
-            let health = self.peer_table.health(id, self.now);
-            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), health });
+            let lag = Lag {
+                entries: last.saturating_sub(progress.matched),
+                health: self.peer_table.health(id, self.now),
+                votes: self.core.conf_state().voters.contains(&id),
+                is_receiving_snapshot: self.core.is_sending_snapshot(id),
+            };
+            lags.insert(id, lag);
         }
         Some(lags)
     }

@@ -22,7 +22,7 @@ pub const BACKUP_ALLOW_PLAINTEXT: &str = "backup-allow-plaintext";
 /// A setting's name, and the function that formats its values.
 type Definition = (&'static str, fn(u64) -> String);
 
-const GENERAL: &[Definition] = &[(QUOTA_BYTES, bytes), (HISTORY_BYTES, bytes)];
+const GENERAL: &[Definition] = &[(QUOTA_BYTES, format_bytes), (HISTORY_BYTES, format_bytes)];
 
 const BACKUPS: &[Definition] = &[
     (BACKUP_TO, |value| if value == 0 { "none" } else { "set" }.to_owned()),
@@ -77,7 +77,7 @@ impl SettingStatus {
 
     /// Lowers a size to what the memory of a voter holds at the moment.
     pub(crate) fn cap(&mut self, voter: u64, cap_bytes: u64) {
-        self.value = bytes(cap_bytes);
+        self.value = format_bytes(cap_bytes);
         self.capped_by = Some(voter);
     }
 
@@ -125,7 +125,7 @@ pub async fn log_changes(mut settings: watch::Receiver<SharedSettings>) {
 }
 
 /// Formats a size in the syntax of the flags. It rounds down to whole mebibytes.
-fn bytes(bytes: u64) -> String {
+pub(crate) fn format_bytes(bytes: u64) -> String {
     match bytes {
         _ if bytes < 1 << 20 => format!("{bytes}B"),
         _ if bytes.is_multiple_of(1 << 30) => format!("{}GiB", bytes >> 30),

@@ -108,7 +108,7 @@ fn gap_shows_in_status_and_a_full_backup_follows() {
     let gap = wait_last_gap(node, Value::is_object);
     assert!(gap["until"].is_null() && gap["reason"].as_str().unwrap().contains("--history-bytes"), "{gap}");
     wait_status(node, "error", Value::is_object);
-    shell.must_fail("status", 1, &["the backups have a gap after"]);
+    assert_eq!(node.wait_reported("BackupDamaged: the backups have a gap after"), Some(1));
 
     fs::remove_file(&target).unwrap();
     fs::rename(moved, &target).unwrap();

@@ -58,7 +58,7 @@ fn lost_files_are_gaps_until_they_are_back() {
     fs::remove_file(&lost).unwrap();
     fs::write(&cut, &contents[1][1..]).unwrap();
     wait_spans(node, json!([[1, 1], [2, 3], [4, 5]]));
-    let (code, _, status) = shell.run("status");
+    let (code, status) = node.report();
     assert!(code == Some(0) && status.matches("the backups have a gap").count() == 2, "{status}");
     assert_eq!(["gaps", "gap", "damaged_files"].map(|name| metric(node, name)), [2, 0, 1]);
     assert!(metric(node, "last_loss_timestamp_seconds") > 0);
@@ -122,7 +122,7 @@ fn encrypted_backup_without_checksum_is_replaced() {
     fs::remove_file(paths.find(|path| text(path).ends_with(".checksum")).unwrap()).unwrap();
     wait_status(node, "last", |last| last["url"] != first["url"]);
     wait_status(node, "unverifiable_files", |files| files == 1);
-    assert!(Shell::new(&cluster).run("status").2.contains("without a checksum: 1"));
+    assert!(node.report().1.contains("without a checksum: 1"));
 }
 
 #[test]

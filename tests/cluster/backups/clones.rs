@@ -52,7 +52,8 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
         start_clone(clone, &target);
         let timelines = [original, clone].map(wait_second_writer);
         assert_eq!(timelines[0] == "00000000", is_original_ahead);
-        shell.must_fail("status", 1, &["another cluster with this ID", &format!("on timeline {}", timelines[0])]);
+        assert_eq!(original.wait_reported("BackupTargetShared: another cluster with this ID"), Some(1));
+        original.wait_reported(&format!("on timeline {}", timelines[0]));
 
         clone.must_put("owner", "clone");
         let first = PathBuf::from(wait_backup(clone)["url"].as_str().unwrap());
@@ -91,7 +92,7 @@ fn rollback_needs_no_question_and_deletes_nothing() {
     wait_check(node);
     assert_eq!(shell.must_run("get owner --from backups"), "current");
     assert_eq!(shell.must_run("get owner --from backups --timeline 00000000"), "abandoned");
-    let (code, _, status) = Shell::new(&copy).run("status");
+    let (code, status) = copy.nodes[0].report();
     assert!(code == Some(0) && status.contains("also has timeline 00000000"), "{status}");
     let (_, _, warnings) = shell.run("list-backups backups");
     assert!(warnings.contains("from several histories"), "{warnings}");

@@ -326,8 +326,7 @@ fn backups_that_fill_the_disk_are_reported_and_stay() {
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_status(node, "log_lacks_space", |lacks| lacks == true);
-    let (code, _, why) = run(&["status", "--endpoints", &node.endpoint()]);
-    assert!(code == Some(1) && why.contains("the log is short of space, and backups share its disk"), "{why}");
+    assert_eq!(node.wait_reported("BackupsFillingDisk: the log of member 1 is short of space"), Some(1));
     assert!(oldest.exists() && newest.exists());
 
     fs::remove_file(oldest).unwrap();
@@ -347,15 +346,15 @@ fn failing_target_shows_on_followers_until_fixed() {
     assert!(error["message"].as_str().unwrap().contains("obstacle/backups: Not a directory"), "{error}");
     assert_eq!((metric(follower, "failing"), metric(follower, "last_success_timestamp_seconds")), (1, 0));
     assert!(metric(&cluster.nodes[leader], "failures_total") > 0);
-    let (code, _, why) = run(&["status", "--endpoints", &follower.endpoint()]);
-    assert!(code == Some(1) && why.contains("backups are failing"), "{why}");
+    let cause = format!("backups are failing on member {}", cluster.nodes[leader].id);
+    assert_eq!(follower.wait_reported(&cause), Some(1));
     follower.must_put("key", "value");
 
     fs::remove_file(obstacle).unwrap();
     wait_backup(follower);
     assert_eq!((metric(follower, "failing"), metric(follower, "interval_seconds")), (0, 3600));
-    let (_, _, report) = run(&["status", "--endpoints", &follower.endpoint()]);
-    assert!(report.contains("restorable from") && !report.contains("failing"), "{report}");
+    follower.wait_reported("The cluster is healthy");
+    follower.wait_reported("restorable from");
     assert!(metric(follower, "oldest_restorable_timestamp_seconds") > 0);
 }
 

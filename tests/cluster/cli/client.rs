@@ -125,19 +125,25 @@ fn column<'a>(table: &'a str, header: &str) -> Vec<&'a str> {
 fn status_and_member_list_name_dead_members() {
     let mut cluster = Cluster::start(3);
     let first = endpoints(&[&cluster.nodes[0]]);
-    let wait_for_status = |code, problems: &[&str]| {
-        let (_, table, _) = wait_for(&format!("status exits with {code} and reports {problems:?}"), || {
-            Some(run(&["status", &first, "--timeout=2s"]))
-                .filter(|(found, _, why)| *found == Some(code) && problems.iter().all(|problem| why.contains(problem)))
+    let wait_for_status = |code, parts: &[&str]| {
+        let (_, table, notes) = wait_for(&format!("status exits with {code} and reports {parts:?}"), || {
+            Some(run(&["status", &first, "--timeout=5s"]))
+                .filter(|(found, table, _)| *found == Some(code) && parts.iter().all(|part| table.contains(part)))
         });
-        assert_eq!(column(&table, "ID"), ["1"]);
-        assert_eq!(column(&table, "VERSION"), [env!("CARGO_PKG_VERSION")]);
+        assert!(table.starts_with(parts[0]), "{table}");
+        assert!(table.lines().chain(notes.lines()).all(|line| line.len() <= 100), "{table}{notes}");
+        assert_eq!(column(&table, "ID"), ["1", "2", "3"]);
+        assert_eq!(column(&table, "VERSION")[0], env!("CARGO_PKG_VERSION"));
+        table
     };
-    wait_for_status(0, &[]);
+    wait_for_status(0, &["The cluster is healthy. It accepts writes, and tolerates 1 failure."]);
     cluster.nodes[2].kill();
-    wait_for_status(1, &["member 3 ("]);
+    let summary = "The cluster has 1 problem. It accepts writes, but tolerates no failure.";
+    let table = wait_for_status(1, &[summary, "MemberUnreachable: member 3 (", "refused", "`raftkv member remove 3`"]);
+    assert_eq!(column(&table, "HEALTH"), ["healthy", "healthy", "unreachable"]);
     cluster.nodes[1].kill();
-    wait_for_status(1, &["has no leader", "member 2 (", "member 3 (", ") is unreachable"]);
+    let table = wait_for_status(1, &["The cluster has no quorum", "member 2 (", "member 3 (", "`raftkv help recover`"]);
+    assert!(!table.contains("member remove"), "a removal needs a quorum: {table}");
     let table = must_run(&["member", "list", &first, "--timeout=2s"]);
     assert_eq!(column(&table, "STATE"), ["up", "unreachable", "unreachable"]);
 }
@@ -163,8 +169,8 @@ fn status_fails_unless_endpoints_form_one_cluster() {
     assert!(code == Some(1) && why.contains("different clusters"), "{why}");
     waiting.nodes[0].start();
     waiting.nodes[0].wait_logged("waiting to start", 1);
-    let (code, table, _) = run(&["status", &endpoints(&[&one.nodes[0], &waiting.nodes[0]])]);
-    assert!(code == Some(1) && column(&table, "ERROR")[1].contains("waiting to bootstrap or join"), "{table}");
+    let (code, _, why) = run(&["status", "--output=plain", &endpoints(&[&one.nodes[0], &waiting.nodes[0]])]);
+    assert!(code == Some(1) && why.contains("waiting to bootstrap or join"), "{why}");
 }
 
 #[test]

@@ -43,7 +43,8 @@ fn full_disk_rejects_writes_and_serves_reads() {
         assert!(acknowledged < 64, "more writes than the disk can hold");
     };
     assert_eq!(rejected.status, 507, "{}", rejected.text());
-    assert!(rejected.text().contains("not applied") && rejected.text().contains("/v1/compact"), "{}", rejected.text());
+    assert!(rejected.text().starts_with("not applied: the disk of member 1 is full"), "{}", rejected.text());
+    assert!(!rejected.text().contains("delete"), "the keys may not be what has filled the disk");
     assert!(acknowledged >= 10, "the two segments have space for more than {acknowledged} writes");
     for n in 0..acknowledged {
         assert_eq!(request("GET", port, &format!("/key-{n}"), b"").unwrap().status, 200);

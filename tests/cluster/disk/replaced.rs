@@ -111,8 +111,10 @@ fn moved_directories_are_reported_and_stay_in_use() {
     let endpoint = cluster.nodes[0].endpoint();
     for command in ["status", "verify"] {
         wait_for("a report for each member", || {
-            let (code, _, stderr) = run(&[command, "--endpoints", &endpoint]);
-            (code == Some(1) && stderr.matches("no longer leads to its files").count() == 3).then_some(())
+            let (code, stdout, stderr) = run(&[command, "--output=plain", "--endpoints", &endpoint]);
+            (code == Some(1)
+                && [stdout, stderr].iter().any(|text| text.matches("no longer leads to its files").count() == 3))
+            .then_some(())
         });
     }
     for (node, n) in cluster.nodes.iter().cycle().zip(0..20) {

@@ -57,8 +57,7 @@ fn diverged_member_stops_and_its_keys_come_back() {
         assert_eq!(diverged.wait().code(), Some(1), "{}", diverged.log());
         assert!(diverged.dir.join("mark.diverged").exists(), "{}", diverged.log());
     }
-    let (code, _, stderr) = run_at(sound, &["status"]);
-    assert!(code == Some(1) && stderr.contains("member 3: "), "{stderr}");
+    assert_eq!(sound.wait_reported("the integrity check of member 3 failed"), Some(1));
     assert_eq!(sound.must_get("owner"), b"alice");
 
     let files = Directory::read(&diverged.dir);

@@ -77,9 +77,12 @@ fn lack_of_file_descriptors_is_no_corruption() {
     wait_exit_code(peer, "verify", 0);
     let none = Rlimit { current: Some(3), ..getrlimit(Resource::Nofile) };
     let normal = prlimit(Some(starved.pid()), Resource::Nofile, none).unwrap();
-    let (code, stdout, stderr) = run_at(peer, &["verify"]);
-    assert_eq!((code, stdout.as_str()), (Some(1), "members verified: 2, findings: 0\n"), "{stderr}");
-    starved.wait_logged("cannot verify the files", 1);
+    // The request arrives only on a connection that is already open, and other calls use those too.
+    wait_for("the attempt to verify", || {
+        let (code, stdout, stderr) = run_at(peer, &["verify"]);
+        assert_eq!((code, stdout.as_str()), (Some(1), "members verified: 2, findings: 0\n"), "{stderr}");
+        starved.log().contains("cannot verify the files").then_some(())
+    });
 
     prlimit(Some(starved.pid()), Resource::Nofile, normal).unwrap();
     wait_exit_code(peer, "verify", 0);

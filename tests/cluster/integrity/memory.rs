@@ -106,6 +106,5 @@ fn flipped_value_fails_every_kind_of_backup() {
     assert_eq!(piped.status.code(), Some(3));
     let snapshot = request("POST", node.port, "/v3/maintenance/snapshot", b"{}").unwrap().text();
     assert!(snapshot.lines().last().unwrap().contains("\"error\""), "{snapshot}");
-    let stderr = wait_exit_code(node, "status", 1);
-    assert!(stderr.contains("member 1: "), "{stderr}");
+    assert_eq!(node.wait_reported("the integrity check of member 1 failed"), Some(1));
 }

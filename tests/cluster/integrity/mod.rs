@@ -16,7 +16,7 @@ fn run_at(node: &Node, args: &[&str]) -> (Option<i32>, String, String) {
 fn wait_exit_code(node: &Node, command: &str, code: i32) -> String {
     let what = || format!("{command} exits with {code}: {:?}\n{}", run_at(node, &[command]), node.log());
     wait_for_or(what, || {
-        let (actual, _, stderr) = run_at(node, &[command]);
+        let (actual, _, stderr) = run_at(node, &[command, "--output=plain"]);
         (actual == Some(code)).then_some(stderr)
     })
 }

@@ -12,12 +12,10 @@ fn dead_voter_stays_until_an_operator_removes_it() {
     cluster.nodes[2].kill();
 
     let node = &cluster.nodes[0];
-    let status = || run(&["status", "--endpoints", &node.endpoint()]);
-    let (code, ..) = wait_for("the advice", || Some(status()).filter(|(.., err)| err.contains("member remove 3`")));
-    assert_eq!(code, Some(1));
+    assert_eq!(node.wait_reported("member remove 3`"), Some(1));
     assert_eq!(voters(node), [1, 2, 3]);
     remove(node, "3");
-    wait_for("a healthy cluster", || (status().0 == Some(0)).then_some(()));
+    wait_for("a healthy cluster", || (node.report().0 == Some(0)).then_some(()));
 
     let at = cluster.new_machine(0);
     cluster.nodes[at].start();

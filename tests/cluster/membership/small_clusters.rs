@@ -92,7 +92,7 @@ fn small_leader_changes_neither_history_nor_quota() {
     let limits = ["--quota-bytes 96MiB", "--history-bytes 48MiB"]
         .map(|limit| format!("{limit} (capped by the memory of member 3)"));
     let must_have_limits = |node: &Node| {
-        let report = || run(&["status", "--endpoints", &node.endpoint()]).2;
+        let report = || node.report().1;
         wait_for_or(report, || limits.iter().all(|limit| report().contains(limit)).then_some(()));
         assert_eq!(node.status().unwrap()["compacted"], 1);
     };

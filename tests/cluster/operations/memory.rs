@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::shared_settings::wait_reported;
 use crate::harness::{Cluster, DEADLINE, Node, agent, request, request_with, wait_for, wait_for_or};
 
 const LIMIT_BYTES: u64 = 256 << 20;
@@ -98,7 +97,7 @@ fn memory_shrinks_after_deletions_and_their_replay() {
         fragment(node, 30, value_bytes);
     }
     wait_defragmented(node, 23);
-    assert_eq!(wait_reported(node, "of 256 MiB of memory: store 23, history "), Some(0));
+    assert_eq!(node.wait_reported("of 256 MiB of memory: store 23, history "), Some(0));
 
     for (limit, peak_bytes_max) in [("--memory-bytes=256MiB", LIMIT_BYTES), ("--memory-bytes=4GiB", u64::MAX)] {
         node.stop();
@@ -137,7 +136,7 @@ fn voter_without_memory_stops_growing_writes() {
     cluster.nodes[2].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=128MiB", "--last-resort"]);
     cluster.start_all();
     let (large, small) = (&cluster.nodes[0], &cluster.nodes[2]);
-    assert_eq!(wait_reported(large, "iB (capped by the memory of member 3), --history-bytes"), Some(0));
+    assert_eq!(large.wait_reported("iB (capped by the memory of member 3), --history-bytes"), Some(0));
     let put = |key: u32| request("PUT", large.port, &format!("/v1/kv/k{key}"), &vec![b'v'; 500_000]).unwrap();
     let rejection = (0..200).map(put).find(|response| response.status == 507).expect("100 MB do not fit");
     assert!(rejection.text().contains("not applied: the store fills the memory of member 3"), "{}", rejection.text());
@@ -149,7 +148,7 @@ fn voter_without_memory_stops_growing_writes() {
         wait_for("the report to expire", || (put(key).status == 204).then_some(()));
     }
     small.signal(Signal::CONT);
-    assert_eq!(wait_reported(large, "the store is full, and rejects new values"), Some(1));
+    assert_eq!(large.wait_reported("the store is full, and rejects new values"), Some(1));
     large.wait_logged("the store fills the memory of member 3", 1);
 
     assert_eq!(request("GET", large.port, "/v1/kv/k0", b"").unwrap().status, 200);

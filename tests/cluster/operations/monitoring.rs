@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use raftkv_log::verdict::{Problem, ProblemKind};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -125,6 +126,21 @@ fn wrong_password_counts_as_failed_login() {
 }
 
 #[test]
+fn each_problem_has_an_alert_and_a_section() {
+    let (rules, page) = (read("deploy/prometheus/alerts.yml"), read("docs/troubleshooting.md"));
+    for kind in ProblemKind::ALL {
+        let Problem { name, severity, link, .. } = Problem::new(kind, None, "", "");
+        let rule = rules.split("- alert: ").find(|rule| rule.starts_with(&format!("Raftkv{name}\n"))).expect(&name);
+        let label = format!("severity: {severity:?}").to_lowercase();
+        for expected in [format!("raftkv_problem{{name=\"{name}\"}}"), label, link] {
+            assert!(rule.contains(&expected), "{expected} is not in {rule}");
+        }
+        assert!(page.contains(&format!("### {name}\n\n**{severity:?}.**")), "{name} has no section");
+    }
+    assert_eq!(rules.matches("raftkv_problem{").count(), ProblemKind::ALL.len());
+}
+
+#[test]
 fn alert_rules_pass_their_unit_tests() {
     if require_program("promtool") {
         stdout_of(command("promtool").args(["test", "rules"]).arg(root().join("deploy/prometheus/alerts.test.yml")));
@@ -166,28 +182,33 @@ fn dashboard_and_alerts_work_with_prometheus() {
     assert!(queries.len() > 40, "{queries:?}");
     queries.iter().for_each(|query| wait_data(query));
 
-    let (procedures, tests) = (headings(&read("docs/monitoring.md")), read("deploy/prometheus/alerts.test.yml"));
+    let (procedures, tests) = (headings(&read("docs/troubleshooting.md")), read("deploy/prometheus/alerts.test.yml"));
     let rules = prometheus.rules();
     assert_eq!(rules.len(), read("deploy/prometheus/alerts.yml").matches("- alert:").count());
     for rule in rules {
         let (name, annotations) = (rule["name"].as_str().unwrap(), &rule["annotations"]);
         assert!(rule["labels"]["severity"].is_string() && annotations["summary"].is_string(), "{rule}");
-        assert_eq!(annotations["runbook_url"], format!("docs/monitoring.md#{}", name.to_lowercase()));
-        assert!(procedures.contains(&name.to_lowercase()), "{name} has no procedure");
+        let section = name.strip_prefix("Raftkv").unwrap().to_lowercase();
+        assert_eq!(annotations["runbook_url"], format!("docs/troubleshooting.md#{section}"));
+        assert!(procedures.contains(&section), "{name} has no procedure");
         assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} has no test");
         assert!(rule["health"] != "err" && rule["state"] != "firing", "{rule}");
         let words = rule["query"].as_str().unwrap().split(|c: char| !c.is_alphanumeric() && c != '_');
-        words.filter(|word| word.starts_with("raftkv_") || word.starts_with("process_")).for_each(wait_data);
+        let metrics = words.filter(|word| word.starts_with("raftkv_") || word.starts_with("process_"));
+        // A healthy cluster has no problem. The end of this test causes one.
+        metrics.filter(|metric| *metric != "raftkv_problem").for_each(wait_data);
     }
 
     let scraped = cluster.root.path().join("metrics");
     fs::write(&scraped, metrics(node)).unwrap();
     stdout_of(command("promtool").args(["check", "metrics"]).stdin(File::open(scraped).unwrap()));
 
-    let alerts = r#"ALERTS{job="raftkv-secure", alertname=~"RaftkvMemberDown|RaftkvPeerUnreachable"}"#;
+    let alerts = r#"ALERTS{job="raftkv-secure", alertname=~"RaftkvMemberDown|RaftkvMemberUnreachable"}"#;
     wait_data(&format!("absent({alerts})"));
     cluster.nodes[2].kill();
     wait_for("alerts for the killed member", || prometheus.has_data(&format!("count({alerts}) == 2")).then_some(()));
+    let verdict = r#"raftkv_problem{name="MemberUnreachable", member="3"} and on () raftkv_tolerated_failures == 0"#;
+    wait_for("the verdict in the metrics", || prometheus.has_data(verdict).then_some(()));
 }
 
 /// Checks the conditions of etcd's standard alerts, over seconds instead of minutes.

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::backups::{files, wait_archived, wait_status};
-use crate::harness::{Cluster, Node, block_on, must_run, request, run, wait_for, wait_for_or};
+use crate::harness::{Cluster, Node, block_on, must_run, request, run, wait_for};
 
 fn lead(node: &Node) {
     wait_for("the transfer", || block_on(node.client().transfer_leadership(node.id)).ok());
@@ -17,12 +17,6 @@ fn restart(node: &mut Node, flags: &[&str]) {
     node.set_flags(flags);
     node.start();
     node.wait_ready();
-}
-
-/// Waits until `raftkv status` reports this text, and returns its exit code.
-pub(super) fn wait_reported(node: &Node, text: &str) -> Option<i32> {
-    let status = || run(&["status", "--endpoints", &node.endpoint()]);
-    wait_for_or(|| format!("{text:?} in {:?}", status()), || Some(status()).filter(|(.., err)| err.contains(text))).0
 }
 
 fn full_backups(target: &Path) -> Vec<String> {
@@ -53,7 +47,7 @@ fn shorter_retention_applies_once_all_voters_have_it() {
     back_up(&cluster.nodes[0]);
     let first = full_backups(target.path()).remove(0);
     let disagreement = "--backup-retention: 90d on member 1, 1s on member 2, 1s on member 3; in effect: 90d";
-    wait_reported(&cluster.nodes[1], disagreement);
+    cluster.nodes[1].wait_reported(disagreement);
 
     // The member is a learner until it has caught up.
     lead(&cluster.nodes[1]);
@@ -83,7 +77,7 @@ fn voter_that_never_started_suspends_the_retention() {
     let node = &cluster.nodes[0];
     (0..3).for_each(|_| back_up(node));
     assert!(full_backups(target.path()).len() >= 3);
-    wait_reported(node, "the settings of member 3 are unknown");
+    node.wait_reported("the settings of member 3 are unknown");
     node.must_remove(3);
     wait_for("the deletion", || (full_backups(target.path()).len() == 1).then_some(()));
 }
@@ -101,7 +95,7 @@ fn leader_without_target_is_reported_and_adds_no_gap() {
     lead(without);
     without.put_with_retries("key", "value");
     for node in [with_target, without] {
-        assert_eq!(wait_reported(node, "member 2 leads, and has no --backup-to"), Some(1));
+        assert_eq!(node.wait_reported("member 2 leads, and has no --backup-to"), Some(1));
     }
     without.wait_logged("keeps the changes for a leader", 1);
     lead(with_target);
@@ -140,7 +134,10 @@ fn lower_limits_apply_once_all_voters_have_them() {
     for node in &cluster.nodes {
         wait_for("a shorter history", || (compacted(node) > 1).then_some(()));
         wait_for("a full store", || (node.put("other", "value").ok()?.status == 507).then_some(()));
-        assert_eq!(wait_reported(node, "the store is full, and rejects new values: --quota-bytes 1MiB"), Some(1));
+        assert_eq!(
+            node.wait_reported("the store is full, and rejects new values: it has reached its quota of 1MiB"),
+            Some(1)
+        );
     }
 }
 
@@ -163,8 +160,8 @@ fn small_member_joins_only_if_the_data_fits() {
     let log = small.log();
     let (before_joining, _) = log.split_once("joining the cluster as").unwrap();
     assert!(before_joining.contains("history-bytes from 64 MiB to 32 MiB"), "{log}");
-    wait_reported(large, "--quota-bytes 21MiB (capped by the memory of member 2)");
-    wait_reported(large, "--history-bytes 32MiB (capped by the memory of member 2)");
+    large.wait_reported("--quota-bytes 21MiB (capped by the memory of member 2)");
+    large.wait_reported("--history-bytes 32MiB (capped by the memory of member 2)");
 }
 
 /// Starts a member with too little memory, and returns the reason for which it exits.
@@ -180,7 +177,7 @@ fn must_refuse_memory(node: &mut Node, memory: &str) -> String {
 fn small_restart_changes_nothing_for_the_others() {
     let mut cluster = Cluster::with_flags(3, &["--memory-bytes=2GiB"]);
     cluster.start_all();
-    wait_reported(&cluster.nodes[2], "settings in effect");
+    cluster.nodes[2].wait_reported("settings in effect");
     (0..2).for_each(|_| cluster.nodes[2].put_with_retries("key", "value"));
     cluster.nodes[2].stop();
     write_mebibytes(&cluster.nodes[0], 23, |n| format!("k{n}"));
@@ -191,7 +188,7 @@ fn small_restart_changes_nothing_for_the_others() {
 
     cluster.nodes[2].set_flags(&["--memory-bytes=256MiB"]);
     cluster.nodes[2].start();
-    wait_reported(&cluster.nodes[0], "--quota-bytes 64MiB (capped by the memory of member 3)");
+    cluster.nodes[0].wait_reported("--quota-bytes 64MiB (capped by the memory of member 3)");
 }
 
 #[test]
@@ -226,7 +223,7 @@ fn outgrown_learner_caps_nothing_and_gets_no_vote() {
     small.start();
     small.wait_ready();
     write_mebibytes(large, 23, |n| format!("k{n}"));
-    assert_eq!(wait_reported(large, "member 2 has too little memory"), Some(1));
+    assert_eq!(large.wait_reported("member 2 has too little memory"), Some(1));
     let (code, _, why) = run(&["member", "promote", "2", "--endpoints", &large.endpoint()]);
     assert!(code != Some(0) && why.contains("member 2 is too small to vote"), "{why}");
 }

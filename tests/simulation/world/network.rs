@@ -299,11 +299,17 @@ impl Peers for SimulatedPeers {
 
     fn status(&self) -> Vec<PeerStatus> {
         let mut peers = BTreeMap::new();
-        self.with(|world| peers.clone_from(&world.peer_table(self.id).peers));
+        let mut connected = BTreeSet::new();
+        self.with(|world| {
+            peers.clone_from(&world.peer_table(self.id).peers);
+            let sends =
+                |peer: &u64| world.connected(self.id, *peer).is_some_and(|peer| world.has_stream(peer.host, self.id));
+            connected.extend(peers.keys().copied().filter(sends));
+        });
         let status = |(id, urls)| PeerStatus {
             id,
             urls,
-            stream_in: false,
+            stream_in: connected.contains(&id),
             stream_out: false,
             round_trip_seconds: None,
             clock_drift_seconds: None,
@@ -311,6 +317,7 @@ impl Peers for SimulatedPeers {
             queued_bytes: 0,
             snapshot: None,
             last_error: None,
+            is_rejected: false,
             secrets: Vec::new(),
         };
         peers.into_iter().map(status).collect()

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use raftkv_base::counted;
+use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,7 @@ use crate::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span, Tim
 /// The record names at most this many damaged files and other timelines.
 const NAMED_MAX: usize = 8;
 
-/// What [`BackupStatus::log_lacks_space`] means to an operator.
-pub const LOG_LACKS_SPACE: &str =
-    "the log is short of space, and backups share its disk; free some space, or move the backups to another disk";
+const STOP_THE_CLONE: &str = "stop the clone, or give it another --backup-to";
 
 /// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +88,7 @@ impl fmt::Display for OtherTimeline {
         let id = self.id;
         if self.is_live {
             write!(f, "another cluster with this ID writes timeline {id} to the backup target; ")?;
-            write!(f, "stop the clone, or give it another --backup-to")
+            write!(f, "{STOP_THE_CLONE}")
         } else {
             write!(f, "the backup target also has timeline {id}, from a rollback or a clone; ")?;
             write!(f, "its files never expire, and may include this cluster's past")
@@ -257,4 +256,32 @@ pub struct BackupStatus {
     pub spans: Vec<Span>,
     #[serde(flatten)]
     pub record: Record,
+}
+
+impl BackupStatus {
+    /// Returns the problems for the verdict. `id` is the member that has this status.
+    pub(crate) fn problems(&self, id: u64) -> Vec<Problem> {
+        let Record { error, gaps, other_timelines, .. } = &self.record;
+        let mut problems = Vec::new();
+        if let Some(FailedAttempt { member, message, .. }) = error {
+            let cause = format!("backups are failing on member {member}: {message}");
+            let action = "check the target from that member's machine, for example with `raftkv inspect`";
+            problems.push(Problem::new(ProblemKind::BackupFailing, Some(*member), cause, action));
+        }
+        if let Some(gap) = gaps.last().filter(|gap| gap.is_open()) {
+            let action = "run `raftkv backup FILE` to be safe until the leader's next full backup";
+            problems.push(Problem::new(ProblemKind::BackupDamaged, None, format!("the backups have a {gap}"), action));
+        }
+        if let Some(other) = other_timelines.iter().find(|other| other.is_live) {
+            let cause = format!("another cluster with this ID writes timeline {} to the backup target", other.id);
+            problems.push(Problem::new(ProblemKind::BackupTargetShared, None, cause, STOP_THE_CLONE));
+        }
+        if self.log_lacks_space {
+            let cause =
+                format!("the log of member {id} is short of space, and the backups in {} share its disk", self.to);
+            let action = "free some space, or move the backups to another disk";
+            problems.push(Problem::new(ProblemKind::BackupsFillingDisk, Some(id), cause, action));
+        }
+        problems
+    }
 }

@@ -75,7 +75,7 @@ function renderFrame() {
 }
 
 function outageBanner() {
-  if (monitor.isConnected && monitor.cluster.faultTolerance >= 0) return null;
+  if (monitor.isConnected && monitor.cluster.hasQuorum) return null;
   if (monitor.isDemo) return demoOutage();
   return monitor.isConnected ? withoutQuorum() : disconnected();
 }

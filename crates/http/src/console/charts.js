@@ -28,9 +28,6 @@ export async function sample() {
   }
 }
 
-/** Returns the used share of the quota. */
-export const quotaUsage = () => (samples.length ? samples.at(-1).bytes / samples.at(-1).quota : 0);
-
 /** Returns when this member's process started, if its system reports that. */
 export const startTime = () => samples.at(-1)?.started;
 

@@ -1,12 +1,12 @@
 // The cluster view: health, members, charts, timeline and backup.
 
 import * as api from './api.js';
-import { charts, quotaUsage, startTime } from './charts.js';
+import { charts, startTime } from './charts.js';
 import { describeVote, entryTable, explainFaults } from './demo.js';
 import { diagram, roleOf } from './diagram.js';
 import { button, confirm, download, facts, h, notice, patch, withCode } from './dom.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
-import { assess } from './health.js';
+import { describeVerdict } from './health.js';
 import { logStrip, logWindow } from './log.js';
 import { memory } from './memory.js';
 import { monitor } from './monitor.js';
@@ -63,12 +63,12 @@ export function clusterView(_parameters, signal) {
 
 function verdict(cluster) {
   if (monitor.faults.length > 0) return explainFaults(monitor);
-  if (monitor.isConnected) return assess(cluster, quotaUsage());
+  if (monitor.isConnected) return describeVerdict(cluster.verdict);
   return { level: 'unknown', summary: `The health is unknown. This is the state at ${clock(monitor.seenAt)}.` };
 }
 
 function health(cluster) {
-  const { level, summary, advice } = verdict(cluster);
+  const { level, summary, advice, problems } = verdict(cluster);
   const { status, leader, term } = cluster;
   return h(
     `section.card.health.${level}`,
@@ -78,6 +78,7 @@ function health(cluster) {
       { role: 'status' },
       h('p.summary', {}, summary),
       advice && h('p.muted', {}, withCode(advice)),
+      problems,
     ),
     facts({
       Leader: leader?.name ?? 'none',

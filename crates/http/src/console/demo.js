@@ -12,7 +12,7 @@ export function explainFaults({ faults, cluster, isConnected }) {
   const advice = `Type \`${[...commands].join('; ')}\` in the demo to undo this.`;
   const verdict = (level, effect) => ({ level, summary: `${causes} ${effect}`, advice });
   if (!isConnected) return verdict('error', 'What you see is stale.');
-  if (cluster.faultTolerance < 0) return verdict('error', 'Without a majority, nothing can be committed.');
+  if (!cluster.hasQuorum) return verdict('error', 'Without a majority, nothing can be committed.');
   if (!cluster.leader) return verdict('warning', 'The majority is electing a leader.');
   return verdict('warning', 'The majority keeps working.');
 }

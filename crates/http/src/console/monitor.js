@@ -37,10 +37,14 @@ export async function poll() {
   let report;
   try {
     const options = { timeoutMs: TIMEOUT_MS };
+    // Both requests may wait for a frozen member, so they run concurrently. A failure counts below.
+    const verdictRequest = api.call('GET', 'v1/verdict', options);
+    verdictRequest.catch(() => {});
     report = await api.call('GET', 'v1/positions', options);
     monitor.isDemo = 'faults' in report;
     recordFaults(report.faults ?? []);
-    const cluster = describe(await api.call('GET', 'status', options), report.positions);
+    const verdict = await verdictRequest;
+    const cluster = describe(await api.call('GET', 'status', options), verdict, report.positions);
     if (!wasConnected) record('ok', `Reconnected to ${cluster.self.name}.`);
     recordChanges(monitor.cluster, cluster);
     recordFindings(monitor.cluster, cluster);
@@ -124,48 +128,41 @@ export function follow(parent, load, signal, explainDenial) {
 /** The last position of each member and its time, by ID. */
 const lastSeen = new Map();
 
-/** Combines the member's status with the positions that all members report. */
-function describe(status, positions) {
+/** Combines the member's status and verdict with the positions that all members report. */
+function describe(status, verdict, positions) {
   // Behind a proxy, the positions may come from another member, which has not reached this one.
   positions[status.id] ??= status.position;
   const own = positions[status.id];
   for (const [id, position] of Object.entries(positions)) lastSeen.set(id, { position, time: Date.now() });
-  const followers = positions[own.leader]?.followers ?? [];
 
-  function isUp(id, connection) {
+  function isUp(id) {
     if (id === status.id) return true;
-    // `raftkv demo` also reports the positions beyond a partition.
-    if (id in positions) return !positions[id].is_cut_off && !own.separated_from?.includes(id);
-    // The demo asks each running member itself.
-    if (monitor.isDemo) return false;
-    // The leader may reach a member that this one does not. An older version reports no position.
-    return followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in));
+    // `raftkv demo` asks each running member itself, and knows its partitions.
+    if (monitor.isDemo) return id in positions && !positions[id].is_cut_off && !own.separated_from?.includes(id);
+    return verdict.members.some((member) => member.id === id && member.health !== 'unreachable');
   }
 
-  const members = status.members.map(({ id, name, votes, client_urls, connection }) => ({
+  const members = status.members.map(({ id, name, votes, client_urls }) => ({
     id,
     name: name || `member ${id}`,
     votes,
     clientUrl: client_urls?.[0],
     position: positions[id],
     lastSeen: lastSeen.get(String(id)),
-    isUp: isUp(id, connection),
+    isUp: isUp(id),
   }));
-  const voters = members.filter((member) => member.votes);
-  const quorum = Math.floor(voters.length / 2) + 1;
-  const faultTolerance = voters.filter((member) => member.isUp).length - quorum;
+  const hasQuorum = !verdict.problems.some(({ name }) => name === 'NoQuorum');
   return {
     status,
+    verdict,
     members,
-    voters,
     self: members.find((member) => member.id === status.id) ?? { name: `member ${status.id}` },
     term: own.term,
     /** The leader, if it is up and has a quorum. */
-    leader: faultTolerance >= 0 ? members.find((member) => member.id === own.leader && member.isUp) : undefined,
-    /** How many more voters may fail. Negative without a quorum. */
-    faultTolerance,
+    leader: hasQuorum ? members.find((member) => member.id === own.leader && member.isUp) : undefined,
+    hasQuorum,
     /** Whether this member lacks a quorum and reaches no other member. */
-    isIsolated: faultTolerance < 0 && members.every((member) => member.id === status.id || !member.isUp),
+    isIsolated: !hasQuorum && members.every((member) => member.id === status.id || !member.isUp),
   };
 }
 
@@ -231,7 +228,7 @@ function recordChanges(before, now) {
       record('warning', `${name} replaced its uncommitted entries with the leader's.`);
     }
   }
-  if (before.faultTolerance >= 0 && now.faultTolerance < 0) record('error', 'The quorum is lost.');
+  if (before.hasQuorum && !now.hasQuorum) record('error', 'The quorum is lost.');
   if (isNewLeader) {
     record('leader', `${now.leader.name} won the election for term ${now.term}.`);
   } else if (now.leader && !before.leader) {

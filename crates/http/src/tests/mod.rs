@@ -211,7 +211,7 @@ impl Node {
             (Request::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
             // Reads continue while a disk is full.
             (Request::Read { reply }, Mode::Reject(Failure::Rejected(rejection)))
-                if rejection != Rejection::DiskFull =>
+                if rejection != Rejection::DiskFull { member: 1 } =>
             {
                 channel::respond(reply, Err(rejection));
             }
@@ -240,11 +240,23 @@ impl Node {
             (Request::Lags { reply }, _) => {
                 channel::respond(
                     reply,
-                    Some([(7, Lag { entries: 3, health: raftkv_log::status::MemberHealth::Healthy })].into()),
+                    Some(
+                        [(
+                            7,
+                            Lag {
+                                entries: 3,
+                                health: raftkv_log::status::MemberHealth::Healthy,
+                                votes: true,
+                                is_receiving_snapshot: false,
+                            },
+                        )]
+                        .into(),
+                    ),
                 );
             }
             (Request::Verify { reply }, _) => channel::respond(reply, Default::default()),
             (Request::Positions { reply }, _) => channel::respond(reply, Default::default()),
+            (Request::HealthReports { reply }, _) => channel::respond(reply, [(1, health_report())].into()),
             (Request::Status { reply }, _) => channel::respond(reply, status(self.index)),
             (Request::Copy { reply }, _) => {
                 let (snapshot_reply, data) = oneshot::channel();
@@ -255,6 +267,14 @@ impl Node {
             }
         }
     }
+}
+
+fn health_report() -> raftkv_log::verdict::HealthReport {
+    let report = serde_json::json!({
+        "version": "0.3.0", "role": "follower", "term": 1, "leader": 0, "applied": 1, "health": "full_disk",
+        "writes_fail": false, "connection_errors": {}, "problems": [],
+    });
+    serde_json::from_value(report).unwrap()
 }
 
 fn status(commit: u64) -> NodeStatus {
@@ -276,7 +296,6 @@ fn status(commit: u64) -> NodeStatus {
             log_terms: Vec::new(),
             capacity_bytes: None,
             round_trip_seconds: None,
-            followers: Vec::new(),
         },
         findings: Vec::new(),
         verify_error: None,

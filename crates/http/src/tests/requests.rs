@@ -200,7 +200,7 @@ async fn failed_proposal_gets_its_status() {
         (rejected(Rejection::Busy), 503, "not applied: too many"),
         (rejected(Rejection::Stopping), 503, "not applied: the member is stopping"),
         (rejected(Rejection::DiskHung), 503, "not applied: the disk does not respond; try another member"),
-        (rejected(Rejection::DiskFull), 507, "not applied: the disk is full"),
+        (rejected(Rejection::DiskFull { member: 1 }), 507, "not applied: the disk of member 1 is full"),
         (Mode::Reject(Failure::Unknown), 504, "outcome unknown"),
     ] {
         server.mode.send_replace(mode);

@@ -57,7 +57,7 @@ const LOCK_REQUESTS: [(&str, &str); 3] =
 /// It changes no data, and takes no conditions.
 const VERIFY: (&str, &str) = ("POST", "/v1/verify");
 
-const READS: [&str; 16] = [
+const READS: [&str; 17] = [
     "/k",
     "/status",
     "/metrics",
@@ -70,6 +70,7 @@ const READS: [&str; 16] = [
     "/v1/members/7",
     "/v1/discovery",
     "/v1/positions",
+    "/v1/verdict",
     "/v1/browse",
     "/v1/history",
     "/v1/backup",
@@ -240,7 +241,7 @@ async fn every_guard_stops_every_write() {
         (rejected(Rejection::Stopping), 503),
         (rejected(Rejection::Behind), 503),
         (rejected(Rejection::Diverged), 503),
-        (rejected(Rejection::DiskFull), 507),
+        (rejected(Rejection::DiskFull { member: 1 }), 507),
         (Mode::Reject(Failure::Unknown), 504),
     ] {
         for (headers, (method, target, body, _)) in with_and_without_key() {

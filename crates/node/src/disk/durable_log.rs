@@ -50,8 +50,8 @@ pub struct DurableLog {
     /// The number of the last append with directory IDs.
     last_directory_ids: u64,
     free_space: FreeSpace,
-    /// Whether this member leads, and every quorum includes a follower whose disk is full.
-    needs_full_followers: bool,
+    /// A follower whose disk is full, if this member leads and every quorum includes such a follower.
+    needed_full_follower: Option<u64>,
     /// Space reserved for terms and votes.
     reserve_bytes: u64,
     /// Size of the entries passed to raft in this iteration but not appended yet.
@@ -115,7 +115,7 @@ impl DurableLog {
             last_number: 0,
             last_directory_ids: 0,
             free_space: FreeSpace::Ok,
-            needs_full_followers: false,
+            needed_full_follower: None,
             reserve_bytes,
             staged_bytes: 0,
             latency: LatencySampler::default(),
@@ -169,10 +169,10 @@ impl DurableLog {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
         // If at least half of the voters are full, the rest are not a majority.
         let needs_full_followers = !members.is_empty() && 2 * members.len() >= voters.len();
-        if needs_full_followers && !self.needs_full_followers {
+        if needs_full_followers && self.needed_full_follower.is_none() {
             error!(?members, "the disks of these members are full: only writes that free space are accepted");
         }
-        self.needs_full_followers = needs_full_followers;
+        self.needed_full_follower = needs_full_followers.then(|| *members[0]);
     }
 
     /// Queues raft's writes in order.
@@ -252,16 +252,16 @@ impl DurableLog {
         self.free_space == FreeSpace::Full
     }
 
-    /// Whether a command must be rejected for lack of space. Calls `space` only if a disk is full.
-    pub fn is_full_for(&self, space: impl FnOnce() -> Space) -> bool {
-        if !self.is_full() && !self.needs_full_followers {
-            return false;
-        }
-        match space() {
+    /// Returns the member whose full disk rules out a command, if any: this one, whose ID is `id`, or
+    /// a follower. Calls `space` only if a disk is full.
+    pub fn lacks_space_for(&self, id: u64, space: impl FnOnce() -> Space) -> Option<u64> {
+        let member = if self.is_full() { id } else { self.needed_full_follower? };
+        let is_rejected = match space() {
             Space::Takes => true,
             Space::Keeps => !self.writer.has_space_for(self.staged_bytes + 2 * self.reserve_bytes),
             Space::Frees => false,
-        }
+        };
+        is_rejected.then_some(member)
     }
 
     /// Drops the entries up to `index`, whose term is `term`.
@@ -360,12 +360,16 @@ mod tests {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
         for (full, blocks) in [(&[2][..], false), (&[2, 3], true), (&[3], false)] {
             log.note_full_followers(&[1, 2, 3], |id| full.contains(&id));
-            assert_eq!(log.is_full_for(|| Space::Takes), blocks, "{full:?}");
-            assert!(!log.is_full_for(|| Space::Frees));
+            assert_eq!(is_full_for(&log, Space::Takes), blocks, "{full:?}");
+            assert!(!is_full_for(&log, Space::Frees));
         }
     }
 
     /// A node that cannot write its vote has to stop, so entries never take the last bytes.
+    fn is_full_for(log: &DurableLog, space: Space) -> bool {
+        log.lacks_space_for(1, || space).is_some()
+    }
+
     #[test]
     fn reserved_space_is_free_again_after_write() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
@@ -382,13 +386,13 @@ mod tests {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
         let mut core = new_core(&[1], &[]);
         let available = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
-        assert!(!log.reserve_commands([available].into_iter()) && !log.is_full_for(|| Space::Takes));
+        assert!(!log.reserve_commands([available].into_iter()) && !is_full_for(&log, Space::Takes));
         assert!(!log.reserve_commands([available - RESERVE_BYTES as usize + 1].into_iter()));
         assert!(log.reserve_commands([available - RESERVE_BYTES as usize].into_iter()));
         log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
-        let is_full_for = [Space::Takes, Space::Keeps, Space::Frees].map(|space| log.is_full_for(|| space));
-        assert_eq!(is_full_for, [true, false, false]);
-        assert!(log.reserve(1) && log.is_full_for(|| Space::Keeps));
+        let is_full = [Space::Takes, Space::Keeps, Space::Frees].map(|space| is_full_for(&log, space));
+        assert_eq!(is_full, [true, false, false]);
+        assert!(log.reserve(1) && is_full_for(&log, Space::Keeps));
         assert!(log.reserve(RESERVE_BYTES as usize - 1));
         log.write(Vec::new());
         assert!(log.reserve_commands([available].into_iter()));
@@ -428,10 +432,10 @@ mod tests {
             let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
             let voters: Vec<u64> = (1..=count).collect();
             log.note_full_followers(&voters, |id| id == 9);
-            assert!(!log.is_full_for(|| Space::Takes), "a learner does not count");
+            assert!(!is_full_for(&log, Space::Takes), "a learner does not count");
             for full in 1..count {
                 log.note_full_followers(&voters, |id| id <= full);
-                assert_eq!(log.is_full_for(|| Space::Takes), full > tolerated, "{full} of {count}");
+                assert_eq!(is_full_for(&log, Space::Takes), full > tolerated, "{full} of {count}");
             }
         }
     }

@@ -2,11 +2,12 @@
 //!
 //! The transport carries a call and its response as opaque bytes. `messages` serves the calls.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_cluster::status::Positions;
 use raftkv_transport::Peers;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -23,6 +24,8 @@ pub enum Call {
     Lags,
     /// Asks any member for its position in the log.
     Position,
+    /// Asks any member for its health report.
+    Health,
     /// Exchanges integrity reports with any member.
     Integrity(IntegrityReport),
 }
@@ -32,9 +35,14 @@ pub fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("calls and their responses are serializable").into()
 }
 
-/// Asks these members for their positions in parallel. Returns those that arrive within `limit`.
-pub fn ask_positions(peers: &dyn Peers, members: &[u64], limit: Duration) -> impl Future<Output = Positions> + use<> {
-    let call = to_json(&Call::Position);
+/// Sends a call to these members in parallel. Returns the responses that arrive within `limit`.
+pub fn ask_members<T: DeserializeOwned>(
+    peers: &dyn Peers,
+    members: &[u64],
+    call: &Call,
+    limit: Duration,
+) -> impl Future<Output = BTreeMap<u64, T>> + use<T> {
+    let call = to_json(call);
     let mut requests = Vec::new();
     for &id in members {
         let response = timeout(limit, peers.call(id, call.clone()));
@@ -42,7 +50,7 @@ pub fn ask_positions(peers: &dyn Peers, members: &[u64], limit: Duration) -> imp
     }
 
     async move {
-        let mut responses = Positions::new();
+        let mut responses = BTreeMap::new();
         for (id, request) in requests {
             // The three results are those of the task, the timeout and the call.
             if let Ok(Ok(Ok(body))) = request.await

@@ -14,7 +14,7 @@
 //!   receiving a snapshot. Only the leader sees this.
 //! - *Healthy*: it can store new entries. Only the leader can tell, see [`PeerTable::health`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use raft::eraftpb::Message;
 use raftkv_cluster::status::MemberHealth;
@@ -23,14 +23,16 @@ use raftkv_transport::Health;
 use super::members::Members;
 use crate::core::{Core, raft_rs};
 
-/// Election timeouts without a new entry after which a member that lacks entries is stuck.
-const STUCK_TIMEOUTS: u64 = 3;
+/// A member is stuck if it lacks an entry that was committed this many election timeouts ago.
+const STUCK_TIMEOUTS: u64 = 5;
 
 /// One row per member, including this one, which is always up.
 pub struct PeerTable {
     id: u64,
     timeout_ticks: u64,
     rows: BTreeMap<u64, Peer>,
+    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`] under this leader, oldest first.
+    commits: VecDeque<u64>,
 }
 
 /// What is known about one member.
@@ -56,8 +58,8 @@ pub struct Peer {
     /// The last tick at which it was up, or else its first tick under the current leader.
     last_up_at: Option<u64>,
     stall: Option<Stall>,
-    /// Like `stall`, but only an entry that the member has stored ends it, and no snapshot transfer.
-    lag: Option<Stall>,
+    /// The last index that it has stored. Only the leader knows it.
+    matched: Option<u64>,
 }
 
 /// The last index of a live member that lacks entries, and the tick at which it got there.
@@ -67,16 +69,9 @@ struct Stall {
     since: u64,
 }
 
-impl Stall {
-    /// Returns the stall of a member at index `reached`, which continues `last` if that is the same.
-    fn at(reached: u64, last: Option<Stall>, now: u64) -> Stall {
-        last.filter(|last| last.reached == reached).unwrap_or(Stall { reached, since: now })
-    }
-}
-
 impl PeerTable {
     pub fn new(id: u64, timeout_ticks: u64) -> Self {
-        PeerTable { id, timeout_ticks, rows: BTreeMap::new() }
+        PeerTable { id, timeout_ticks, rows: BTreeMap::new(), commits: VecDeque::new() }
     }
 
     pub fn get(&self, id: u64) -> Peer {
@@ -107,11 +102,17 @@ impl PeerTable {
             MemberHealth::HungDisk
         } else if peer.health.is_full {
             MemberHealth::FullDisk
-        } else if peer.lag.is_some_and(|lag| now - lag.since >= STUCK_TIMEOUTS * self.timeout_ticks) {
+        } else if peer.matched.is_some_and(|matched| matched < self.overdue_index()) {
             MemberHealth::Stuck
         } else {
             MemberHealth::Healthy
         }
+    }
+
+    /// Returns the index that each member should have stored by now.
+    fn overdue_index(&self) -> u64 {
+        let is_complete = self.commits.len() as u64 > STUCK_TIMEOUTS * self.timeout_ticks;
+        if is_complete { self.commits[0] } else { 0 }
     }
 
     /// Returns those of `ids` that cannot store new entries, each with the reason.
@@ -164,6 +165,11 @@ impl PeerTable {
     ///
     /// `published` is the index of the last entry that this node has passed to its state machine.
     pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
+        if self.commits.len() as u64 > STUCK_TIMEOUTS * self.timeout_ticks {
+            self.commits.pop_front();
+        }
+        self.commits.push_back(published);
+
         self.rows.retain(|id, _| !members.is_removed(*id));
         for id in members.iter().map(|member| member.id) {
             let is_up = self.is_up(id, now);
@@ -174,15 +180,16 @@ impl PeerTable {
 
             let should_advance = is_up && !core.is_sending_snapshot(id);
             let reached = core.reached(id).filter(|reached| should_advance && *reached < published);
-            peer.stall = reached.map(|reached| Stall::at(reached, peer.stall, now));
-            let matched = core.progress(id).map(|progress| progress.matched);
-            let matched = matched.filter(|matched| is_up && *matched < published);
-            peer.lag = matched.map(|matched| Stall::at(matched, peer.lag, now));
+            peer.stall = reached.map(|reached| {
+                peer.stall.filter(|stall| stall.reached == reached).unwrap_or(Stall { reached, since: now })
+            });
+            peer.matched = core.progress(id).map(|progress| progress.matched);
         }
     }
 
-    /// Restarts [`PeerTable::down_ticks`] for all members.
+    /// Restarts [`PeerTable::down_ticks`] for all members. None counts as stuck at first.
     pub fn leader_changed(&mut self) {
+        self.commits.clear();
         for peer in self.rows.values_mut() {
             peer.last_up_at = None;
         }
@@ -198,8 +205,12 @@ impl PeerTable {
         self.row(id).health = health;
     }
 
-    pub fn note_append_response(&mut self, id: u64, now: u64) {
-        self.row(id).append_response_at = now;
+    pub fn note_append_response(&mut self, response: &Message, now: u64) {
+        let peer = self.row(response.from);
+        peer.append_response_at = now;
+        if !response.reject {
+            peer.matched = peer.matched.map(|matched| matched.max(response.index));
+        }
     }
 
     pub fn note_watchers(&mut self, id: u64, has_watchers: bool) {
@@ -300,18 +311,27 @@ mod tests {
     fn member_that_stores_nothing_is_unhealthy() {
         let mut table = PeerTable::new(1, 10);
         assert_eq!(table.unhealthy(&[1, 2], 0), [(2, MemberHealth::Unreachable)]);
-        for now in 1..=31 {
+        for now in 1..=51 {
             assert!(table.health(3, now - 1) != MemberHealth::Stuck, "at tick {now}");
             table.note_message(2, now);
             table.note_message(3, now);
             tick(&mut table, &[1, 2, 3], now);
             table.reset_stall(3);
         }
-        assert_eq!(table.unhealthy(&[1, 2, 3], 31), [(3, MemberHealth::Stuck)]);
+        assert_eq!(table.unhealthy(&[1, 2, 3], 51), [(3, MemberHealth::Stuck)]);
+
+        table.note_unreachable(3);
+        tick(&mut table, &[1, 2, 3], 51);
+        table.note_message(3, 51);
+        assert_eq!(table.health(3, 51), MemberHealth::Stuck, "a new stream changes nothing");
+        table.note_append_response(&Message { from: 3, index: 1, ..Message::default() }, 51);
+        assert_eq!(table.health(3, 51), MemberHealth::Stuck, "nor does a part of the entries");
+        table.note_append_response(&Message { from: 3, index: 2, ..Message::default() }, 51);
+        assert_eq!(table.health(3, 51), MemberHealth::Healthy, "the missing entries do");
 
         table.note_health(1, Health { is_hung: true, ..Health::default() });
         table.note_health(2, Health { is_full: true, ..Health::default() });
-        assert_eq!(table.unhealthy(&[1, 2], 31), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
+        assert_eq!(table.unhealthy(&[1, 2], 51), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
     }
 
     /// Otherwise a member would get a snapshot as soon as it returns.

@@ -324,7 +324,7 @@ impl<A: Send + 'static> Node<A> {
                 self.core.step(message);
             }
             MessageType::MsgAppendResponse => {
-                self.peer_table.note_append_response(message.from, self.now);
+                self.peer_table.note_append_response(&message, self.now);
                 self.peer_table.note_watchers(message.from, raft_rs::has_watchers_tag(&message));
                 self.core.step(message);
             }
@@ -415,6 +415,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Ok(Call::Lags) => channel::respond(reply, to_json(&self.lags())),
             Ok(Call::Position) => channel::respond(reply, to_json(&self.position())),
+            Ok(Call::Health) => channel::respond(reply, to_json(&self.health_report())),
             Ok(Call::Integrity(report)) => {
                 if !self.members.may_be_of_older_cluster(report.member) {
                     self.integrity.on_report(&report, &self.core, self.now);
@@ -467,7 +468,11 @@ impl<A: Send + 'static> Node<A> {
             return Err(rejection);
         }
         if !self.wal.reserve_commands(commands.iter().map(|(_, command)| command.len())) {
-            return Err(if self.wal.is_full() { Rejection::DiskFull } else { Rejection::Busy });
+            return Err(if self.wal.is_full() {
+                Rejection::DiskFull { member: self.settings.id }
+            } else {
+                Rejection::Busy
+            });
         }
         self.core.propose(Writes::pack(self.clock.stamp(), commands))?;
         self.commits.notifier.await_commit(self.core.last_index());

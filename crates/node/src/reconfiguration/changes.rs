@@ -537,7 +537,7 @@ impl Changes {
 
 /// Returns the unhealthy member for whose repair or removal the automatic promotion of `learner`
 /// waits. That is a voter, or the learner itself if its disk is at fault.
-fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: u64) -> Option<(u64, MemberHealth)> {
+pub fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: u64) -> Option<(u64, MemberHealth)> {
     if let health @ (MemberHealth::FullDisk | MemberHealth::HungDisk) = table.health(learner, now) {
         return Some((learner, health));
     }

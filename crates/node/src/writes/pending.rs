@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn late_response_leaves_later_attempt_open() {
         type Respond = fn(&mut Pending<()>, &[Proposed]);
-        let rejected: Respond = |pending, attempts| pending.rejected(&attempts[0], Rejection::DiskFull);
+        let rejected: Respond = |pending, attempts| pending.rejected(&attempts[0], Rejection::DiskFull { member: 1 });
         let not_proposed: Respond = |pending, attempts| pending.not_proposed(attempts);
         let lost: Respond = |pending, attempts| pending.lost(attempts);
         for respond in [rejected, not_proposed, lost] {
@@ -372,9 +372,9 @@ mod tests {
         let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, 5));
         pending.take(1, 99);
         pending.leader_changed();
-        pending.reject_waiting(Rejection::DiskFull);
+        pending.reject_waiting(Rejection::DiskFull { member: 1 });
         assert!(responses[0].try_recv().is_err(), "the first write may be in a log");
-        assert_eq!(responses[1].try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
+        assert_eq!(responses[1].try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
         assert_eq!(commands(&pending.take(9, 99)), [b"tried"]);
     }
 
@@ -471,7 +471,7 @@ mod tests {
                         pending.expire(now, Rejection::NoLeader);
                     }
                     10 => pending.leader_changed(),
-                    11 => pending.reject_waiting(Rejection::DiskFull),
+                    11 => pending.reject_waiting(Rejection::DiskFull { member: 1 }),
                     _ => {}
                 }
                 for (counter, mut client) in std::mem::take(&mut clients) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::{Rejection, RequestId, Writes};
+use raftkv_channels::{Rejection, RequestId, Responder, Writes};
 use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_transport::Peers;
 
@@ -52,6 +52,9 @@ pub struct Proposals<A> {
     /// Whether the leader's last response reported a hung disk. Writes that time out are then
     /// rejected with that reason.
     leader_hangs: bool,
+    /// The tick at which a write timed out, unless one has succeeded since. A new leader does not
+    /// reset it, because leaders may keep failing at their first large write.
+    pub timed_out_at: Option<u64>,
     /// After a failed attempt, nothing is proposed before this tick.
     not_before: u64,
     clock: Arc<Clock>,
@@ -68,6 +71,7 @@ impl<A> Proposals<A> {
             forwards: BTreeMap::new(),
             last_batch: 0,
             leader_hangs: false,
+            timed_out_at: None,
             batch_bytes_max,
             not_before: 0,
             clock,
@@ -153,7 +157,7 @@ impl<A> Proposals<A> {
             // The next iteration retries.
             self.pending.not_proposed(&batch);
             if wal.is_full() {
-                self.pending.reject_waiting(Rejection::DiskFull);
+                self.pending.reject_waiting(Rejection::DiskFull { member: self.id });
             }
             return false;
         }
@@ -206,10 +210,17 @@ impl<A> Proposals<A> {
             Rejection::Busy | Rejection::NoLeader | Rejection::Stopping | Rejection::DiskHung | Rejection::Diverged => {
                 self.pending.not_proposed(std::slice::from_ref(proposed))
             }
-            Rejection::DiskFull | Rejection::Behind | Rejection::NotUnderstood { .. } | Rejection::TooLarge => {
+            Rejection::DiskFull { .. } | Rejection::Behind | Rejection::NotUnderstood { .. } | Rejection::TooLarge => {
                 self.pending.rejected(proposed, rejection)
             }
         }
+    }
+
+    /// Removes a committed write, and returns the reply channel of its client if that still waits here.
+    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
+        let reply = self.pending.committed(request)?;
+        self.timed_out_at = None;
+        Some(reply)
     }
 
     /// Tells group commit how far the log is committed.
@@ -239,6 +250,9 @@ impl<A> Proposals<A> {
     pub fn expire(&mut self, now: u64, why: Rejection) {
         let why = if self.leader_hangs { Rejection::DiskHung } else { why };
         let Expired { rejected, unknown } = self.pending.expire(now, why);
+        if rejected + unknown > 0 {
+            self.timed_out_at = Some(now);
+        }
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
                 self.metrics.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);
@@ -299,7 +313,7 @@ mod tests {
             } else {
                 proposals.expire(5, Rejection::Busy);
             }
-            let reason = if is_full { Rejection::DiskFull } else { Rejection::Busy };
+            let reason = if is_full { Rejection::DiskFull { member: 1 } } else { Rejection::Busy };
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
         assert_eq!((core.status().last, proposals.pending.len()), (last, 0));
@@ -313,7 +327,7 @@ mod tests {
         let (reply, mut response) = oneshot::channel();
         proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
         propose(&mut proposals, &mut core, &mut wal, 0);
-        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
     }
 
     /// The first write has a format that the cluster does not use yet.

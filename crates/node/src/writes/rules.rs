@@ -34,7 +34,10 @@ impl Rules {
                 _ => Err(Rejection::NoLeader),
             };
         }
-        if wal.is_full_for(|| (self.space)(command)) { Err(Rejection::DiskFull) } else { Ok(()) }
+        match wal.lacks_space_for(core.status().id, || (self.space)(command)) {
+            Some(member) => Err(Rejection::DiskFull { member }),
+            None => Ok(()),
+        }
     }
 
     /// Whether an entry may free space: it has a command that does not grow the state.

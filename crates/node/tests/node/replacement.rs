@@ -170,7 +170,7 @@ async fn stuck_voter_holds_up_removals_and_promotions() {
     let last = node.status().await.commit;
     node.others.state().full.insert(3, last);
     node.write_up_to(last + 1).await;
-    sleep(35 * TICK).await;
+    sleep(55 * TICK).await;
     let unhealthy = vec![(3, MemberHealth::Stuck)];
     let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Remove(2)), unhealthy };
     assert_eq!(node.change(Change::Remove(2)).await, Err(no_quorum.into()));

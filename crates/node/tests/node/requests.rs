@@ -34,14 +34,14 @@ async fn forwarded_write_gets_correct_response() {
     use Outcome::*;
     let failed = |rejection| Err(Failure::Rejected(rejection));
     for (responses, expected) in [
-        (vec![Rejected(Rejection::DiskFull)], failed(Rejection::DiskFull)),
+        (vec![Rejected(Rejection::DiskFull { member: 1 })], failed(Rejection::DiskFull { member: 1 })),
         (vec![Rejected(Rejection::NoLeader), Rejected(Rejection::Behind)], failed(Rejection::Behind)),
         // The leader prepares its next log file.
         (vec![Rejected(Rejection::Busy), Rejected(Rejection::Busy), Appended], Err(Failure::Unknown)),
         // The leader is up, but the request times out.
         (vec![Rejected(Rejection::Stopping)], failed(Rejection::Busy)),
         // The first attempt may have reached a log.
-        (vec![Lost, Rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
+        (vec![Lost, Rejected(Rejection::DiskFull { member: 1 })], Err(Failure::Unknown)),
         (vec![Appended], Err(Failure::Unknown)),
     ] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -119,7 +119,8 @@ impl Leader {
         }
         match choice {
             0..=5 => Outcome::Rejected(
-                [NoLeader, Stopping, Busy, DiskFull, DiskHung, NotUnderstood { member: 3 }][usize::from(choice)],
+                [NoLeader, Stopping, Busy, DiskFull { member: 2 }, DiskHung, NotUnderstood { member: 3 }]
+                    [usize::from(choice)],
             ),
             6 | 7 => Outcome::Lost,
             _ => Outcome::Appended,
@@ -254,7 +255,7 @@ async fn full_disk_transfers_leadership() {
         drop(write().await);
     }
     node.leadership(|leader| leader != 1).await;
-    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull)));
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
     node.disk.set_capacity(None);
     sleep(Duration::from_secs(3)).await;
     node.lead().await;
@@ -272,11 +273,11 @@ async fn waiting_writes_are_rejected_on_full_disk() {
     let write = || node.handle.write(Bytes::from(vec![7; 40 << 10]));
     let start = Instant::now();
     assert!(write().await.is_ok() && write().await.is_ok());
-    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull)));
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
     assert!(start.elapsed() < 10 * TICK, "{:?}", start.elapsed());
     let request = RequestId { node: 2, boot: 1, counter: 1 };
     let forwarded = node.forward_writes(vec![(request, Bytes::from_static(b"x"))]);
-    assert_eq!(forwarded.await, [(1, Rejection::DiskFull)]);
+    assert_eq!(forwarded.await, [(1, Rejection::DiskFull { member: 1 })]);
 }
 
 /// Another follower's exit says nothing about the leader.

@@ -297,7 +297,7 @@ async fn deletion_frees_space_on_full_disk() {
     node.lead().await;
     let kept = node.handle.read_stale(|state| state.kept.len());
     assert!(kept > 2, "{kept} writes fit on the disk");
-    assert_eq!(node.handle.write(keep()).await, Err(Failure::Rejected(Rejection::DiskFull)));
+    assert_eq!(node.handle.write(keep()).await, Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
     node.handle.write(Bytes::from_static(b"free")).await.unwrap();
     sleep(30 * TICK).await;
     let NodeStatus { wal, snapshot, commit, .. } = node.status().await;

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::info;
 
-use super::error::DISK_FULL;
 use super::retry::{Proposed, Retry};
 use super::{Caller, Error, Outcome, Session};
 use crate::command::{Block, Command, Envelope, KeyRange, Op, quote_key};
@@ -252,7 +251,7 @@ impl Session<'_> {
                     CommandResult { result: Err(error), .. } => Error::Apply(*error),
                 },
                 // Only the first script of a batch gets this error. The others run again.
-                Err(DISK_FULL) if position > 0 && matches!(command, Command::Script(_)) => continue,
+                Err(error) if error.is_disk_full() && position > 0 && matches!(command, Command::Script(_)) => continue,
                 Err(error) => *error,
             };
             let outcome = match error.outcome() {
@@ -465,7 +464,7 @@ mod tests {
             pipeline.push(vec![increment()]);
             let deleted = member.serve(pipeline.next(), |member, request| match request {
                 Request::Write { command, reply } if Envelope::decode(&command).unwrap().space() != accepted => {
-                    reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();
+                    reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: 1 }))).unwrap();
                 }
                 other => member.commit(other),
             });

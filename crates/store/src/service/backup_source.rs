@@ -8,6 +8,8 @@ use std::io;
 
 use bytes::Bytes;
 use raftkv_log::ClusterId;
+use raftkv_log::internal;
+use raftkv_log::verdict::Problem;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -35,6 +37,11 @@ impl BackupSource {
     /// Returns the ID of this member.
     pub fn member(&self) -> u64 {
         self.0.id()
+    }
+
+    /// Replaces the problems of the backups in this member's health report.
+    pub fn report_problems(&self, problems: Vec<Problem>) {
+        internal::report_problems(&self.0.log, "backups", problems);
     }
 
     /// Returns the cluster ID, unless this member has just started and does not know it yet.

@@ -10,10 +10,6 @@ use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RAN
 use crate::moment::Time;
 use crate::state::{ApplyError, OldestMoment};
 
-/// The log's disk is full. Unlike the log's other rejections, this leaves reads and deletions
-/// working.
-pub(super) const DISK_FULL: Error = Error::NotApplied(Rejection::DiskFull);
-
 /// Why a read or a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -93,6 +89,12 @@ impl From<OverBudget> for Error {
 }
 
 impl Error {
+    /// Whether a disk is full. Unlike the log's other rejections, this leaves reads and deletions
+    /// working.
+    pub(super) fn is_disk_full(self) -> bool {
+        matches!(self, Error::NotApplied(Rejection::DiskFull { .. }))
+    }
+
     /// Returns whether the request may have been applied, and if not, whose fault that is.
     pub fn outcome(&self) -> Outcome {
         use ApplyError::{NoSpace, TooManyLargeResults, TooManyResults};

@@ -13,7 +13,7 @@
 
 use raftkv_log::Applied;
 
-use super::error::{DISK_FULL, Error};
+use super::error::Error;
 use crate::command::Envelope;
 use crate::state::Results;
 
@@ -36,7 +36,9 @@ impl Retry {
             Ok(applied) if position >= applied.output.len() => Some(Retry::Long),
             // An envelope takes space if any of its commands does. A command with another effect on
             // space may be accepted alone.
-            Err(DISK_FULL) if envelope.commands[position].space() != envelope.space() => Some(Retry::Separately),
+            Err(error) if error.is_disk_full() && envelope.commands[position].space() != envelope.space() => {
+                Some(Retry::Separately)
+            }
             Ok(_) | Err(_) => None,
         }
     }

@@ -17,6 +17,7 @@ pub mod discovery;
 pub mod metrics;
 pub mod settings;
 pub mod status;
+pub mod verdict;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -186,6 +186,10 @@ pub struct Lag {
     pub entries: u64,
     /// Whether the member can store new entries.
     pub health: MemberHealth,
+    /// False for a learner.
+    pub votes: bool,
+    /// Whether the leader is sending it a snapshot.
+    pub is_receiving_snapshot: bool,
 }
 
 impl Lag {
@@ -207,8 +211,8 @@ pub enum MemberHealth {
     HungDisk,
     /// Its disk is full.
     FullDisk,
-    /// It lacks committed entries, and has stored none for three election timeouts. It may be
-    /// receiving a snapshot.
+    /// It lacks entries that were committed five election timeouts ago. It may be receiving a
+    /// snapshot.
     Stuck,
 }
 
@@ -233,7 +237,7 @@ impl fmt::Display for MemberHealth {
             MemberHealth::Unreachable => "does not respond",
             MemberHealth::HungDisk => "has a hung disk",
             MemberHealth::FullDisk => "has a full disk",
-            MemberHealth::Stuck => "is behind, and stores no new entries",
+            MemberHealth::Stuck => "is far behind the leader",
         })
     }
 }
@@ -260,8 +264,6 @@ pub struct Position {
     pub log_terms: Vec<LogPosition>,
     /// The last round-trip time to its leader.
     pub round_trip_seconds: Option<f64>,
-    /// The members that a leader has heard from within the last election timeout.
-    pub followers: Vec<u64>,
     /// The largest state that its memory can hold now, from
     /// `raftkv_log::internal::Memory::report_capacity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -343,6 +345,9 @@ pub struct PeerStatus {
     pub snapshot: Option<SnapshotProgress>,
     /// The most recent connection error.
     pub last_error: Option<String>,
+    /// Whether the stream is closed because one side has rejected the other.
+    #[serde(skip)]
+    pub is_rejected: bool,
     /// The fingerprints in the last probe. [`MemberStatus::secrets`] reports them.
     #[serde(skip)]
     pub secrets: Vec<String>,

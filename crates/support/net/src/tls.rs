@@ -96,6 +96,12 @@ impl Tls {
                     encrypted.watch_trust(credentials, Remote::Member);
                     return Ok(Connection::dialed(Secured(encrypted)));
                 }
+                // The kernel accepts connections for a frozen process. That is no fault of TLS.
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    let why = "the port is open, but no response arrives; the process may be frozen, or the link \
+                               may lose large packets";
+                    return Err(DialError::Connect(io::Error::new(error.kind(), why)));
+                }
                 Err(error) if !raftkv_tls::is_plain_server(&error) => return Err(DialError::Handshake(error)),
                 Err(_) if self.allows_plain => {}
                 Err(_) => {
@@ -127,7 +133,7 @@ impl Tls {
 /// Why there is no connection to another member.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// The TCP connection failed.
+    /// The TCP connection failed, or nothing arrived on it.
     #[error(transparent)]
     Connect(io::Error),
     /// A process listens at the address, but has not proved to be a member.

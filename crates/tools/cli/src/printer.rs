@@ -5,8 +5,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use comfy_table::Table;
 use comfy_table::presets::ASCII_FULL_CONDENSED;
+use comfy_table::{ContentArrangement, Table};
 use raftkv_client::{Entry, Event, Field, Found};
 use serde_json::{Value, json};
 
@@ -38,6 +38,8 @@ pub struct Printer {
     out: Box<dyn Write>,
     /// The rows since the last flush. Column widths depend on all of them.
     table: Option<Table>,
+    /// The width at which a table wraps its cells, if any.
+    table_width: Option<u16>,
 }
 
 /// Escapes control characters other than `kept`, which a terminal would interpret.
@@ -67,12 +69,18 @@ pub fn escape_line(bytes: &[u8]) -> String {
 
 impl Printer {
     pub fn new(output: Output) -> Self {
-        Printer { output, is_terminal: io::stdout().is_terminal(), out: Box::new(io::stdout().lock()), table: None }
+        Printer {
+            output,
+            is_terminal: io::stdout().is_terminal(),
+            out: Box::new(io::stdout().lock()),
+            table: None,
+            table_width: None,
+        }
     }
 
     #[cfg(test)]
     pub fn with_writer(output: Output, out: impl Write + 'static) -> Self {
-        Printer { output, is_terminal: false, out: Box::new(out), table: None }
+        Printer { output, is_terminal: false, out: Box::new(out), table: None, table_width: None }
     }
 
     pub fn output(&self) -> Output {
@@ -124,6 +132,16 @@ impl Printer {
             Output::Plain => writeln!(self.out, "{plain}")?,
         }
         Ok(())
+    }
+
+    /// Prints text for people, with control characters escaped.
+    pub fn line(&mut self, text: &str) -> Result<()> {
+        ignore_closed_pipe(writeln!(self.out, "{}", escape(text.as_bytes(), &['\n'])))
+    }
+
+    /// Makes tables wrap their cells, so that no line has more than `chars` characters.
+    pub fn limit_table_width(&mut self, chars: u16) {
+        self.table_width = Some(chars);
     }
 
     /// Prints the value of one key, as raw bytes unless stdout is a terminal.
@@ -180,7 +198,10 @@ impl Printer {
 
     /// Prints the pending table, if any, and flushes stdout.
     pub fn flush(&mut self) -> Result<()> {
-        if let Some(table) = self.table.take() {
+        if let Some(mut table) = self.table.take() {
+            if let Some(width) = self.table_width {
+                table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+            }
             ignore_closed_pipe(writeln!(self.out, "{table}"))?;
         }
         ignore_closed_pipe(self.out.flush())

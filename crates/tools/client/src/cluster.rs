@@ -120,6 +120,28 @@ impl Client {
         self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
     }
 
+    /// Returns the health of the cluster as one member sees it, as `GET /v1/verdict` does.
+    ///
+    /// # Errors
+    ///
+    /// The [common errors](Error#common-errors), without a retry or a failover.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `endpoint` is an index into [`Client::endpoints`].
+    pub async fn verdict_at(&self, endpoint: usize) -> Result<Value, Error> {
+        self.send_to(endpoint, Request::new(Method::GET, "/v1/verdict")).await?.json()
+    }
+
+    /// Like [`Client::verdict_at`], from any member that responds.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn verdict(&self) -> Result<Value, Error> {
+        self.send(Request::new(Method::GET, "/v1/verdict")).await?.json()
+    }
+
     /// Returns the version of raftkv at one endpoint, such as `0.3.0`.
     ///
     /// # Errors

@@ -427,6 +427,7 @@ impl Peer {
             queued_bytes,
             snapshot: self.snapshots.progress(),
             last_error: health.last_error.clone(),
+            is_rejected: matches!(health.stream, Some(StreamState::TlsFailed | StreamState::Rejected(_))),
             secrets: health.secrets.clone(),
         }
     }

@@ -35,7 +35,7 @@ fn every_http_route_has_an_access_rule() {
         "GET /v1/auth",
         "POST /v1/auth/tokens",
     ];
-    const ANY_USER: [&str; 8] = [
+    const ANY_USER: [&str; 9] = [
         "DELETE /v1/auth/tokens",
         "GET /status",
         "GET /v1/discovery",
@@ -43,6 +43,7 @@ fn every_http_route_has_an_access_rule() {
         "GET /v1/members/1",
         "GET /v1/openapi.json",
         "GET /v1/positions",
+        "GET /v1/verdict",
         "POST /v1/leases",
     ];
     let secured = start();

@@ -43,7 +43,7 @@ use self::full_backups::FullBackups;
 use self::leader::{Leader, warn_if_not_discarded};
 use self::poller::{Flag, Poller};
 use self::writer::Writer;
-use super::status::{BackupStatus, FailedAttempt, LOG_LACKS_SPACE, Record};
+use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::Tokens;
 use crate::storage::room::Space;
@@ -244,7 +244,9 @@ impl Scheduler {
                 record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
             }
             let status = self.schedule.status(&self.source, record);
-            self.metrics.show(BackupStatus { log_lacks_space: self.log_lacks_space.is_set(), ..status });
+            let status = BackupStatus { log_lacks_space: self.log_lacks_space.is_set(), ..status };
+            self.source.report_problems(status.problems(self.source.member()));
+            self.metrics.show(status);
         }
     }
 
@@ -259,7 +261,8 @@ impl Scheduler {
                 Ok(true) if self.log_lacks_space.is_set() => {}
                 Ok(true) => {
                     self.log_lacks_space.set();
-                    warn!(directory = %path.display(), "{LOG_LACKS_SPACE}");
+                    warn!(directory = %path.display(), "the log is short of space, and backups share its disk; free some space, or move the backups \
+ to another disk");
                 }
                 Err(error) => debug!(%error, "cannot check the space for the log; the next backup reports why"),
             }

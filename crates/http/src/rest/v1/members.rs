@@ -37,6 +37,13 @@ pub async fn positions(request: Request<'_>) -> HandlerResult {
     Ok(Success::json(header, &json!({ "positions": value })))
 }
 
+/// Reports the health of the cluster. A problem is part of the body, not an HTTP error.
+pub async fn verdict(request: Request<'_>) -> HandlerResult {
+    request.reject_unused()?;
+    let Revisioned { header, value } = request.kv.verdict().await.map_err(ApiError::read)?;
+    Ok(Success::json(header, &value))
+}
+
 /// Responds once all members have checked their memory and files. Corruption is reported in the
 /// body, not as an HTTP error.
 pub async fn verify(request: Request<'_>) -> HandlerResult {

@@ -46,6 +46,7 @@ const ROUTES: &[Route] = &[
     route("members/", None, Operation::Members, |request, rest| Box::pin(members::respond(request, rest))),
     route("discovery", Some("GET"), Operation::Members, |request, _| Box::pin(members::discover(request))),
     route("positions", Some("GET"), Operation::Status, |request, _| Box::pin(members::positions(request))),
+    route("verdict", Some("GET"), Operation::Status, |request, _| Box::pin(members::verdict(request))),
     route("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
     route("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
     route("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),

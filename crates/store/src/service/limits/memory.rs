@@ -8,7 +8,8 @@
 
 use std::time::Duration;
 
-use raftkv_log::internal::Memory;
+use raftkv_log::internal::{Memory, report_problems};
+use raftkv_log::verdict::{Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -77,6 +78,14 @@ impl MemoryStatus {
             ("overhead", self.overhead_bytes),
         ]
     }
+
+    fn problem(&self, id: u64) -> Option<Problem> {
+        self.is_nearly_exhausted.then(|| {
+            let cause = format!("the memory of member {id} is nearly exhausted");
+            let action = "run `raftkv status` at that member to see what uses it, or give it more memory";
+            Problem::new(ProblemKind::MemoryHigh, Some(id), cause, action)
+        })
+    }
 }
 
 impl Service {
@@ -96,6 +105,7 @@ impl Service {
     pub fn report_memory(&self, status: MemoryStatus, size_bytes_max: u64) {
         *self.memory.lock() = Some(status);
         Memory(&self.log).report_capacity(size_bytes_max);
+        report_problems(&self.log, "memory", Vec::from_iter(status.problem(self.id())));
     }
 
     /// Returns the last measurement. An embedded member has none.

@@ -308,7 +308,6 @@ mod tests {
             applied,
             log_terms: Vec::new(),
             round_trip_seconds: None,
-            followers: Vec::new(),
             capacity_bytes,
         };
         for (other, member, bytes) in [

@@ -5,6 +5,7 @@
 
 use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
+use raftkv_log::verdict::HealthReports;
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal};
 
 use super::shared_call::SharedCall;
@@ -17,6 +18,7 @@ use crate::state::Requirement;
 pub(crate) struct PeerReports {
     lags: SharedCall<Option<Lags>>,
     positions: SharedCall<std::result::Result<Positions, Rejection>>,
+    pub(super) health: SharedCall<std::result::Result<HealthReports, Rejection>>,
 }
 
 /// A member in a list.

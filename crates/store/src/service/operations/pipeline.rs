@@ -20,7 +20,6 @@ use raftkv_log::Space;
 
 use super::writes::{is_read_only, txn_command, txn_result};
 use crate::command::{Block, Command, Envelope, size_bytes};
-use crate::service::error::DISK_FULL;
 use crate::service::limits::quota::Reservation;
 use crate::service::retry::{Proposed, Retry};
 use crate::service::{Consistency, Error, Session, TxnContext};
@@ -223,7 +222,7 @@ impl<'a> Pipeline<'a> {
     fn record_error(&mut self, error: Error) {
         if error == Error::Unknown {
             self.failure = Some(PipelineError::Skipped);
-        } else if error == DISK_FULL {
+        } else if error.is_disk_full() {
             self.is_disk_full = true;
         } else if let Error::NotApplied(_) = error {
             self.failure = Some(error.into());
@@ -394,7 +393,7 @@ mod tests {
     fn full_disk(member: &Member, request: Request<crate::state::Results>) {
         match request {
             Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
-                reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();
+                reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: 1 }))).unwrap();
             }
             other => member.commit(other),
         }
@@ -408,7 +407,7 @@ mod tests {
         let ops = vec![get(), put(b"a"), get(), delete, get(), put(b"b"), get()];
         let values = run(&mut member, ops, full_disk);
         let old = Ok(Some(b'o'));
-        let full = Err(DISK_FULL.into());
+        let full = Err(Error::NotApplied(Rejection::DiskFull { member: 1 }).into());
         assert_eq!(values.await, [old, full, old, Ok(None), Ok(None), full, Ok(None)]);
     }
 
@@ -424,7 +423,10 @@ mod tests {
             txn.run(Block { then: vec![ops[nth].clone()], ..Block::default() }).is_ok()
         });
         // The read has no result yet, so the caller runs it again.
-        assert_eq!(member.serve(scripts, full_disk).await, [Ok(true), Err(DISK_FULL.into())]);
+        assert_eq!(
+            member.serve(scripts, full_disk).await,
+            [Ok(true), Err(Error::NotApplied(Rejection::DiskFull { member: 1 }).into())]
+        );
     }
 
     /// The append needs a long envelope, and each list exceeds even its work limit.

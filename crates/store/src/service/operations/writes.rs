@@ -348,7 +348,7 @@ fn is_lack_of_space(error: Error) -> bool {
         Error::StoreFull
             | Error::MemoryFull { .. }
             | Error::DeletionTooLarge { .. }
-            | Error::NotApplied(Rejection::DiskFull)
+            | Error::NotApplied(Rejection::DiskFull { .. })
             | Error::Apply(ApplyError::TooManyResults)
     )
 }

@@ -171,7 +171,7 @@ impl ApiError {
             Rejection::NoLeader => "try again, or read keys from this member's own state with ?consistency=stale",
             Rejection::Diverged => "try another member",
             Rejection::Busy
-            | Rejection::DiskFull
+            | Rejection::DiskFull { .. }
             | Rejection::DiskHung
             | Rejection::Behind
             | Rejection::NotUnderstood { .. }
@@ -232,11 +232,7 @@ fn write_hint(rejection: Rejection) -> &'static str {
     match rejection {
         Rejection::NoLeader | Rejection::Busy => "; try again",
         Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung => "; try another member",
-        Rejection::DiskFull => {
-            "; reads and deletes still work. `raftkv status` tells if backups share the disk. Free some space, or \
-             delete keys, then send POST /v1/compact?revision=N with the revision of the last delete: the history \
-             keeps deleted values until then"
-        }
+        Rejection::DiskFull { .. } => "; free space there, or try another member. `raftkv status` checks all disks",
         Rejection::NotUnderstood { .. } | Rejection::TooLarge => "",
     }
 }
@@ -286,7 +282,7 @@ fn status(error: store::Error) -> StatusCode {
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
-        store::Error::NotApplied(Rejection::DiskFull)
+        store::Error::NotApplied(Rejection::DiskFull { .. })
         | store::Error::StoreFull
         | store::Error::MemoryFull { .. }
         | store::Error::DeletionTooLarge { .. } => StatusCode::INSUFFICIENT_STORAGE,
@@ -307,9 +303,11 @@ mod tests {
 
     #[test]
     fn write_without_space_states_its_outcome_once() {
-        for error in
-            [ApplyError::NoSpace.into(), store::Error::StoreFull, store::Error::NotApplied(Rejection::DiskFull)]
-        {
+        for error in [
+            ApplyError::NoSpace.into(),
+            store::Error::StoreFull,
+            store::Error::NotApplied(Rejection::DiskFull { member: 1 }),
+        ] {
             let reason = ApiError::write_failed(error).reason;
             assert!(reason.starts_with("not applied: "), "{reason}");
             assert_eq!(reason.matches("not applied").count(), 1, "{reason}");

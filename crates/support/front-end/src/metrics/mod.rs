@@ -7,16 +7,19 @@ mod grpc;
 mod process;
 mod requests;
 mod series;
+mod verdict;
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raftkv_log::metrics::{self as log, add};
+use raftkv_log::verdict::Verdict;
 use raftkv_net::PlainConnections;
 use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
@@ -43,6 +46,8 @@ pub struct Metrics {
     pub plain_connections: PlainConnections,
     certificate_expiry: Labeled,
     pub redis_connections: Gauge,
+    /// The last verdict, which is a few seconds old.
+    pub verdict: Mutex<Option<Verdict>>,
 }
 
 impl Metrics {
@@ -76,6 +81,7 @@ impl Metrics {
                 "Unix time at which a certificate in use ends",
             ),
             redis_connections: add(to, "redis_connections", "Open Redis connections"),
+            verdict: Mutex::default(),
             registry,
         }
     }
@@ -114,6 +120,7 @@ pub fn scrape(api: &Api) -> String {
     gauge(to, "client_memory_limit_bytes", "The value of --client-memory-bytes", budget.bytes_max());
     counter(to, "client_evictions", "Connections closed because clients used too much memory", budget.evictions());
     sample_service(to, &api.service);
+    verdict::sample(to, api.metrics.verdict.lock().as_ref());
     api.metrics.encode() + &to_text_format(&sampled)
 }
 

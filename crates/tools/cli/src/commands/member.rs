@@ -5,8 +5,10 @@ use raftkv_base::counted;
 use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
 use raftkv_log::status::MemberHealth;
+use raftkv_log::verdict::tolerated_failures;
 use serde_json::json;
 
+use super::status::parse_verdict;
 use super::{Group, Output, Printer, Request, Result};
 use crate::confirm::Confirmation;
 use crate::error::warn;
@@ -93,7 +95,9 @@ impl Request for Group<Command> {
 
 /// Asks the operator if the cluster would tolerate fewer failures without member `id`.
 async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) -> Result<()> {
-    let mut members = client.members().await?;
+    // Without a quorum, this fails as the removal would.
+    client.members().await?;
+    let mut members = parse_verdict(&client.verdict().await?)?.members;
     let before = tolerated_failures(&members);
     members.retain(|member| member.id != id);
     let after = tolerated_failures(&members);
@@ -103,17 +107,6 @@ async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) 
     let before = counted(before, "failure");
     warn(format_args!("the cluster tolerates {before} now, but {after} without member {id}"));
     confirmation.ask("the removal")
-}
-
-/// Returns how many more voters may fail. Without the leader's report, a connection is enough.
-fn tolerated_failures(members: &[Listed]) -> usize {
-    let voters = Vec::from_iter(members.iter().filter(|member| member.votes));
-    let is_healthy = |member: &Listed| match &member.health {
-        Some(name) => name == MemberHealth::Healthy.name(),
-        None => member.up != Some(false),
-    };
-    let healthy = voters.iter().filter(|voter| is_healthy(voter)).count();
-    healthy.saturating_sub(voters.len() / 2 + 1)
 }
 
 /// Returns a client URL that a new member at `peer_url` can reach. It has the scheme of the

@@ -19,7 +19,6 @@ use tracing::warn;
 use super::batch::{self, Body, Submission};
 use super::context::{Effects, RunLimits};
 use crate::command::{Claim, Command, Compare, OPS_MAX, Script, hash};
-use crate::service::error::DISK_FULL;
 use crate::service::operations::writes::ENCODED_BYTES_MAX;
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
 
@@ -300,7 +299,7 @@ impl Queue {
                 self.finish(owners, results.into_iter().map(|done| done.result.map(drop).map_err(Error::Apply)));
             }
             // The later scripts run again, because they may only read or delete.
-            Err(DISK_FULL) => self.finish(owners, [Err(DISK_FULL)]),
+            Err(error) if error.is_disk_full() => self.finish(owners, [Err(error)]),
             // Scripts that a retry has removed from the envelope were not applied, and run again.
             Err(Error::Unknown) => self.finish(owners, vec![Err(Error::Unknown); envelope.commands.len()]),
             Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),

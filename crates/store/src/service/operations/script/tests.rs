@@ -148,7 +148,7 @@ async fn unknown_retry_affects_only_the_retried_script() {
         context.run(Block { then, ..Block::default() }).unwrap();
     });
     let increments = run_as(&service, "", 1, |context, _| increment(context, b'b'));
-    let mut failures = [Failure::Rejected(crate::Rejection::DiskFull), Failure::Unknown].into_iter();
+    let mut failures = [Failure::Rejected(crate::Rejection::DiskFull { member: 1 }), Failure::Unknown].into_iter();
     let results = member.serve(join(deletes, increments), |member, request| match (failures.next(), request) {
         (Some(failure), Request::Write { reply, .. }) => reply.send(Err(failure)).unwrap(),
         (_, request) => member.commit(request),

@@ -1,0 +1,77 @@
+//! Serves the cluster's verdict, and adds the problems of the store to it.
+
+use std::time::Duration;
+
+use raftkv_log::internal;
+use raftkv_log::verdict::{Problem, ProblemKind, Verdict};
+use tokio::time::sleep;
+
+use crate::service::limits::quota::Limit;
+use crate::service::{Error, Result, Service, Session};
+use crate::settings::{QUOTA_BYTES, format_bytes};
+use crate::state::Requirement;
+
+/// The share of the quota from which the store counts as filling.
+const FILLING_PERCENT: u64 = 90;
+
+/// The pause between two verdicts for the metrics.
+const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Session<'_> {
+    /// Returns the health of the cluster, as far as this member can see. It needs no quorum, and
+    /// waits up to 2 s for members that do not respond.
+    pub async fn verdict(&self) -> Result<Verdict> {
+        self.authorize(Requirement::User).await?;
+        self.now(self.service.verdict().await).split()
+    }
+}
+
+impl Service {
+    /// Like [`Session::verdict`], without a permission check.
+    pub async fn verdict(&self) -> std::result::Result<Verdict, Error> {
+        let log = self.log.clone();
+        let reports = self.peer_reports.health.run(async move { internal::health_reports(&log).await }).await;
+        let mut reports = reports.map_err(Error::NotApplied)?;
+        let own = reports.get_mut(&self.id).expect("a member always has its own report");
+        own.problems.extend(self.quota_problem());
+        Ok(Verdict::new(self.id, &self.node_status().await?.members, &reports))
+    }
+
+    /// Passes a new verdict to `show` every few seconds, or `None` if the node does not respond.
+    pub async fn follow_verdict(self, show: impl Fn(Option<Verdict>)) {
+        loop {
+            sleep(METRICS_INTERVAL).await;
+            show(self.verdict().await.ok());
+        }
+    }
+
+    fn quota_problem(&self) -> Option<Problem> {
+        let (alarm, size_bytes) = self.log.read_stale(|store| (store.alarm(), store.size_bytes()));
+        if let Some(member) = alarm {
+            let cause = "an operator has raised the NOSPACE alarm, so the store rejects new values";
+            return Some(Problem::new(ProblemKind::StoreFull, Some(member), cause, "run `etcdctl alarm disarm`"));
+        }
+
+        let limit = self.quota.limit(&self.log);
+        let Limit { bytes, capped_by } = limit;
+        let capped_by = capped_by.or_else(|| self.log.read_settings(|settings| settings.capped_by(QUOTA_BYTES)));
+        let (quota, remedy) = match capped_by {
+            Some(id) => (
+                format!("the {} that the memory of member {id} holds", format_bytes(bytes)),
+                "give that member more memory",
+            ),
+            None => (format!("its quota of {}", format_bytes(bytes)), "raise --quota-bytes"),
+        };
+        let action = format!("delete keys and run `raftkv compact 0s`, or {remedy}");
+        let percent = size_bytes.saturating_mul(100) / bytes.max(1);
+        if limit.is_reached(size_bytes) {
+            let cause = format!("the store is full, and rejects new values: it has reached {quota}");
+            Some(Problem::new(ProblemKind::StoreFull, capped_by, cause, action))
+        } else if percent >= FILLING_PERCENT {
+            let cause = format!("the store uses {percent}% of {quota}");
+            Some(Problem::new(ProblemKind::StoreFilling, capped_by, cause, action))
+        } else {
+            None
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! The verdict: whether the cluster accepts writes, how many failures it tolerates, and its problems.
+//!
+//! Any member computes it from a [`HealthReport`] of each member that it reaches. `raftkv status`,
+//! the console, the metrics and the alerts only display it. `docs/design/verdict.md` has the reasons.
+
+mod problem;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use raftkv_base::counted;
+use serde::{Deserialize, Serialize};
+
+pub use self::problem::{Problem, ProblemKind, Severity};
+pub use self::report::{ConnectionError, HealthReport, HealthReports};
+use crate::status::{Lag, MemberHealth, MemberStatus, Role};
+
+/// The health of a cluster, as far as one member can see.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Verdict {
+    /// The ID of the member that has computed it.
+    pub seen_by: u64,
+    /// The verdict in one or two sentences.
+    pub summary: String,
+    /// Whether writes succeed at the members that are not impaired.
+    pub accepts_writes: bool,
+    /// How many more voters may fail, provided that the followers reach each other. It is 0 unless
+    /// the cluster accepts writes.
+    pub tolerated_failures: usize,
+    /// The most urgent problem comes first. A healthy cluster has none.
+    pub problems: Vec<Problem>,
+    /// All members, by ID.
+    pub members: Vec<MemberVerdict>,
+}
+
+/// A member in a verdict. Its optional fields are `None` if it has not sent a report.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct MemberVerdict {
+    /// The member's ID.
+    pub id: u64,
+    /// Its name, which is empty until its first start.
+    pub name: String,
+    /// False for a learner.
+    pub votes: bool,
+    /// Whether it can store new entries.
+    pub health: MemberHealth,
+    /// Whether it is unhealthy, or its clients' writes fail for a reason of its own.
+    pub is_impaired: bool,
+    /// Its role.
+    pub role: Option<Role>,
+    /// Its current term.
+    pub term: Option<u64>,
+    /// Index of the last entry that it has applied.
+    pub applied: Option<u64>,
+    /// The version of raftkv that it runs.
+    pub version: Option<String>,
+}
+
+impl Verdict {
+    /// Returns the verdict of member `id`, which knows these `members`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `reports` lacks that of member `id`.
+    pub fn new(id: u64, members: &[MemberStatus], reports: &HealthReports) -> Verdict {
+        let evidence = Evidence::new(id, reports);
+        let members = evidence.members(members);
+        let problems = evidence.problems(&members);
+
+        let leader_works = members.iter().any(|member| Some(member.id) == evidence.leader_id() && !member.is_impaired);
+        let accepts_writes = leader_works
+            && spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some()
+            && !problems.iter().any(|problem| problem.is(ProblemKind::StoreFull));
+        let tolerated_failures = if accepts_writes { tolerated_failures(&members) } else { 0 };
+        let verdict =
+            Verdict { seen_by: id, summary: String::new(), accepts_writes, tolerated_failures, problems, members };
+        Verdict { summary: verdict.summarize(), ..verdict }
+    }
+
+    /// Whether writes succeed at member `id`.
+    pub fn accepts_writes_at(&self, id: u64) -> bool {
+        self.accepts_writes && self.members.iter().any(|member| member.id == id && !member.is_impaired)
+    }
+
+    fn summarize(&self) -> String {
+        let id = self.seen_by;
+        if self.problems.iter().any(|problem| problem.is(ProblemKind::NoQuorum)) {
+            return format!("The cluster has no quorum, and does not accept writes, as far as member {id} can see.");
+        }
+        if !self.accepts_writes {
+            return format!("The cluster does not accept writes, as far as member {id} can see.");
+        }
+        let state = match self.problems.len() {
+            0 => "is healthy".to_owned(),
+            count => format!("has {}", counted(count, "problem")),
+        };
+        let exception = if self.accepts_writes_at(id) { String::new() } else { format!(" (not at member {id})") };
+        let tolerance = match self.tolerated_failures {
+            0 => "but tolerates no failure".to_owned(),
+            count => format!("and tolerates {}", counted(count, "failure")),
+        };
+        format!("The cluster {state}. It accepts writes{exception}, {tolerance}.")
+    }
+}
+
+/// Returns how many more voters may fail before these members lose their quorum.
+pub fn tolerated_failures(members: &[MemberVerdict]) -> usize {
+    spare_voters(members, |voter| !voter.is_impaired).unwrap_or(0)
+}
+
+/// Returns by how many the voters that `count` exceed a quorum, or `None` if they are no quorum.
+fn spare_voters(members: &[MemberVerdict], counts: impl Fn(&MemberVerdict) -> bool) -> Option<usize> {
+    let voters = members.iter().filter(|member| member.votes);
+    let quorum = voters.clone().count() / 2 + 1;
+    voters.filter(|voter| counts(voter)).count().checked_sub(quorum)
+}
+
+/// The reports from which member `id` computes its verdict.
+struct Evidence<'a> {
+    id: u64,
+    reports: &'a HealthReports,
+    /// The ID and the report of the leader, if it has responded.
+    leader: Option<(u64, &'a HealthReport)>,
+}
+
+impl<'a> Evidence<'a> {
+    fn new(id: u64, reports: &'a HealthReports) -> Self {
+        // A leader of an earlier term has not yet noticed that it was replaced.
+        let term = reports.values().map(|report| report.term).max();
+        let leader = reports.iter().find(|(_, report)| report.lags.is_some() && Some(report.term) == term);
+        Evidence { id, reports, leader: leader.map(|(id, report)| (*id, report)) }
+    }
+
+    fn leader_id(&self) -> Option<u64> {
+        self.leader.map(|(id, _)| id)
+    }
+
+    /// Returns the leader's view of a member.
+    fn lag(&self, id: u64) -> Option<&Lag> {
+        self.leader?.1.lags.as_ref()?.get(&id)
+    }
+
+    /// Judges each member. The leader's list of members is newer than the `known` one.
+    fn members(&self, known: &[MemberStatus]) -> Vec<MemberVerdict> {
+        let name = |id| known.iter().find(|member| member.id == id).map(|member| member.profile.name.clone());
+        let judge = |id, votes| self.judge(id, name(id).unwrap_or_default(), votes);
+        match self.leader.and_then(|(_, report)| report.lags.as_ref()) {
+            Some(lags) => lags.iter().map(|(id, lag)| judge(*id, lag.votes)).collect(),
+            None => known.iter().map(|member| judge(member.id, member.votes)).collect(),
+        }
+    }
+
+    fn judge(&self, id: u64, name: String, votes: bool) -> MemberVerdict {
+        let report = self.reports.get(&id);
+        let health = match (report.map(|report| report.health), self.lag(id)) {
+            // A member with a hung disk ignores heartbeats, so only its own report has the cause.
+            (Some(own), _) if own != MemberHealth::Healthy => own,
+            (_, Some(lag)) => lag.health,
+            (Some(own), None) => own,
+            (None, None) => MemberHealth::Unreachable,
+        };
+        let lacks_leader = id == self.id && self.lacks_leader();
+        MemberVerdict {
+            id,
+            name,
+            votes,
+            health,
+            is_impaired: health != MemberHealth::Healthy
+                || report.is_some_and(|report| report.writes_fail)
+                || (lacks_leader && self.leader.is_some()),
+            role: report.map(|report| report.role),
+            term: report.map(|report| report.term),
+            applied: report.map(|report| report.applied),
+            version: report.map(|report| report.version.clone()),
+        }
+    }
+
+    /// Whether this member follows no leader that has responded.
+    fn lacks_leader(&self) -> bool {
+        self.leader_id() != Some(self.reports[&self.id].leader)
+    }
+
+    /// Returns each kind of problem once per member, the most urgent one first.
+    fn problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
+        let mut problems = Vec::from_iter(self.leadership_problem(members));
+        problems.extend(members.iter().filter_map(|member| self.health_problem(member)));
+        for (&id, report) in self.reports {
+            // What an unhealthy member knows about the others may be long out of date.
+            let is_current = members.iter().any(|member| member.id == id && member.health == MemberHealth::Healthy);
+            let is_credible = |problem: &&Problem| is_current || id == self.id || problem.member == Some(id);
+            problems.extend(report.problems.iter().filter(is_credible).cloned());
+        }
+
+        let mut seen = BTreeSet::new();
+        problems.retain(|problem| seen.insert((problem.name.clone(), problem.member)));
+        problems.sort_by_key(|problem| problem.severity);
+        problems
+    }
+
+    fn leadership_problem(&self, members: &[MemberVerdict]) -> Option<Problem> {
+        let id = self.id;
+        let responds = |voter: &MemberVerdict| voter.health != MemberHealth::Unreachable;
+        if spare_voters(members, responds).is_none() {
+            let voters = members.iter().filter(|member| member.votes);
+            let cause = format!(
+                "only {} of {} can be reached, which is not a majority",
+                voters.clone().filter(|voter| responds(voter)).count(),
+                counted(voters.count(), "voter")
+            );
+            let action = "bring the unreachable members back. If their disks are lost, see `raftkv help recover`";
+            return Some(Problem::new(ProblemKind::NoQuorum, Some(id), cause, action));
+        }
+        self.lacks_leader().then(|| {
+            let cause = match self.reports[&id].leader {
+                0 => format!("member {id} has no leader, although it reaches a majority of the voters"),
+                leader => format!("member {id} follows member {leader}, which does not confirm that it leads"),
+            };
+            let action = "if this lasts longer than an election, check the members' disks and the links between them";
+            Problem::new(ProblemKind::NoLeader, Some(id), cause, action)
+        })
+    }
+
+    fn health_problem(&self, member: &MemberVerdict) -> Option<Problem> {
+        let MemberVerdict { id, name, health, .. } = member;
+        let subject = if name.is_empty() { format!("member {id}") } else { format!("member {id} ({name})") };
+        let problem = |kind, detail: &str, action: &str| {
+            Some(Problem::new(kind, Some(*id), format!("{subject} {health}{detail}"), action))
+        };
+        match health {
+            MemberHealth::Healthy => None,
+            MemberHealth::Unreachable => {
+                let (detail, action) = self.explain_silence(*id);
+                problem(ProblemKind::MemberUnreachable, &detail, &action)
+            }
+            MemberHealth::HungDisk => {
+                problem(ProblemKind::DiskHung, "", "read `dmesg` on its machine, and check the storage system")
+            }
+            MemberHealth::FullDisk => problem(
+                ProblemKind::DiskFull,
+                "",
+                "run `df` on its machine, and enlarge the volume or move other files away",
+            ),
+            MemberHealth::Stuck if self.lag(*id).is_some_and(|lag| lag.is_receiving_snapshot) => problem(
+                ProblemKind::MemberStuck,
+                " until it has received a snapshot",
+                "wait, and run `raftkv status` again",
+            ),
+            MemberHealth::Stuck => problem(
+                ProblemKind::MemberStuck,
+                "",
+                "read its log, and check its link to the leader with `ping -M do -s 1472`",
+            ),
+        }
+    }
+
+    /// Returns what is known about an unreachable member, and what to do about it.
+    fn explain_silence(&self, id: u64) -> (String, String) {
+        let (observer, report) = self.leader.unwrap_or((self.id, &self.reports[&self.id]));
+        let error = report.connection_errors.get(&id);
+        let detail = match error {
+            Some(error) => format!(" to member {observer}: {}", error.message),
+            None => format!(" to member {observer}, although its connection is open"),
+        };
+        let action = if error.is_some_and(|error| error.is_rejection) {
+            "a process runs at its address, so compare the secret, the certificates and the flags of both".to_owned()
+        } else if self.reports.contains_key(&id) {
+            format!("it is running, so check its link to member {observer}, also with `ping -M do -s 1472`")
+        } else if self.leader.is_some() {
+            format!("start it, or repair its network. If it is gone for good, run `raftkv member remove {id}`")
+        } else {
+            // A removal needs a leader.
+            "start it, or repair the network".to_owned()
+        };
+        (detail, action)
+    }
+}

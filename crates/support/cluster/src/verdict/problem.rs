@@ -1,0 +1,153 @@
+//! The problems that a verdict can list.
+//!
+//! Each name is also a label of the metric `raftkv_problem`, an alert with the prefix `Raftkv`, and
+//! a section of `docs/troubleshooting.md`. So a name must never change.
+
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+
+/// Something that needs an operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// The name of a [`ProblemKind`]. A newer member may report one that this version lacks.
+    pub name: String,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The ID of the member at fault, or `None` if the problem is the whole cluster's.
+    pub member: Option<u64>,
+    /// What was observed, as a sentence without its period.
+    pub cause: String,
+    /// What to do next, as a sentence without its period.
+    pub action: String,
+    /// The section of the documentation about it, relative to the repository.
+    pub link: String,
+}
+
+impl Problem {
+    /// Describes a problem of this kind.
+    pub fn new(kind: ProblemKind, member: Option<u64>, cause: impl Display, action: impl Display) -> Self {
+        let name = kind.name();
+        Problem {
+            link: format!("docs/troubleshooting.md#{}", name.to_lowercase()),
+            name,
+            severity: kind.severity(),
+            member,
+            cause: cause.to_string(),
+            action: action.to_string(),
+        }
+    }
+
+    /// Whether the problem is of this kind.
+    pub fn is(&self, kind: ProblemKind) -> bool {
+        self.name == kind.name()
+    }
+}
+
+/// How urgent a problem is. The more urgent one sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Clients or data are at risk now.
+    Critical,
+    /// It can wait for working hours.
+    Warning,
+}
+
+/// The kinds of problem that this version reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// A member reaches no majority of the voters.
+    NoQuorum,
+    /// A member reaches a majority, but has no leader.
+    NoLeader,
+    /// The last write at a member has timed out.
+    WritesTimingOut,
+    /// A member does not respond.
+    MemberUnreachable,
+    /// A member responds, but is far behind the leader.
+    MemberStuck,
+    /// A learner stays one until an unhealthy member is repaired or removed.
+    PromotionWaiting,
+    /// A member has no space for its log.
+    DiskFull,
+    /// A member's disk does not respond.
+    DiskHung,
+    /// A member's last snapshot has failed.
+    SnapshotsFailing,
+    /// The store rejects writes that add data.
+    StoreFull,
+    /// The store is close to its quota.
+    StoreFilling,
+    /// A member's memory is nearly exhausted.
+    MemoryHigh,
+    /// A learner's memory cannot hold the data.
+    MemoryTooSmall,
+    /// A member has failed an integrity check, and is not repaired yet.
+    CorruptionUnrepaired,
+    /// A member cannot read its files to verify them.
+    VerificationFailing,
+    /// The last attempt at a backup or an archive file has failed.
+    BackupFailing,
+    /// The newest changes cannot be restored.
+    BackupDamaged,
+    /// A clone of the cluster writes to its backup target.
+    BackupTargetShared,
+    /// Backups take the disk space that a member's log needs.
+    BackupsFillingDisk,
+}
+
+impl ProblemKind {
+    /// All kinds.
+    pub const ALL: [Self; 19] = [
+        Self::NoQuorum,
+        Self::NoLeader,
+        Self::WritesTimingOut,
+        Self::MemberUnreachable,
+        Self::MemberStuck,
+        Self::PromotionWaiting,
+        Self::DiskFull,
+        Self::DiskHung,
+        Self::SnapshotsFailing,
+        Self::StoreFull,
+        Self::StoreFilling,
+        Self::MemoryHigh,
+        Self::MemoryTooSmall,
+        Self::CorruptionUnrepaired,
+        Self::VerificationFailing,
+        Self::BackupFailing,
+        Self::BackupDamaged,
+        Self::BackupTargetShared,
+        Self::BackupsFillingDisk,
+    ];
+
+    /// Returns the name of the variant.
+    pub fn name(self) -> String {
+        format!("{self:?}")
+    }
+
+    /// Returns how urgent a problem of this kind is.
+    pub fn severity(self) -> Severity {
+        match self {
+            Self::NoQuorum
+            | Self::NoLeader
+            | Self::WritesTimingOut
+            | Self::DiskFull
+            | Self::DiskHung
+            | Self::StoreFull
+            | Self::CorruptionUnrepaired => Severity::Critical,
+            Self::MemberUnreachable
+            | Self::MemberStuck
+            | Self::PromotionWaiting
+            | Self::SnapshotsFailing
+            | Self::StoreFilling
+            | Self::MemoryHigh
+            | Self::MemoryTooSmall
+            | Self::VerificationFailing
+            | Self::BackupFailing
+            | Self::BackupDamaged
+            | Self::BackupTargetShared
+            | Self::BackupsFillingDisk => Severity::Warning,
+        }
+    }
+}

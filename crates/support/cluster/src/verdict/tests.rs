@@ -1,0 +1,149 @@
+use super::*;
+use crate::Profile;
+use crate::status::MemberHealth::*;
+
+fn members(voters: u64) -> Vec<MemberStatus> {
+    let member = |id| MemberStatus {
+        id,
+        urls: Vec::new(),
+        profile: Profile { name: format!("kv{id}"), ..Profile::default() },
+        secrets: Vec::new(),
+        votes: true,
+        stays_learner: false,
+        is_too_small: false,
+        progress: None,
+        connection: None,
+    };
+    (1..=voters).map(member).collect()
+}
+
+fn follower(leader: u64) -> HealthReport {
+    HealthReport {
+        version: "0.3.0".to_owned(),
+        role: Role::Follower,
+        term: 5,
+        leader,
+        applied: 9,
+        health: Healthy,
+        writes_fail: false,
+        lags: None,
+        connection_errors: Default::default(),
+        problems: Vec::new(),
+    }
+}
+
+/// Returns the reports of a cluster that member 1 leads. The unreachable members send none.
+fn reports(health: &[MemberHealth]) -> HealthReports {
+    let all = (1..).zip(health.iter().copied());
+    let lag = |health| Lag { entries: 0, health, votes: true, is_receiving_snapshot: false };
+    let lags = all.clone().map(|(id, health)| (id, lag(health))).collect();
+    let responding = all.filter(|(_, health)| *health != Unreachable);
+    let mut reports = HealthReports::from_iter(responding.map(|(id, _)| (id, follower(1))));
+    reports.insert(1, HealthReport { role: Role::Leader, lags: Some(lags), ..follower(1) });
+    reports
+}
+
+fn names(verdict: &Verdict) -> String {
+    let name = |problem: &Problem| format!("{} {}", problem.name, problem.member.unwrap_or(0));
+    Vec::from_iter(verdict.problems.iter().map(name)).join(", ")
+}
+
+#[test]
+fn only_healthy_voters_count() {
+    for (health, accepts_writes, tolerated, expected) in [
+        (&[Healthy][..], true, 0, ""),
+        (&[Healthy; 3], true, 1, ""),
+        (&[Healthy; 4], true, 1, ""),
+        (&[Healthy, Healthy, Stuck], true, 0, "MemberStuck 3"),
+        (&[Healthy, Unreachable, Healthy, Healthy, Healthy], true, 1, "MemberUnreachable 2"),
+        (&[Healthy, Unreachable, FullDisk], false, 0, "DiskFull 3, MemberUnreachable 2"),
+        (&[Healthy, Unreachable, Unreachable], false, 0, "NoQuorum 1, MemberUnreachable 2, MemberUnreachable 3"),
+        (&[FullDisk, Healthy, Healthy, Healthy, Healthy], false, 0, "DiskFull 1"),
+    ] {
+        let verdict = Verdict::new(1, &members(health.len() as u64), &reports(health));
+        let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
+        assert_eq!(actual, (accepts_writes, tolerated, expected.to_owned()), "{health:?}");
+    }
+}
+
+#[test]
+fn learner_adds_no_tolerance() {
+    let mut reports = reports(&[Healthy; 3]);
+    // Member 2 has not yet learned that member 3 is a learner.
+    reports.get_mut(&1).unwrap().lags.as_mut().unwrap().get_mut(&3).unwrap().votes = false;
+    let summary = Verdict::new(2, &members(3), &reports).summary;
+    assert_eq!(summary, "The cluster is healthy. It accepts writes, but tolerates no failure.");
+}
+
+#[test]
+fn own_report_explains_a_silent_member() {
+    let mut reports = reports(&[Healthy, Healthy, Unreachable]);
+    reports.insert(3, HealthReport { health: HungDisk, ..follower(1) });
+    let verdict = Verdict::new(3, &members(3), &reports);
+    assert_eq!(names(&verdict), "DiskHung 3");
+    assert_eq!(
+        verdict.summary,
+        "The cluster has 1 problem. It accepts writes (not at member 3), but tolerates no failure."
+    );
+}
+
+#[test]
+fn removal_is_advised_only_for_a_dead_member() {
+    for (is_rejection, responds, advises_removal) in [(false, false, true), (true, false, false), (false, true, false)]
+    {
+        let mut reports = reports(&[Healthy, Healthy, Unreachable]);
+        let error = ConnectionError { message: "the cause".to_owned(), is_rejection };
+        reports.get_mut(&1).unwrap().connection_errors.insert(3, error);
+        reports.extend(responds.then(|| (3, follower(0))));
+        let Problem { cause, action, .. } = Verdict::new(2, &members(3), &reports).problems.remove(0);
+        assert_eq!(cause, "member 3 (kv3) does not respond to member 1: the cause");
+        assert_eq!(action.contains("`raftkv member remove 3`"), advises_removal, "{action}");
+    }
+}
+
+#[test]
+fn member_without_a_leader_judges_what_it_reaches() {
+    for (responding, expected) in [
+        (&[2][..], "NoQuorum 2, MemberUnreachable 1, MemberUnreachable 3"),
+        (&[2, 3], "NoLeader 2, MemberUnreachable 1"),
+    ] {
+        for leader in [0, 1] {
+            let reports = responding.iter().map(|id| (*id, follower(leader))).collect();
+            let verdict = Verdict::new(2, &members(3), &reports);
+            assert_eq!((verdict.accepts_writes, names(&verdict)), (false, expected.to_owned()));
+        }
+    }
+}
+
+#[test]
+fn deposed_leader_is_not_believed() {
+    let mut reports = reports(&[Healthy; 3]);
+    reports.insert(2, HealthReport { term: 6, ..follower(0) });
+    let verdict = Verdict::new(1, &members(3), &reports);
+    assert_eq!((verdict.accepts_writes, names(&verdict)), (false, "NoLeader 1".to_owned()));
+}
+
+#[test]
+fn member_whose_writes_fail_is_not_counted_on() {
+    for (id, accepts_writes) in [(1, false), (2, true)] {
+        let mut reports = reports(&[Healthy; 3]);
+        reports.get_mut(&id).unwrap().writes_fail = true;
+        let verdict = Verdict::new(3, &members(3), &reports);
+        assert_eq!((verdict.accepts_writes, verdict.tolerated_failures), (accepts_writes, 0));
+        assert!(!verdict.accepts_writes_at(id));
+    }
+}
+
+#[test]
+fn stuck_member_is_believed_only_about_itself() {
+    let problem = |kind, member| Problem::new(kind, member, "cause", "action");
+    let mut reports = reports(&[Healthy, Healthy, Stuck]);
+    reports.get_mut(&3).unwrap().problems =
+        vec![problem(ProblemKind::BackupDamaged, None), problem(ProblemKind::MemoryHigh, Some(3))];
+    for id in [1, 2] {
+        reports.get_mut(&id).unwrap().problems = vec![problem(ProblemKind::StoreFull, None)];
+    }
+    let verdict = Verdict::new(1, &members(3), &reports);
+    assert_eq!(names(&verdict), "StoreFull 0, MemberStuck 3, MemoryHigh 3");
+    assert!(!verdict.accepts_writes);
+}

@@ -1,0 +1,23 @@
+//! The verdict as metrics. The alerts in `deploy/prometheus/` are built on them.
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use raftkv_log::metrics::add;
+use raftkv_log::verdict::Verdict;
+
+use super::gauge;
+
+/// Adds the metrics of a verdict. Without one, nothing shows that the cluster accepts writes.
+pub fn sample(to: &mut Registry, verdict: Option<&Verdict>) {
+    let accepts_writes = verdict.is_some_and(|verdict| verdict.accepts_writes);
+    let tolerated_failures = verdict.map_or(0, |verdict| verdict.tolerated_failures);
+    gauge(to, "accepts_writes", "1 if the cluster accepts writes, as far as this member can see", accepts_writes);
+    gauge(to, "tolerated_failures", "How many more voters may fail", tolerated_failures);
+
+    let problems: Family<[(&str, String); 2], Gauge> = add(to, "problem", "1 for each problem of the cluster");
+    for problem in verdict.iter().flat_map(|verdict| &verdict.problems) {
+        let member = problem.member.map(|id| id.to_string()).unwrap_or_default();
+        problems.get_or_create(&[("name", problem.name.clone()), ("member", member)]).set(1);
+    }
+}

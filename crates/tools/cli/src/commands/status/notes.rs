@@ -1,0 +1,126 @@
+//! The details that `raftkv status` prints to stderr. None of them is a problem.
+//!
+//! A *finding* is corruption that a member has found. A *shared setting*, such as the quota, has one
+//! value for the cluster, which follows from the flags of all voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftkv_backup::Record;
+use raftkv_base::counted;
+use raftkv_log::status::Finding;
+use raftkv_store::MemoryStatus;
+use raftkv_store::moment::Time;
+use raftkv_store::settings::SettingStatus;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// Returns the notes about the `/status` of these members of one cluster.
+pub fn collect(statuses: &[&Value]) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(status) = newest(statuses.iter().copied()) {
+        notes.extend(settings(status));
+        notes.extend(upgrade(status));
+    }
+    notes.extend(statuses.iter().filter_map(|status| memory(status)));
+    notes.extend(repaired_findings(statuses));
+    notes.extend(statuses.iter().flat_map(|status| set_aside(status)));
+    if let Some(status) = newest(statuses.iter().copied().filter(|status| status["backup"].is_object())) {
+        notes.extend(backups(&Record::parse(&status["backup"].to_string())));
+    }
+    notes
+}
+
+/// Returns the status that has applied the most.
+fn newest<'a>(statuses: impl Iterator<Item = &'a Value>) -> Option<&'a Value> {
+    statuses.max_by_key(|status| status["applied"].as_u64())
+}
+
+/// Returns the elements of an array that may be absent.
+fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+/// Describes the shared settings, and the members that hold them back.
+fn settings(status: &Value) -> Vec<String> {
+    let json = &status["settings"];
+    let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else { return vec![format!("unknown settings {json}")] };
+    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
+    let mut notes = vec![format!("settings in effect: {values}")];
+    notes.extend(settings.iter().filter_map(SettingStatus::describe_disagreement));
+    for id in BTreeSet::from_iter(settings.iter().flat_map(|setting| &setting.waits_for)) {
+        notes.push(format!(
+            "the settings of member {id} are unknown; until it starts, the leader expires no backup, and lowers no \
+             history limit"
+        ));
+    }
+    notes
+}
+
+/// Names the members that keep the cluster from using the newest formats.
+fn upgrade(status: &Value) -> Option<String> {
+    let outdated = Vec::from_iter(elements(&status["upgrade_waits_for"]).map(|id| format!("member {id}")));
+    (!outdated.is_empty()).then(|| format!("the upgrade waits for {}", outdated.join(" and ")))
+}
+
+/// Describes how a member's memory divides. Embedded members do not report it.
+fn memory(status: &Value) -> Option<String> {
+    const MIB: u64 = 1 << 20;
+    let mebibytes = |bytes: u64| (bytes + MIB / 2) / MIB;
+    let memory = MemoryStatus::deserialize(&status["memory"]).ok()?;
+    let used = mebibytes(memory.used_bytes);
+    let limit = mebibytes(memory.limit_bytes);
+    let parts = memory.parts().map(|(name, bytes)| format!("{name} {}", mebibytes(bytes))).join(", ");
+    let others = match mebibytes(memory.others_bytes) {
+        0 => String::new(),
+        others => format!("; other processes and in-memory files use {others} MiB"),
+    };
+    Some(format!("member {} uses {used} of {limit} MiB of memory: {parts}{others}", status["id"]))
+}
+
+fn repaired_findings(statuses: &[&Value]) -> Vec<String> {
+    // Each endpoint reports the findings of all members.
+    let mut distinct = BTreeMap::new();
+    for json in statuses.iter().flat_map(|status| elements(&status["findings"])) {
+        if let Ok(Finding { member, kind, detail, unix_millis, is_open: false }) = Finding::deserialize(json) {
+            let note = format!("member {member} had a finding at {}, now repaired: {detail}", Time(unix_millis));
+            distinct.insert((member, kind), note);
+        }
+    }
+    distinct.into_values().collect()
+}
+
+/// Names the directories with files that a member has set aside.
+fn set_aside(status: &Value) -> impl Iterator<Item = String> {
+    let id = &status["id"];
+    let dirs = elements(&status["set_aside"]).filter_map(Value::as_str);
+    dirs.map(move |dir| format!("member {id} has set files aside in {dir}; delete it once you no longer need them"))
+}
+
+/// Describes what the backups can restore.
+fn backups(record: &Record) -> Vec<String> {
+    let mut notes = Vec::from_iter(record.spans().iter().map(|span| format!("backups are {span}")));
+    notes.extend(record.gaps.iter().filter(|gap| !gap.is_open()).map(|gap| format!("the backups have a {gap}")));
+    notes.extend(record.damaged.iter().map(ToString::to_string));
+    if record.damaged_files > record.damaged.iter().map(|damaged| damaged.files).sum() {
+        let files = counted(record.damaged_files, "damaged file");
+        notes.push(format!("the backups have {files}; `raftkv inspect` lists all"));
+    }
+    if let Some(checked) = record.checked {
+        let verified = record.verified.map(|time| format!(", and their contents by {time}")).unwrap_or_default();
+        notes.push(format!("the backups' files and sizes were last checked at {checked}{verified}"));
+    }
+    if record.unverifiable_files > 0 {
+        let files = record.unverifiable_files;
+        notes.push(format!(
+            "encrypted files without a checksum: {files}; only `raftkv inspect --identity` verifies them"
+        ));
+    }
+    if let Some(error) = &record.verify_error {
+        notes.push(format!("the leader could not verify a backup: {}", error.message));
+    }
+    if !record.other_timelines.is_empty() {
+        notes.push(format!("this cluster's backups are on timeline {}", record.timeline.id));
+    }
+    notes.extend(record.other_timelines.iter().filter(|other| !other.is_live).map(ToString::to_string));
+    notes
+}
