@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::disk::Disk;
-use crate::harness::{Node, Response, free_port};
+use crate::harness::{Node, Response, free_port, must_run, write_private};
 use crate::network::Network;
 use crate::random::Random;
 use crate::run::{Endpoint, Run, poll, send_request, status};
@@ -62,9 +62,9 @@ impl Member {
         self.log().lines().last().unwrap_or_default().to_owned()
     }
 
-    /// Returns the path of the trigger file: while it exists, the next fsync of the log fails.
-    pub fn trigger(&self) -> PathBuf {
-        self.home.with_extension("fail")
+    /// Returns the path of a trigger file. `preload.c` lists the faults.
+    pub fn trigger(&self, fault: &str) -> PathBuf {
+        self.home.with_extension(fault)
     }
 
     fn start(&mut self, tools: &Tools) {
@@ -72,10 +72,10 @@ impl Member {
         if let Some(server) = &tools.server {
             self.node.program.clone_from(server);
         }
-        if let Some(library) = &tools.fail_once {
-            let (library, trigger) = (library.display(), self.trigger());
+        if let Some(library) = &tools.preload {
+            let (library, triggers) = (library.display(), self.home.display());
             self.node.launcher =
-                vec!["env".into(), format!("LD_PRELOAD={library}"), format!("CHAOS_FAIL={}", trigger.display())];
+                vec!["env".into(), format!("LD_PRELOAD={library}"), format!("CHAOS_TRIGGERS={triggers}")];
         }
         self.node.start();
     }
@@ -127,7 +127,7 @@ impl<'a> Cluster<'a> {
         let mut cluster =
             Cluster { members, run, tools, network, home, has_disks, urls: Vec::new(), removed_logs: Vec::new() };
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
-        cluster.urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+        cluster.urls = ports.iter().map(|port| peer_url(*port)).collect();
         for (id, port) in (1..).zip(&ports) {
             let member = cluster.new_member(id, *port, &FirstStart::Bootstrap)?;
             cluster.members.push(member);
@@ -203,6 +203,29 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
+    /// Restarts a member with a secret, which the others lack, or without it. With the secret, it
+    /// serves TLS, so it uses other ports than those of the clients.
+    pub fn restart_with_secret(&mut self, at: usize, has_secret: bool) -> anyhow::Result<()> {
+        self.kill(at)?;
+        let path = self.home.join("secret");
+        if !path.exists() {
+            write_private(&path, &must_run(&["secret", "new"]));
+        }
+        let member = &mut self.members[at];
+        let replaced = ["--secret-file=", "--listen-redis=", "--allow-plain"];
+        member.flags.retain(|flag| !replaced.iter().any(|name| flag.starts_with(name)));
+        if has_secret {
+            member.flags.push(format!("--secret-file={}", path.display()));
+            member.node.port = free_port();
+        } else {
+            member.flags.push(format!("--listen-redis=127.0.0.1:{}", member.redis_port));
+            // The directory remembers that it has run with TLS.
+            member.flags.push("--allow-plain".to_owned());
+            member.node.port = member.port;
+        }
+        self.start(at)
+    }
+
     pub fn pause(&mut self, at: usize) -> anyhow::Result<()> {
         self.members[at].node.signal(Signal::STOP);
         Ok(())
@@ -236,7 +259,7 @@ impl<'a> Cluster<'a> {
     /// Appends a URL to the list. Returns its position, which is the next member ID, and its port.
     fn reserve_id(&mut self) -> (u64, u16) {
         let port = free_port();
-        self.urls.push(format!("http://127.0.0.1:{port}"));
+        self.urls.push(peer_url(port));
         (self.urls.len() as u64, port)
     }
 
@@ -425,6 +448,11 @@ impl<'a> Cluster<'a> {
         let present = self.members.iter().map(|member| member.node.log.clone());
         present.chain(self.removed_logs.iter().cloned()).collect()
     }
+}
+
+/// Returns the URL of a proxy. It has a name, so that a slow name server affects it.
+fn peer_url(port: u16) -> String {
+    format!("http://localhost:{port}")
 }
 
 fn join_flag(client_port: u16) -> String {

@@ -14,6 +14,7 @@ mod cluster;
 mod damage;
 mod disk;
 mod full_store;
+mod gray;
 mod load;
 mod member_faults;
 mod network;

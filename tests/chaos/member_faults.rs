@@ -8,10 +8,10 @@ use raftkv_test_support::segments::tear;
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::damage::{Damage, damage};
-use crate::full_store;
 use crate::options::Fault;
 use crate::random::Random;
 use crate::run::{poll, send_request};
+use crate::{full_store, gray};
 
 /// Injects one fault and repairs it.
 pub fn inject(cluster: &mut Cluster<'_>, fault: Fault, random: &mut Random) -> anyhow::Result<()> {
@@ -23,6 +23,7 @@ pub fn inject(cluster: &mut Cluster<'_>, fault: Fault, random: &mut Random) -> a
         Fault::Tear => tear_writes(cluster, random),
         Fault::Churn => churn(cluster, random),
         Fault::FullStore => full_store::inject(cluster, random),
+        Fault::Gray => gray::inject(cluster, random),
         Fault::Fsync => fail_fsync(cluster, random),
         Fault::DiskFull => fill_disks(cluster, random),
         Fault::PowerCut => cut_power(cluster, random),
@@ -159,7 +160,7 @@ fn fail_fsync(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<
     let id = cluster.run.victim(random);
     let at = cluster.position(id);
     cluster.run.note(&format!("a sync of {id} fails"));
-    fs::write(cluster.members[at].trigger(), "")?;
+    fs::write(cluster.members[at].trigger("fail"), "")?;
     let (code, last) = cluster.wait_exit(at, "a sync of its log failed")?;
     let is_clear = last.contains("sync") && last.contains("/wal/") && last.contains("os error 5");
     ensure!(code == Some(1) && is_clear, "a sync of member {id} failed and it exited with {code:?}: {last}");

@@ -42,6 +42,8 @@ pub enum LinkFault {
     Narrow(u64),
     /// Each chunk of data breaks the connection with a probability of 1 in this number.
     Lossy(u64),
+    /// A chunk of data above the MTU waits until the link is repaired, and so does all after it.
+    LosesLarge,
     /// The kernel drops this percentage of the packets.
     Packets(u8),
 }
@@ -71,6 +73,7 @@ impl Faults {
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// A peer sends its headers immediately. Other connections are closed after this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const MTU_BYTES: usize = 1400;
 const TRICKLE_BYTES: usize = 64;
 const NARROW_BYTES: usize = 4 << 10;
 
@@ -189,7 +192,7 @@ async fn connect(
     let from = link_state.link_faults.borrow().original_id(from);
     let mut outward = link_state.clone();
     // The fault also affects the connection attempt.
-    outward.pass(Link { from, to }).await?;
+    outward.pass(Link { from, to }, 0).await?;
     let socket = TcpSocket::new_v4()?;
     if filters_packets {
         socket.bind((caller(from), 0).into())?;
@@ -231,7 +234,7 @@ async fn pump(
     loop {
         // A cut link also holds back the end of a connection, so the other side does not notice it.
         let read = from.read(&mut buffer).await;
-        let pace = link_state.pass(link).await?;
+        let pace = link_state.pass(link, *read.as_ref().unwrap_or(&0)).await?;
         let bytes = &buffer[..read?];
         if bytes.is_empty() {
             return to.shutdown().await;
@@ -241,7 +244,7 @@ async fn pump(
             Some(pace) => {
                 for chunk in bytes.chunks(pace.bytes) {
                     to.write_all(chunk).await?;
-                    if link_state.pass(link).await?.is_some() {
+                    if link_state.pass(link, 0).await?.is_some() {
                         sleep_until(Instant::now() + pace.pause).await;
                     }
                 }
@@ -251,9 +254,9 @@ async fn pump(
 }
 
 impl LinkState {
-    /// Waits until data may pass. Returns the pace of a slow link, or an error if the connection
-    /// breaks.
-    async fn pass(&mut self, link: Link) -> io::Result<Option<Pace>> {
+    /// Waits until this many bytes may pass. Returns the pace of a slow link, or an error if the
+    /// connection breaks.
+    async fn pass(&mut self, link: Link, bytes: usize) -> io::Result<Option<Pace>> {
         loop {
             let now = self.link_faults.borrow_and_update().get(link);
             match now {
@@ -271,7 +274,8 @@ impl LinkState {
                     return Err(io::ErrorKind::ConnectionReset.into());
                 }
                 Some(LinkFault::Lossy(_)) => return Ok(None),
-                Some(LinkFault::Cut) => {
+                Some(LinkFault::LosesLarge) if bytes <= MTU_BYTES => return Ok(None),
+                Some(LinkFault::Cut | LinkFault::LosesLarge) => {
                     self.link_faults.changed().await.map_err(|_| io::ErrorKind::ConnectionAborted)?;
                 }
             }

@@ -14,6 +14,7 @@ pub fn inject(run: &Run, network: &Network, faults: &[Fault], mut random: Random
         .flat_map(|fault| std::iter::repeat_n(*fault, fault.weight()))
         .collect();
     while !kinds.is_empty() && run.stop_faults.wait(random.millis(100..1_200)) {
+        let _active = run.network_fault.lock().unwrap();
         let kind = random.pick(&kinds);
         // Each fault gets its own generator, because its number of random choices depends on the
         // cluster size and must not change the faults that follow.
@@ -41,6 +42,7 @@ fn name(kind: Fault) -> &'static str {
         Fault::Loss => "losses",
         Fault::Trickle => "trickles",
         Fault::Narrow => "narrow links",
+        Fault::Mtu => "MTU black holes",
         Fault::Packets => "packet losses",
         other => unreachable!("{other:?} is not a network fault"),
     }
@@ -95,6 +97,9 @@ fn choose_links(run: &Run, kind: Fault, random: &mut Random) -> LinkFaults {
                 .into_iter()
                 .map(|link| (link, LinkFault::Narrow(bytes_per_second)))
                 .collect()
+        }
+        Fault::Mtu => {
+            choose_some(random, &links(&ids), victim).into_iter().map(|link| (link, LinkFault::LosesLarge)).collect()
         }
         Fault::Packets => {
             let percent = random.pick(&[5, 20, 50, 100, 100]);

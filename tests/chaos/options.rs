@@ -24,6 +24,8 @@ pub enum Fault {
     Trickle,
     /// Limit the bandwidth of some links to less than the clients write
     Narrow,
+    /// Stall the connections on some links at their first large packet
+    Mtu,
     /// Drop 5 to 100 % of the packets on some links. Needs root and nftables; runs in its own
     /// network namespace
     Packets,
@@ -39,6 +41,9 @@ pub enum Fault {
     /// Exceed the quota, then isolate a member. It must reject puts, accept deletes, and serve no
     /// stale reads
     FullStore,
+    /// Hold a bad link, a hung or full disk, slow DNS or a wrong secret steady for about 15 s, and
+    /// check the verdicts against real writes. Needs a C compiler
+    Gray,
     /// Fail one fsync of the log. The member must exit. Needs a C compiler
     Fsync,
     /// Fill the disks. Members must reject writes until there is space. Needs root
@@ -51,8 +56,8 @@ pub enum Fault {
 impl Fault {
     /// Returns whether the fault affects links and not members.
     pub fn is_network_fault(self) -> bool {
-        use Fault::{Loss, Narrow, OneWay, Packets, Partition, Slow, Trickle};
-        matches!(self, Partition | OneWay | Slow | Loss | Trickle | Narrow | Packets)
+        use Fault::{Loss, Mtu, Narrow, OneWay, Packets, Partition, Slow, Trickle};
+        matches!(self, Partition | OneWay | Slow | Loss | Trickle | Narrow | Mtu | Packets)
     }
 
     pub fn needs_disks(self) -> bool {
@@ -63,13 +68,18 @@ impl Fault {
         self.needs_disks() || self == Fault::Packets
     }
 
+    /// A gray fault would take up all of a short run.
+    fn is_default(self) -> bool {
+        !self.needs_root() && self != Fault::Gray
+    }
+
     pub fn needs_c_compiler(self) -> bool {
-        matches!(self, Fault::Fsync | Fault::PowerCut)
+        matches!(self, Fault::Fsync | Fault::Gray | Fault::PowerCut)
     }
 
     /// Some faults need three nodes, so that a quorum remains without the affected member.
     fn nodes_min(self) -> u64 {
-        if matches!(self, Fault::Wipe | Fault::Flip | Fault::FullStore) { 3 } else { 1 }
+        if matches!(self, Fault::Wipe | Fault::Flip | Fault::FullStore | Fault::Gray) { 3 } else { 1 }
     }
 
     /// Relative frequency among the faults of the same kind.
@@ -78,9 +88,9 @@ impl Fault {
             Fault::Kill => 12,
             Fault::Partition | Fault::PowerCut => 6,
             Fault::Pause | Fault::Packets => 4,
-            Fault::OneWay | Fault::Loss | Fault::Slow | Fault::Narrow => 2,
+            Fault::OneWay | Fault::Loss | Fault::Slow | Fault::Narrow | Fault::Mtu => 2,
             Fault::Fsync | Fault::Churn | Fault::Tear => 2,
-            Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::FullStore | Fault::DiskFull => 1,
+            Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::FullStore | Fault::DiskFull | Fault::Gray => 1,
         }
     }
 
@@ -115,7 +125,7 @@ pub struct Options {
     /// Run until the network was partitioned this many times
     #[arg(long)]
     pub partitions: Option<u64>,
-    /// Inject only these faults [default: all that do not need root]
+    /// Inject only these faults [default: all that do not need root, except gray]
     #[arg(long, value_delimiter = ',', value_name = "FAULT,…")]
     pub only: Vec<Fault>,
     /// Exclude these faults
@@ -213,7 +223,7 @@ impl Options {
         every
             .filter(
                 |fault| {
-                    if self.only.is_empty() { self.all || !fault.needs_root() } else { self.only.contains(fault) }
+                    if self.only.is_empty() { self.all || fault.is_default() } else { self.only.contains(fault) }
                 },
             )
             .filter(|fault| !self.without.contains(fault) && self.nodes >= fault.nodes_min())

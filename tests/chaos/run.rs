@@ -43,6 +43,8 @@ pub struct Run {
     history: Mutex<History>,
     counters: Mutex<BTreeMap<String, u64>>,
     journal: Mutex<File>,
+    /// Locked while a network fault is active, or while none may begin.
+    pub network_fault: Mutex<()>,
     pub stop_faults: StopSignal,
     pub stop_clients: StopSignal,
 }
@@ -56,6 +58,7 @@ impl Run {
             history: Mutex::default(),
             counters: Mutex::default(),
             journal: Mutex::new(File::create(home.join("journal.txt"))?),
+            network_fault: Mutex::default(),
             stop_faults: StopSignal::default(),
             stop_clients: StopSignal::default(),
         })

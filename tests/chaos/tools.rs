@@ -60,15 +60,15 @@ pub fn with_own_namespaces() -> anyhow::Result<Option<ExitCode>> {
 pub struct Tools {
     /// Replaces the server that cargo built.
     pub server: Option<String>,
-    pub fail_once: Option<PathBuf>,
+    pub preload: Option<PathBuf>,
     pub power_cut: Option<PathBuf>,
 }
 
 impl Tools {
     pub fn build(home: &Path, faults: &[Fault], server: Option<String>) -> anyhow::Result<Self> {
         let mut tools = Tools { server, ..Tools::default() };
-        if faults.contains(&Fault::Fsync) {
-            tools.fail_once = Some(compile(home, "fail_once", &["-shared", "-fPIC"])?);
+        if faults.contains(&Fault::Fsync) || faults.contains(&Fault::Gray) {
+            tools.preload = Some(compile(home, "preload", &["-shared", "-fPIC"])?);
         }
         if faults.contains(&Fault::PowerCut) {
             tools.power_cut = Some(compile(home, "power_cut", &[])?);

@@ -21,6 +21,7 @@
 //! | [`batch`] | Many seeds in parallel |
 //! | [`startup`] | Seeds that also run the shipped startup and the integrity repairs |
 //! | [`backups`] | Seeds that also run the shipped backups |
+//! | [`gray`] | Seeds that check the verdict under steady gray faults |
 //! | [`script_runner`] | Runs the written scenarios in `scripts/` and `lab/` |
 //! | [`lab`] | Checks `docs/lab.md`, and serves `scripts/lab` |
 //! | [`latency`] | The round trips and fsyncs of each kind of request |
@@ -32,6 +33,7 @@
 mod backups;
 mod batch;
 mod checkers;
+mod gray;
 #[cfg(test)]
 mod lab;
 #[cfg(test)]
@@ -179,8 +181,8 @@ fn scripts_l_to_z_print_recorded_output() {
     script_runner::check_all("scripts", None, |name| name >= "l");
 }
 
-/// Runs an integrity scenario for every fifth seed, and a backup and a startup scenario for every
-/// tenth, for `scripts/mutants` and `scripts/coverage`.
+/// Runs an integrity scenario for every fifth seed, and a backup, a startup and a gray scenario for
+/// every tenth, for `scripts/mutants` and `scripts/coverage`.
 fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     #[cfg(feature = "backups")]
     if seed % 10 == 1 {
@@ -188,6 +190,9 @@ fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     }
     if seed % 10 == 2 {
         return startup::run(seed, fault_millis, keep_events);
+    }
+    if seed % 10 == 3 {
+        return gray::run(seed, fault_millis, keep_events);
     }
     let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run };
     run(seed, fault_millis, keep_events)
@@ -207,8 +212,10 @@ fn simulate() {
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
     let is_startup = std::env::var_os("SIMULATE_STARTUP").is_some();
     let is_backups = std::env::var_os("SIMULATE_BACKUPS").is_some();
+    let is_gray = std::env::var_os("SIMULATE_GRAY").is_some();
     let run = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => startup::run,
+        _ if is_gray => gray::run,
         #[cfg(feature = "backups")]
         _ if is_backups => backups::run,
         Some(0) => run,
@@ -225,7 +232,7 @@ fn simulate() {
     }
     let required = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => table_rows(),
-        _ if is_backups => Counts::new(),
+        _ if is_backups || is_gray => Counts::new(),
         Some(0) => reached::counted_branches(),
         Some(_) => integrity_rows(),
         // A mixed batch has too few startup scenarios to reach all of their rows.

@@ -279,9 +279,13 @@ fn is_majority(world: &World, processes: &BTreeMap<u64, u64>) -> bool {
         && !processes.keys().any(|id| has_faulty_link_to_leader(world, *id))
 }
 
-/// A leader stays while a quorum responds to its heartbeats, and no member relays for another.
+/// A leader stays while a quorum responds to it, and no member relays for another. A leader whose
+/// links to a quorum are blocked is no excuse, because the others must replace it.
 fn has_faulty_link_to_leader(world: &World, id: u64) -> bool {
-    world.hosts.keys().any(|other| world.net.is_faulty(id, *other) && world.leads(*other))
+    let voters = world.oracle.voters();
+    let has_quorum =
+        |leader| voters.iter().filter(|voter| !world.net.is_blocked(leader, **voter)).count() > voters.len() / 2;
+    world.hosts.keys().any(|other| world.net.is_faulty(id, *other) && world.leads(*other) && has_quorum(*other))
 }
 
 fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
@@ -290,7 +294,7 @@ fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
     let has_space = !host.disk.has_capacity_limit() && host.snapshot_waits_until <= world.now();
     let disk_works = !host.disk_fault && has_space && !host.disk.has_stopped() && !*host.hung.borrow();
     let is_fast = host.sync_millis <= SYNC_MILLIS_MAX && host.syncs_until <= world.now() + SYNC_MILLIS_MAX;
-    let is_fast = is_fast && !world.net.slow.contains_key(&id);
+    let is_fast = is_fast && !world.net.is_slow(id);
     runs && disk_works && is_fast && host.state == State::Healthy && !host.wiped
 }
 

@@ -9,6 +9,8 @@ use crate::world::{Millis, World};
 pub struct Dns {
     /// The host can resolve no names.
     pub is_broken: bool,
+    /// How long each of its lookups takes, which delays each connection that it opens.
+    pub delay_millis: Millis,
     /// Its own name resolves to this old address until this time.
     pub stale_record: Option<(PeerUrl, Millis)>,
 }

@@ -34,7 +34,7 @@ pub enum Fault {
     FreezeAll,
     Partition,
     OneWay,
-    /// The link between two hosts fails, in one direction or in both.
+    /// One or all links of a host fail, in one direction or in both.
     Link(LinkFault),
     BadNetwork,
     /// Limits the inbound bandwidth of a host.
@@ -205,10 +205,13 @@ pub fn reset_faults(world: &mut World, parameters: &Parameters) {
     world.net.cut.clear();
     world.net.faulty.clear();
     world.net.slow.clear();
+    world.net.slow_outbound.clear();
     let ids: Vec<u64> = world.hosts.keys().copied().collect();
     for id in ids {
         world.host(id).sync_millis = parameters.sync_millis;
         world.host(id).hung.send_replace(false);
+        world.host(id).has_wrong_secret = false;
+        world.host(id).dns.delay_millis = 0;
         restore_capacity(world, id);
         world.thaw(id);
     }
@@ -367,10 +370,16 @@ pub fn cut(world: &mut World, links: Vec<Link>, duration: Millis) {
 }
 
 fn break_link(world: &mut World, id: u64, hosts: &[u64], fault: LinkFault, duration: Millis) {
-    let others = Vec::from_iter(hosts.iter().copied().filter(|other| *other != id));
-    let Some(other) = world.rng.choice(others) else { return };
-    let mut links = vec![Link { from: id, to: other }, Link { from: other, to: id }];
-    links.truncate(world.rng.usize(1..=2));
+    let mut others = Vec::from_iter(hosts.iter().copied().filter(|other| *other != id));
+    world.rng.shuffle(&mut others);
+    others.truncate(pick(&mut world.rng, &[1, 1, MEMBERS_MAX]));
+    let inbound = others.iter().map(|other| Link { from: *other, to: id });
+    let outbound = others.iter().map(|other| Link { from: id, to: *other });
+    let links: Vec<Link> = match world.rng.u32(0..3) {
+        0 => inbound.collect(),
+        1 => outbound.collect(),
+        _ => inbound.chain(outbound).collect(),
+    };
     world.note(format_args!("{links:?} fail"));
     world.net.faulty.extend(links.iter().map(|link| (*link, fault)));
     world.during_faults(duration, move |world| world.net.faulty.retain(|link, _| !links.contains(link)));

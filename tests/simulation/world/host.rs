@@ -59,6 +59,8 @@ pub struct Host {
     pub dns: Dns,
     /// A firewall drops new connections to this host.
     pub is_firewalled: bool,
+    /// Its TLS handshakes with all peers fail.
+    pub has_wrong_secret: bool,
     /// Members of established clusters that have tried to connect to the current process.
     pub inbound_peers: BTreeSet<PeerUrl>,
     pub disk: MemoryDisk,
@@ -167,6 +169,7 @@ impl World {
             is_moving: false,
             dns: Dns::default(),
             is_firewalled: false,
+            has_wrong_secret: false,
             inbound_peers: BTreeSet::new(),
             disk,
             directory: Directory::default(),

@@ -92,6 +92,8 @@ pub struct Network {
     pub faulty: BTreeMap<Link, LinkFault>,
     /// Hosts with limited inbound bandwidth.
     pub slow: BTreeMap<u64, SlowLink>,
+    /// Hosts with limited outbound bandwidth.
+    pub slow_outbound: BTreeMap<u64, SlowLink>,
     /// Open streams.
     streams: BTreeMap<Link, Generations>,
     /// The streams that are stuck behind a lost message, until the transport closes them.
@@ -115,6 +117,7 @@ impl Default for Network {
             cut: BTreeSet::new(),
             faulty: BTreeMap::new(),
             slow: BTreeMap::new(),
+            slow_outbound: BTreeMap::new(),
             streams: BTreeMap::new(),
             stalled: BTreeSet::new(),
             lost_at: BTreeMap::new(),
@@ -147,6 +150,17 @@ impl Network {
     /// Whether the link between two hosts has a fault in either direction.
     pub fn is_faulty(&self, one: u64, other: u64) -> bool {
         [Link { from: one, to: other }, Link { from: other, to: one }].iter().any(|link| self.faulty.contains_key(link))
+    }
+
+    /// Whether the link between two hosts currently carries no heartbeats in one of its directions.
+    pub fn is_blocked(&self, one: u64, other: u64) -> bool {
+        let links = [Link { from: one, to: other }, Link { from: other, to: one }];
+        links.iter().any(|link| !self.carries(*link, 0) || self.stalled.contains(link))
+    }
+
+    /// Whether the bandwidth to a host or from it is limited.
+    pub fn is_slow(&self, host: u64) -> bool {
+        self.slow.contains_key(&host) || self.slow_outbound.contains_key(&host)
     }
 
     /// Blocks both directions between a host and each of the others.
@@ -505,7 +519,8 @@ impl World {
         }
         let lost = self.is_lost(from, to, size_bytes) || self.message_rules.loses_kind(message);
         let now = self.now();
-        let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(message, now));
+        let slow_links = self.net.slow_outbound.get_mut(&from).into_iter().chain(self.net.slow.get_mut(&to));
+        let sends: Option<Millis> = slow_links.map(|link| link.queue(message, now)).sum();
         self.trace(message, lost || receiver.is_none() || sends.is_none());
         let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
@@ -600,7 +615,7 @@ impl World {
         let found = found.filter(|host| self.passes_firewall(id, *host));
         let announced = process.cluster_id.map(|_| process.handle.own_urls().to_vec());
         let host = found.unwrap_or(peer);
-        let delay = self.delay();
+        let delay = self.hosts[&id].dns.delay_millis + self.delay();
         let lost = self.is_lost(id, host, 0) || found.is_none();
         let is_heard = !lost && self.hosts[&host].listens();
         if is_heard && let Some(urls) = announced {
@@ -625,6 +640,9 @@ impl World {
     fn connect(&mut self, caller: ProcessId, wanted: u64, peer: ProcessId) {
         let Some(calling) = self.process(caller.host, caller.generation) else { return };
         let Some(responding) = self.process(peer.host, peer.generation) else { return };
+        if self.hosts[&caller.host].has_wrong_secret || self.hosts[&peer.host].has_wrong_secret {
+            return;
+        }
         if calling.cluster_id.is_some_and(|cluster_id| responding.replaces.contains(&cluster_id)) {
             let rejected = Event::Rejected { peer: wanted, rejection: PeerRejection::ClusterReplaced };
             self.send_event(caller.host, caller.generation, rejected);
@@ -807,7 +825,8 @@ impl World {
         }
         self.process_mut(from).snapshots_sent += 1;
         let delay = self.delay() * 5;
-        self.after(delay, move |world| {
+        let size_bytes = snapshot.about_bytes;
+        let finish = move |world: &mut World| {
             let delivered = world.copy_snapshot(from, generation, message, snapshot);
             if !delivered {
                 let now = world.now();
@@ -818,7 +837,19 @@ impl World {
             }
             let delay = world.delay();
             world.after(delay, move |world| world.snapshot_sent(from, generation, to, delivered));
-        });
+        };
+        self.after(delay, move |world| world.after_transfer(Link { from, to }, size_bytes, finish));
+    }
+
+    /// Calls `then` once this many bytes have passed a link. That takes time only while it is slow.
+    fn after_transfer(&mut self, link: Link, size_bytes: u64, then: impl FnOnce(&mut World) + Send + 'static) {
+        let slow_links = self.net.slow_outbound.get(&link.from).into_iter().chain(self.net.slow.get(&link.to));
+        match slow_links.map(|link| link.bytes_per_second).min() {
+            Some(per_second) if size_bytes > per_second => {
+                self.after(1000, move |world| world.after_transfer(link, size_bytes - per_second, then));
+            }
+            _ => then(self),
+        }
     }
 
     /// Copies the snapshot to the other host and delivers the message. Returns false if any step

@@ -11,7 +11,7 @@ const QUEUED_BYTES_MAX: u64 = 32 << 10;
 
 #[derive(Debug, Clone)]
 pub struct SlowLink {
-    bytes_per_second: u64,
+    pub bytes_per_second: u64,
     /// The time at which the queue will be drained.
     is_free_at: Millis,
 }
@@ -23,9 +23,10 @@ impl SlowLink {
 
     /// Queues a message. Returns its transmission delay, or `None` if the queue is full.
     ///
-    /// Small messages overtake entries, as in the transport.
+    /// Small messages overtake entries and forwarded writes, as in the transport.
     pub fn queue(&mut self, message: &Message, now: Millis) -> Option<Millis> {
-        if message.get_msg_type() != MessageType::MsgAppend {
+        let is_forwarded = message.msg_type == MessageType::MsgPropose && !message.entries.is_empty();
+        if message.msg_type != MessageType::MsgAppend && !is_forwarded {
             return Some(0);
         }
         let start = self.is_free_at.max(now);
