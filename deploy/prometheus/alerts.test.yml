@@ -111,6 +111,12 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvNoQuorum", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvNoLeader", job="raftkv"}'}
+      - expr: *firing
+        eval_time: 9m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvNoQuorum", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvNoLeader", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvWritesStopped", job="raftkv"}'}
 
   - name: a link between followers breaks
     interval: 1m

@@ -16,6 +16,15 @@ groups:
           summary: "No member of {{ $labels.job }} responds."
           runbook_url: docs/troubleshooting.md#clusterdown
 
+      - alert: RaftkvWritesStopped
+        expr: max by (namespace, job) (raftkv_accepts_writes) == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} accepts no writes."
+          runbook_url: docs/troubleshooting.md#writesstopped
+
       # A member that is cut off reports this, too, while the others work.
       - alert: RaftkvNoQuorum
         expr: |

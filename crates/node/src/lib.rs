@@ -172,6 +172,8 @@ pub struct Node<A> {
     /// The last log index at startup, until that entry is applied or overwritten. The transport is
     /// then reset to the applied membership, because overwritten entries may have listed others.
     last_index_at_start: Option<u64>,
+    /// The number of other voters from which a stream was open at the last tick.
+    connected_voters: u8,
 
     propose_channel: ProposeReceiver<A>,
     /// A follower passes this flag on to the leader, which then announces each commit at once.
@@ -223,6 +225,7 @@ impl<A: Send + 'static> Node<A> {
 
         Node {
             last_index_at_start,
+            connected_voters: 0,
             now: 0,
             request_ticks,
             stop_by: None,
@@ -368,6 +371,9 @@ impl<A: Send + 'static> Node<A> {
         self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.wal.latency.tick();
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
+        let voters = &self.core.conf_state().voters;
+        let connected = self.peers.status().into_iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
+        self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
         self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
     }
@@ -395,7 +401,6 @@ impl<A: Send + 'static> Node<A> {
     fn expire_requests(&mut self) {
         let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(self.now, why);
-        self.proposals.forget_forwards_before(self.now.saturating_sub(self.request_ticks));
         let reads = self.reads.expire(self.now);
         if reads > 0 {
             self.metrics.proposals_timed_out.get_or_create(&Reason { reason: "read" }).inc_by(reads);

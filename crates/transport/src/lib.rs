@@ -239,7 +239,7 @@ impl Peers for Transport {
         // followers from electing the next one.
         if leader != self.supervisor.shared.identity.id {
             for peer in self.supervisor.peers() {
-                peer.outbox.drop_appends();
+                peer.outbox.drop_entries();
             }
         }
     }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::harness::{Node, free_port, request, wait_for, wait_ready};
+use crate::harness::{Node, free_port, request, run, wait_for, wait_ready};
 use crate::requirements::require_mount_namespace;
 
 /// Starts a node whose data directory is on a tmpfs of this size at `dir`. Returns `None` if the test
@@ -51,6 +51,10 @@ fn full_disk_rejects_writes_and_serves_reads() {
     }
     assert_eq!(request("GET", port, &format!("/key-{acknowledged}"), b"").unwrap().status, 404);
     assert_eq!(status()["wal"]["full"], true);
+    let report = || run(&["status", &format!("--endpoints=127.0.0.1:{port}")]);
+    let (code, table, _) =
+        wait_for("the verdict", || Some(report()).filter(|(_, table, _)| table.contains("DiskFull")));
+    assert!(code == Some(1) && table.starts_with("The cluster does not accept writes"), "{table}");
     fs::remove_file(filler).unwrap();
     wait_for("the node accepts writes again", || {
         request("PUT", port, "/again", b"x").ok().filter(|response| response.status == 204)

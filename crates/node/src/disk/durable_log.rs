@@ -365,11 +365,11 @@ mod tests {
         }
     }
 
-    /// A node that cannot write its vote has to stop, so entries never take the last bytes.
     fn is_full_for(log: &DurableLog, space: Space) -> bool {
         log.lacks_space_for(1, || space).is_some()
     }
 
+    /// A node that cannot write its vote has to stop, so entries never take the last bytes.
     #[test]
     fn reserved_space_is_free_again_after_write() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);

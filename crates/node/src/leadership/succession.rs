@@ -12,7 +12,7 @@
 //!
 //! Each member keeps its own record of the others, because a member that crashes forgets it.
 //!
-//! A leader that commits nothing also transfers leadership if another voter may reach more members.
+//! A leader that commits nothing also transfers leadership if another voter reaches more members.
 //! For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to its
 //! heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
 
@@ -104,8 +104,8 @@ impl Succession {
         }
     }
 
-    /// Lets a voter try that has stored the waiting entries, if this leader misses another voter.
-    /// That one may well be dead, so each member does this only once per minimum backoff.
+    /// Lets a voter try that has stored the waiting entries, and is connected to more voters. Those
+    /// may be unable to store entries, too, so each member does this only once per minimum backoff.
     fn transfer_if_stalled(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
         let due_at = self.advanced_at + STALLED_TIMEOUTS * table.timeout_ticks();
         if now < due_at.max(self.stalled_retry_at) || core.is_transferring() {
@@ -113,12 +113,13 @@ impl Succession {
         }
         let CoreStatus { id, commit, .. } = core.status();
         let mut voters = table.live_voters(core, now);
-        let misses_voter = voters.len() < core.conf_state().voters.len();
+        let live_others = voters.iter().filter(|voter| **voter != id).count();
         voters.retain(|&voter| {
             let has_stored = core.progress(voter).is_some_and(|progress| progress.matched > commit);
-            voter != id && has_stored && would_win_quickly(voter, core, table, now)
+            let reaches_more = usize::from(table.get(voter).health.connected_voters) > live_others;
+            voter != id && has_stored && reaches_more && would_win_quickly(voter, core, table, now)
         });
-        if misses_voter && let Some(successor) = self.transfer_among(&voters, core, table, now) {
+        if let Some(successor) = self.transfer_among(&voters, core, table, now) {
             warn!(successor, "transferring leadership, because this member commits nothing and misses a voter");
             self.stalled_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
         }
@@ -332,6 +333,7 @@ mod tests {
             is_corrupt: false,
             is_slow: false,
             is_last_resort: false,
+            connected_voters: 2,
             disk_latency: Some(DiskLatency { median_millis, slowest_millis }),
         }
     }
@@ -438,9 +440,11 @@ mod tests {
 
     /// Member 2 has stored an entry, but the leader's own disk hangs.
     #[test]
-    fn stalled_leader_gives_way_if_it_misses_a_voter() {
-        for (up, expected) in [(&ALL[..], vec![]), (&[1, 2], vec![(50, 2), (650, 2)])] {
-            let mut cluster = Cluster::new([FIT; 3], &ALL);
+    fn stalled_leader_yields_to_better_connected_voter() {
+        for (up, connected_voters, expected) in
+            [(&ALL[..], 2, vec![]), (&[1, 2], 1, vec![]), (&[1, 2], 2, vec![(50, 2), (650, 2)])]
+        {
+            let mut cluster = Cluster::new([FIT, Health { connected_voters, ..FIT }, FIT], &ALL);
             cluster.core.propose_notice(&Notice::Probe).unwrap();
             let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
             cluster.core.step(agree(&append).unwrap());

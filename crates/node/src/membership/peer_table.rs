@@ -31,7 +31,8 @@ pub struct PeerTable {
     id: u64,
     timeout_ticks: u64,
     rows: BTreeMap<u64, Peer>,
-    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`] under this leader, oldest first.
+    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`], oldest first. It outlasts
+    /// an election, so that a stuck member never counts as healthy under a new leader.
     commits: VecDeque<u64>,
 }
 
@@ -102,17 +103,11 @@ impl PeerTable {
             MemberHealth::HungDisk
         } else if peer.health.is_full {
             MemberHealth::FullDisk
-        } else if peer.matched.is_some_and(|matched| matched < self.overdue_index()) {
+        } else if peer.matched.is_some_and(|matched| Some(&matched) < self.commits.front()) {
             MemberHealth::Stuck
         } else {
             MemberHealth::Healthy
         }
-    }
-
-    /// Returns the index that each member should have stored by now.
-    fn overdue_index(&self) -> u64 {
-        let is_complete = self.commits.len() as u64 > STUCK_TIMEOUTS * self.timeout_ticks;
-        if is_complete { self.commits[0] } else { 0 }
     }
 
     /// Returns those of `ids` that cannot store new entries, each with the reason.
@@ -187,9 +182,8 @@ impl PeerTable {
         }
     }
 
-    /// Restarts [`PeerTable::down_ticks`] for all members. None counts as stuck at first.
+    /// Restarts [`PeerTable::down_ticks`] for all members.
     pub fn leader_changed(&mut self) {
-        self.commits.clear();
         for peer in self.rows.values_mut() {
             peer.last_up_at = None;
         }
@@ -311,6 +305,8 @@ mod tests {
     fn member_that_stores_nothing_is_unhealthy() {
         let mut table = PeerTable::new(1, 10);
         assert_eq!(table.unhealthy(&[1, 2], 0), [(2, MemberHealth::Unreachable)]);
+        // The entries that member 3 lacks are committed at tick 1.
+        table.commits.push_back(0);
         for now in 1..=51 {
             assert!(table.health(3, now - 1) != MemberHealth::Stuck, "at tick {now}");
             table.note_message(2, now);
@@ -321,9 +317,10 @@ mod tests {
         assert_eq!(table.unhealthy(&[1, 2, 3], 51), [(3, MemberHealth::Stuck)]);
 
         table.note_unreachable(3);
+        table.leader_changed();
         tick(&mut table, &[1, 2, 3], 51);
         table.note_message(3, 51);
-        assert_eq!(table.health(3, 51), MemberHealth::Stuck, "a new stream changes nothing");
+        assert_eq!(table.health(3, 51), MemberHealth::Stuck, "a new stream or leader changes nothing");
         table.note_append_response(&Message { from: 3, index: 1, ..Message::default() }, 51);
         assert_eq!(table.health(3, 51), MemberHealth::Stuck, "nor does a part of the entries");
         table.note_append_response(&Message { from: 3, index: 2, ..Message::default() }, 51);

@@ -68,6 +68,7 @@ impl<A: Send + 'static> Node<A> {
             is_corrupt: self.integrity.is_corrupt(),
             is_slow: self.succession.is_slow(),
             is_last_resort: self.settings.is_last_resort,
+            connected_voters: self.connected_voters,
             disk_latency: self.wal.latency.current,
         }
     }
@@ -113,6 +114,7 @@ impl<A: Send + 'static> Node<A> {
             Event::Accepted { peer, leader } => {
                 self.members.vote_guard.accepted(peer);
                 self.peer_table.note_accepted(peer, leader);
+                self.on_messages_lost(peer);
                 self.write_directory_ids();
                 for request in self.members.release_votes() {
                     self.on_message(request, None)?;
@@ -142,7 +144,8 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Handles a stream to or from `peer` that has broken, or that a new one has replaced.
+    /// Handles a stream to or from `peer` that has broken, or that has just opened. Messages are
+    /// dropped while there is none.
     fn on_messages_lost(&mut self, peer: u64) {
         if peer == self.election.leader() {
             self.proposals.retry_forwards(self.now);

@@ -80,6 +80,11 @@ impl<A> Pending<A> {
         self.waiting.len()
     }
 
+    /// Whether a write of this process is still pending.
+    pub fn contains(&self, request: RequestId) -> bool {
+        position(&self.writes, request.counter).is_some()
+    }
+
     /// Accepts a write, or rejects it if too many are pending.
     ///
     /// Deadlines must not decrease.

@@ -29,13 +29,6 @@ const BATCH_WRITES_MAX: usize = 1024;
 /// Maximum number of forwarded batches in flight. Later writes wait and share the next batch.
 const FORWARDS_MAX: usize = 4;
 
-/// A batch that waits for the leader's response.
-struct Forwarded {
-    writes: Vec<Proposed>,
-    /// The tick at which it left.
-    sent_at: u64,
-}
-
 /// The writes that this member accepted and that have no outcome yet.
 pub struct Proposals<A> {
     id: u64,
@@ -45,7 +38,8 @@ pub struct Proposals<A> {
     /// The messages for this iteration to send: forwarded batches, or the leader's responses.
     pub outbox: Vec<Message>,
     /// The batches in flight to the leader, by number.
-    forwards: BTreeMap<u64, Forwarded>,
+    forwards: BTreeMap<u64, Vec<Proposed>>,
+    /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
     last_batch: u64,
     /// Maximum batch size, unless the first command is larger.
     batch_bytes_max: usize,
@@ -69,7 +63,7 @@ impl<A> Proposals<A> {
             group_commit: GroupCommit::default(),
             outbox: Vec::new(),
             forwards: BTreeMap::new(),
-            last_batch: 0,
+            last_batch: boot,
             leader_hangs: false,
             timed_out_at: None,
             batch_bytes_max,
@@ -110,7 +104,7 @@ impl<A> Proposals<A> {
                 break;
             };
             if leader != self.id {
-                self.forward(batch, leader, now);
+                self.forward(batch, leader);
             } else {
                 batch.retain(|(request, command)| match rules.check(command, core, members, wal) {
                     Ok(()) => true,
@@ -144,11 +138,11 @@ impl<A> Proposals<A> {
         self.pending.waiting() > 0 && leader != 0 && self.not_before <= now && may_send()
     }
 
-    fn forward(&mut self, writes: Vec<Proposed>, leader: u64, now: u64) {
+    fn forward(&mut self, writes: Vec<Proposed>, leader: u64) {
         self.last_batch += 1;
         let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone() };
         self.outbox.push(forward.into_message(self.id, leader));
-        self.forwards.insert(self.last_batch, Forwarded { writes, sent_at: now });
+        self.forwards.insert(self.last_batch, writes);
     }
 
     /// Appends a batch to the leader's own log. Returns false if the log cannot take it now.
@@ -176,7 +170,7 @@ impl<A> Proposals<A> {
 
     /// Handles the leader's response to a forwarded batch.
     pub fn on_response(&mut self, batch: u64, mut rejected: Vec<(RequestId, Rejection)>, now: u64) {
-        let Some(Forwarded { writes, .. }) = self.forwards.remove(&batch) else { return };
+        let Some(writes) = self.forwards.remove(&batch) else { return };
         self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
         // In reverse, because writes are requeued at the front.
         for proposed in writes.iter().rev() {
@@ -189,17 +183,11 @@ impl<A> Proposals<A> {
 
     /// Retries the batches in flight, because they or their responses may be lost.
     pub fn retry_forwards(&mut self, now: u64) {
-        for Forwarded { writes, .. } in mem::take(&mut self.forwards).into_values().rev() {
+        for writes in mem::take(&mut self.forwards).into_values().rev() {
             count_reached("node: forwarded writes have an unknown outcome");
             self.pending.lost(&writes);
             self.not_before = now + 1;
         }
-    }
-
-    /// Stops waiting for the responses to batches that left before this tick. All their writes have
-    /// timed out.
-    pub fn forget_forwards_before(&mut self, tick: u64) {
-        self.forwards.retain(|_, forwarded| forwarded.sent_at >= tick);
     }
 
     /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
@@ -253,6 +241,8 @@ impl<A> Proposals<A> {
         if rejected + unknown > 0 {
             self.timed_out_at = Some(now);
         }
+        // The response to a batch may be lost without notice.
+        self.forwards.retain(|_, writes| writes.iter().any(|(request, _)| self.pending.contains(*request)));
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
                 self.metrics.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);

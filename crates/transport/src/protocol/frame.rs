@@ -269,7 +269,7 @@ mod tests {
     use super::*;
     use crate::{Header, Health};
 
-    const EMPTY_HEADER_BYTES: usize = 18;
+    const EMPTY_HEADER_BYTES: usize = 19;
 
     fn append(entries: usize, data: &'static [u8]) -> Message {
         let mut message = Message { msg_type: MessageType::MsgAppend, from: 1, to: 2, term: 3, ..Message::default() };
@@ -299,11 +299,11 @@ mod tests {
     fn frame_has_the_documented_bytes() {
         let message = Message { msg_type: MessageType::MsgHeartbeat, from: 1, to: 2, ..Message::default() };
         let bytes = frame(&message);
-        assert_eq!(bytes[..8], 44u64.to_be_bytes());
+        assert_eq!(bytes[..8], 45u64.to_be_bytes());
         assert_eq!(bytes[8..16], 7u64.to_be_bytes());
         assert_eq!(bytes[16..24], 9u64.to_be_bytes());
-        assert_eq!(bytes[28..46], [0; EMPTY_HEADER_BYTES]);
-        assert_eq!(bytes[46..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
+        assert_eq!(bytes[28..47], [0; EMPTY_HEADER_BYTES]);
+        assert_eq!(bytes[47..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
         assert_eq!(bytes[24..28], crc32c::crc32c(&[&bytes[8..24], &bytes[28..]].concat()).to_be_bytes());
         assert_eq!(decode_one(&bytes).unwrap(), Frame { boot: 7, sequence: 9, packet: message.into() });
     }
@@ -318,6 +318,7 @@ mod tests {
             (12, Health { is_corrupt: true, ..none }),
             (13, Health { is_slow: true, ..none }),
             (14, Health { is_last_resort: true, ..none }),
+            (15, Health { connected_voters: 1, ..none }),
         ] {
             let bytes = bincode::serialize(&Header { health, ..Header::default() }).unwrap();
             assert_eq!(bytes[offset], 1, "{health:?}");

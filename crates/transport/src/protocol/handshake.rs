@@ -23,7 +23,7 @@ use raftkv_cluster::{
 use super::rejection::{PeerRejection, RequestError};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
-/// encoding of proposals.
+/// encoding of forwarded writes.
 ///
 /// Each request and response names its own version, and the newest that its sender speaks. A member
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the

@@ -50,6 +50,8 @@ pub struct Health {
     pub is_slow: bool,
     /// It should lead only if no other voter is fit to.
     pub is_last_resort: bool,
+    /// The number of other voters from which it has an open stream.
+    pub connected_voters: u8,
     /// `None` until the member has measured enough appends.
     pub disk_latency: Option<DiskLatency>,
 }

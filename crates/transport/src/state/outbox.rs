@@ -178,8 +178,8 @@ impl Outbox {
         queues.sequence
     }
 
-    /// Drops the queued messages with entries.
-    pub fn drop_appends(&self) {
+    /// Drops the queued appends and forwarded writes.
+    pub fn drop_entries(&self) {
         let mut queues = self.queues.lock();
         while let Some(packet) = queues.bulk.pop_front() {
             queues.bytes -= memory_size(&packet);

@@ -80,6 +80,12 @@ fn member_with_wrong_secret_says_so_and_waits() {
     give_secret(&mut nodes[2], &Secret::generate().unwrap(), &[]);
     nodes[2].start();
     nodes.iter().for_each(|node| node.wait_logged("the secret or the CA file is wrong", 1));
+    let problem = wait_for("the verdict names the cause", || {
+        let verdict: Value = serde_json::from_str(&secured.root.get(&nodes[0], "v1/verdict")).unwrap();
+        let problem = verdict["problems"][0].clone();
+        (verdict["accepts_writes"] == true && problem["cause"].as_str()?.contains("the secret")).then_some(problem)
+    });
+    assert!(problem["member"] == 3 && !problem["action"].as_str().unwrap().contains("remove"), "{problem}");
 
     // With --id, two empty members are a majority. They must not overlook the one with the data.
     let other = Secret::generate().unwrap();

@@ -261,8 +261,11 @@ impl Scheduler {
                 Ok(true) if self.log_lacks_space.is_set() => {}
                 Ok(true) => {
                     self.log_lacks_space.set();
-                    warn!(directory = %path.display(), "the log is short of space, and backups share its disk; free some space, or move the backups \
- to another disk");
+                    warn!(
+                        directory = %path.display(),
+                        "the log is short of space, and backups share its disk; free some space, or move the backups \
+                         to another disk"
+                    );
                 }
                 Err(error) => debug!(%error, "cannot check the space for the log; the next backup reports why"),
             }

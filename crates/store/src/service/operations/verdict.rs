@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftkv_log::internal;
 use raftkv_log::verdict::{Problem, ProblemKind, Verdict};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::service::limits::quota::Limit;
 use crate::service::{Error, Result, Service, Session};
@@ -16,6 +16,9 @@ const FILLING_PERCENT: u64 = 90;
 
 /// The pause between two verdicts for the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// If the node takes longer than this, the metrics drop the last verdict.
+const METRICS_AGE_MAX: Duration = Duration::from_secs(10);
 
 impl Session<'_> {
     /// Returns the health of the cluster, as far as this member can see. It needs no quorum, and
@@ -41,7 +44,8 @@ impl Service {
     pub async fn follow_verdict(self, show: impl Fn(Option<Verdict>)) {
         loop {
             sleep(METRICS_INTERVAL).await;
-            show(self.verdict().await.ok());
+            let verdict = timeout(METRICS_AGE_MAX, self.verdict()).await;
+            show(verdict.ok().and_then(|verdict| verdict.ok()));
         }
     }
 

@@ -161,7 +161,6 @@ impl<'a> Evidence<'a> {
             (Some(own), None) => own,
             (None, None) => MemberHealth::Unreachable,
         };
-        let lacks_leader = id == self.id && self.lacks_leader();
         MemberVerdict {
             id,
             name,
@@ -169,7 +168,7 @@ impl<'a> Evidence<'a> {
             health,
             is_impaired: health != MemberHealth::Healthy
                 || report.is_some_and(|report| report.writes_fail)
-                || (lacks_leader && self.leader.is_some()),
+                || (self.leader.is_some() && self.lacks_leader(id)),
             role: report.map(|report| report.role),
             term: report.map(|report| report.term),
             applied: report.map(|report| report.applied),
@@ -177,14 +176,14 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Whether this member follows no leader that has responded.
-    fn lacks_leader(&self) -> bool {
-        self.leader_id() != Some(self.reports[&self.id].leader)
+    /// Whether a member has reported that it follows no leader that has responded.
+    fn lacks_leader(&self, id: u64) -> bool {
+        self.reports.get(&id).is_some_and(|report| Some(report.leader) != self.leader_id())
     }
 
     /// Returns each kind of problem once per member, the most urgent one first.
     fn problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
-        let mut problems = Vec::from_iter(self.leadership_problem(members));
+        let mut problems = self.leadership_problems(members);
         problems.extend(members.iter().filter_map(|member| self.health_problem(member)));
         for (&id, report) in self.reports {
             // What an unhealthy member knows about the others may be long out of date.
@@ -199,8 +198,7 @@ impl<'a> Evidence<'a> {
         problems
     }
 
-    fn leadership_problem(&self, members: &[MemberVerdict]) -> Option<Problem> {
-        let id = self.id;
+    fn leadership_problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
         let responds = |voter: &MemberVerdict| voter.health != MemberHealth::Unreachable;
         if spare_voters(members, responds).is_none() {
             let voters = members.iter().filter(|member| member.votes);
@@ -210,16 +208,23 @@ impl<'a> Evidence<'a> {
                 counted(voters.count(), "voter")
             );
             let action = "bring the unreachable members back. If their disks are lost, see `raftkv help recover`";
-            return Some(Problem::new(ProblemKind::NoQuorum, Some(id), cause, action));
+            return vec![Problem::new(ProblemKind::NoQuorum, Some(self.id), cause, action)];
         }
-        self.lacks_leader().then(|| {
-            let cause = match self.reports[&id].leader {
-                0 => format!("member {id} has no leader, although it reaches a majority of the voters"),
-                leader => format!("member {id} follows member {leader}, which does not confirm that it leads"),
-            };
-            let action = "if this lasts longer than an election, check the members' disks and the links between them";
-            Problem::new(ProblemKind::NoLeader, Some(id), cause, action)
-        })
+        if self.leader.is_none() {
+            return vec![self.no_leader(self.id)];
+        }
+        // For an unhealthy member, the lack of a leader is only a symptom.
+        let healthy = members.iter().filter(|member| member.health == MemberHealth::Healthy);
+        healthy.filter(|member| self.lacks_leader(member.id)).map(|member| self.no_leader(member.id)).collect()
+    }
+
+    fn no_leader(&self, id: u64) -> Problem {
+        let cause = match self.reports[&id].leader {
+            0 => format!("member {id} has no leader, although a majority of the voters is running"),
+            leader => format!("member {id} follows member {leader}, which does not confirm that it leads"),
+        };
+        let action = "if this lasts longer than an election, check the members' disks and the links between them";
+        Problem::new(ProblemKind::NoLeader, Some(id), cause, action)
     }
 
     fn health_problem(&self, member: &MemberVerdict) -> Option<Problem> {
@@ -250,7 +255,7 @@ impl<'a> Evidence<'a> {
             MemberHealth::Stuck => problem(
                 ProblemKind::MemberStuck,
                 "",
-                "read its log, and check its link to the leader with `ping -M do -s 1472`",
+                "if it does not catch up, read its log, and check its link with `ping -M do -s 1472`",
             ),
         }
     }

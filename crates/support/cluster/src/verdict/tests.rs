@@ -116,6 +116,17 @@ fn member_without_a_leader_judges_what_it_reaches() {
 }
 
 #[test]
+fn member_that_does_not_hear_the_leader_is_named() {
+    let mut reports = reports(&[Healthy; 3]);
+    reports.insert(3, follower(0));
+    let verdict = Verdict::new(2, &members(3), &reports);
+    assert_eq!(
+        (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict)),
+        (true, 0, "NoLeader 3".to_owned())
+    );
+}
+
+#[test]
 fn deposed_leader_is_not_believed() {
     let mut reports = reports(&[Healthy; 3]);
     reports.insert(2, HealthReport { term: 6, ..follower(0) });
