@@ -55,7 +55,9 @@ impl<A: Send + 'static> Node<A> {
             } else {
                 self.peer_table.health(core.id, self.now)
             },
-            writes_fail: self.integrity.has_diverged() || self.are_writes_timing_out(),
+            writes_fail: self.integrity.has_diverged()
+                || self.are_writes_timing_out()
+                || self.backlog.is_overdue(&self.core),
             lags: self.lags(),
             connection_errors: self.connection_errors(),
             problems,
@@ -78,11 +80,19 @@ impl<A: Send + 'static> Node<A> {
     fn own_problems(&self) -> Vec<Problem> {
         let id = self.settings.id;
         let mut problems = Vec::new();
-        // Without a leader, the verdict has a better explanation.
-        if self.are_writes_timing_out() && self.election.leader() != 0 {
+        if self.backlog.is_overdue(&self.core) {
+            let bytes = self.core.log_memory_bytes_after(self.core.commit_index());
+            let cause = format!(
+                "member {id} leads, but a majority has not stored its entries within the request timeout; {} KiB are \
+                 waiting",
+                bytes.div_ceil(1024)
+            );
+            let action = "check the members' disks, and whether their links have the bandwidth for the load";
+            problems.push(Problem::new(ProblemKind::ReplicationSlow, Some(id), cause, action));
+        } else if self.are_writes_timing_out() && self.election.leader() != 0 {
+            // Without a leader, the verdict has a better explanation.
             let cause = format!("the last write at member {id} has timed out");
-            let action =
-                "check the latency of the disks, and the member's link to the leader with `ping -M do -s 1472`";
+            let action = "check the disks, and the bandwidth and the MTU of the links between the members";
             problems.push(Problem::new(ProblemKind::WritesTimingOut, Some(id), cause, action));
         }
         if let Some(error) = self.snapshotter.taker.status().error {

@@ -105,6 +105,7 @@ use self::replay::Replayed;
 pub use self::snapshots::retention::{Policy, SMALL_STATE_BYTES};
 use self::snapshots::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
+use self::writes::backlog::Backlog;
 use self::writes::proposals::Proposals;
 pub use self::writes::rules::Rules;
 
@@ -186,6 +187,7 @@ pub struct Node<A> {
     wal: DurableLog,
     hung_disk: HungDisk,
     proposals: Proposals<A>,
+    backlog: Backlog,
     reads: Reads,
     changes: Changes,
     commits: Commits<A>,
@@ -238,6 +240,7 @@ impl<A: Send + 'static> Node<A> {
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
+            backlog: Backlog::new(request_ticks),
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commit_channel, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick),
@@ -359,6 +362,9 @@ impl<A: Send + 'static> Node<A> {
         self.advance_election_clock();
         self.maintain_members();
         self.succession.tick(&mut self.core, &self.peer_table, self.now);
+        if self.backlog.is_overdue(&self.core) {
+            self.succession.transfer_to_better_connected(&mut self.core, &self.peer_table, self.now);
+        }
         self.expire_requests();
         self.check_integrity()
     }
@@ -370,6 +376,7 @@ impl<A: Send + 'static> Node<A> {
         }
         self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.wal.latency.tick();
+        self.backlog.tick(&self.core);
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
         let voters = &self.core.conf_state().voters;
         let connected = self.peers.status().into_iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
@@ -434,7 +441,11 @@ impl<A: Send + 'static> Node<A> {
         // Only the leader hears from all members. What a follower knows about a disk may be stale.
         let is_follower = |id| self.core.is_leader() && id != self.settings.id;
         let is_full = |id| self.peer_table.get(id).health.is_full;
-        self.wal.note_full_followers(&self.core.conf_state().voters, |id| is_follower(id) && is_full(id));
+        // A voter that has only just fallen silent may be back before a write times out.
+        let is_down = |id| self.peer_table.down_ticks(id, self.now) > self.peer_table.timeout_ticks();
+        let voters = &self.core.conf_state().voters;
+        let down = voters.iter().filter(|id| is_follower(**id) && !is_full(**id) && is_down(**id)).count();
+        self.wal.note_full_followers(voters, down, |id| is_follower(id) && is_full(id));
     }
 
     /// Tells the parts of the node if the term or the leader has changed.
@@ -527,7 +538,9 @@ impl<A: Send + 'static> Node<A> {
             Some(Rejection::DiskFull { member })
         } else if self.hung_disk.hangs() {
             Some(Rejection::DiskHung)
-        } else if self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max() {
+        } else if self.backlog.is_overdue(&self.core)
+            || self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max()
+        {
             Some(Rejection::Busy)
         } else {
             None

@@ -161,14 +161,15 @@ impl DurableLog {
         self.free_space = free_space;
     }
 
-    /// Records which of the `voters` follow this member and have a full disk.
+    /// Records which of the `voters` follow this member and have a full disk, and how many others
+    /// are down.
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
     /// store. Such writes could not commit, and would block a later deletion behind them.
-    pub fn note_full_followers(&mut self, voters: &[u64], is_full_follower: impl Fn(u64) -> bool) {
+    pub fn note_full_followers(&mut self, voters: &[u64], down: usize, is_full_follower: impl Fn(u64) -> bool) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
-        // If at least half of the voters are full, the rest are not a majority.
-        let needs_full_followers = !members.is_empty() && 2 * members.len() >= voters.len();
+        // If at least half of the voters are full or down, the rest are not a majority.
+        let needs_full_followers = !members.is_empty() && 2 * (members.len() + down) >= voters.len();
         if needs_full_followers && self.needed_full_follower.is_none() {
             error!(?members, "the disks of these members are full: only writes that free space are accepted");
         }
@@ -359,9 +360,13 @@ mod tests {
     async fn full_majority_keeps_writes_out() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
         for (full, blocks) in [(&[2][..], false), (&[2, 3], true), (&[3], false)] {
-            log.note_full_followers(&[1, 2, 3], |id| full.contains(&id));
+            log.note_full_followers(&[1, 2, 3], 0, |id| full.contains(&id));
             assert_eq!(is_full_for(&log, Space::Takes), blocks, "{full:?}");
             assert!(!is_full_for(&log, Space::Frees));
+        }
+        for (full, expected) in [(&[][..], None), (&[3], Some(3))] {
+            log.note_full_followers(&[1, 2, 3], 1, |id| full.contains(&id));
+            assert_eq!(log.lacks_space_for(1, || Space::Takes), expected, "member 2 is down");
         }
     }
 
@@ -431,10 +436,10 @@ mod tests {
         for (count, tolerated) in [(0, 0), (2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
             let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
             let voters: Vec<u64> = (1..=count).collect();
-            log.note_full_followers(&voters, |id| id == 9);
+            log.note_full_followers(&voters, 0, |id| id == 9);
             assert!(!is_full_for(&log, Space::Takes), "a learner does not count");
             for full in 1..count {
-                log.note_full_followers(&voters, |id| id <= full);
+                log.note_full_followers(&voters, 0, |id| id <= full);
                 assert_eq!(is_full_for(&log, Space::Takes), full > tolerated, "{full} of {count}");
             }
         }

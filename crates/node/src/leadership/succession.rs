@@ -12,7 +12,7 @@
 //!
 //! Each member keeps its own record of the others, because a member that crashes forgets it.
 //!
-//! A leader that commits nothing also transfers leadership if another voter reaches more members.
+//! A leader whose commits are overdue also transfers leadership if another voter reaches more members.
 //! For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to its
 //! heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
 
@@ -38,9 +38,6 @@ const SLOW_MILLIS_MIN: u32 = 50;
 /// timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
-/// A leader has stalled if its entries wait this many election timeouts without any commit.
-const STALLED_TIMEOUTS: u64 = 5;
-
 /// The length of a backoff, in election timeouts.
 const BACKOFF_TIMEOUTS_MIN: u64 = 60;
 const BACKOFF_TIMEOUTS_MAX: u64 = 3600;
@@ -58,11 +55,7 @@ pub struct Succession {
     outranked_since: Option<u64>,
     /// When this leader may follow a failed transfer with another one.
     retry_at: u64,
-    /// The commit index at the last tick.
-    last_commit: u64,
-    /// The last tick at which this member committed an entry, had none to commit, or did not lead.
-    advanced_at: u64,
-    /// When this member may next transfer leadership because it has stalled.
+    /// When this member may next transfer leadership to a better connected voter.
     stalled_retry_at: u64,
     /// The fitter voter to which this member is transferring leadership.
     successor: Option<u64>,
@@ -89,26 +82,19 @@ impl Succession {
         }
         self.is_slow = has_slow_disk(status.id, core, table, now);
 
-        if status.commit != self.last_commit || status.commit == status.last || !core.is_leader() {
-            self.last_commit = status.commit;
-            self.advanced_at = now;
-        }
-
         if !core.is_leader() {
             self.outranked_since = None;
             self.retry_at = 0;
         } else if !core.is_transferring() {
             self.end_transfer(core, table, now);
             self.transfer_if_outranked(core, table, now);
-            self.transfer_if_stalled(core, table, now);
         }
     }
 
     /// Lets a voter try that has stored the waiting entries, and is connected to more voters. Those
     /// may be unable to store entries, too, so each member does this only once per minimum backoff.
-    fn transfer_if_stalled(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
-        let due_at = self.advanced_at + STALLED_TIMEOUTS * table.timeout_ticks();
-        if now < due_at.max(self.stalled_retry_at) || core.is_transferring() {
+    pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+        if now < self.stalled_retry_at || core.is_transferring() {
             return;
         }
         let CoreStatus { id, commit, .. } = core.status();
@@ -120,7 +106,10 @@ impl Succession {
             voter != id && has_stored && reaches_more && would_win_quickly(voter, core, table, now)
         });
         if let Some(successor) = self.transfer_among(&voters, core, table, now) {
-            warn!(successor, "transferring leadership, because this member commits nothing and misses a voter");
+            warn!(
+                successor,
+                "transferring leadership, because this member's commits are overdue, and it misses a voter"
+            );
             self.stalled_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
         }
     }
@@ -362,14 +351,10 @@ mod tests {
 
         /// Returns the tick and the target of each transfer. No target takes over.
         fn transfers(&mut self, ticks: Range<u64>) -> Vec<(u64, u64)> {
-            self.transfers_among(&ALL, ticks)
-        }
-
-        fn transfers_among(&mut self, up: &[u64], ticks: Range<u64>) -> Vec<(u64, u64)> {
             let mut transfers = Vec::new();
             for now in ticks {
                 self.core.tick();
-                up.iter().for_each(|id| self.table.note_message(*id, now));
+                ALL.into_iter().for_each(|id| self.table.note_message(id, now));
                 self.succession.tick(&mut self.core, &self.table, now);
                 transfers.extend(self.targets().into_iter().map(|to| (now, to)));
             }
@@ -442,13 +427,20 @@ mod tests {
     #[test]
     fn stalled_leader_yields_to_better_connected_voter() {
         for (up, connected_voters, expected) in
-            [(&ALL[..], 2, vec![]), (&[1, 2], 1, vec![]), (&[1, 2], 2, vec![(50, 2), (650, 2)])]
+            [(&ALL[..], 2, vec![]), (&[1, 2], 1, vec![]), (&[1, 2], 2, vec![(11, 2), (611, 2)])]
         {
             let mut cluster = Cluster::new([FIT, Health { connected_voters, ..FIT }, FIT], &ALL);
             cluster.core.propose_notice(&Notice::Probe).unwrap();
             let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
             cluster.core.step(agree(&append).unwrap());
-            assert_eq!(cluster.transfers_among(up, 0..700), expected);
+            let mut transfers = Vec::new();
+            for now in 0..700 {
+                cluster.core.tick();
+                up.iter().for_each(|id| cluster.table.note_message(*id, now));
+                cluster.succession.transfer_to_better_connected(&mut cluster.core, &cluster.table, now);
+                transfers.extend(cluster.targets().into_iter().map(|to| (now, to)));
+            }
+            assert_eq!(transfers, expected);
         }
     }
 

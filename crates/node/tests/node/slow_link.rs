@@ -61,3 +61,27 @@ async fn leader_stays_while_forwarded_writes_arrive() {
         assert_eq!(node.status().await.leader, 0, "the link has stalled");
     }
 }
+
+/// Both followers respond, but the entries do not reach them.
+#[tokio::test(start_paused = true)]
+async fn leader_rejects_writes_behind_an_overdue_entry() {
+    let node = TestNode::leader().await;
+    let write = || node.handle.write(Bytes::from_static(b"x"));
+    let is_reported = async || {
+        let reports = raftkv_log::internal::health_reports(&node.handle).await.unwrap();
+        reports[&1].problems.iter().any(|problem| problem.name == "ReplicationSlow")
+    };
+    node.others.state().slow.extend([(2, 0), (3, 0)]);
+    let early = async {
+        sleep(REQUEST_TIMEOUT - 2 * TICK).await;
+        assert!(!is_reported().await);
+        write().await
+    };
+    assert_eq!(tokio::join!(write(), early), (Err(Failure::Unknown), Err(Failure::Unknown)));
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::Busy)));
+    assert!(is_reported().await);
+
+    node.others.state().slow.clear();
+    sleep(5 * TICK).await;
+    assert!(!is_reported().await && write().await.is_ok());
+}

@@ -63,6 +63,8 @@ pub enum ProblemKind {
     NoLeader,
     /// The last write at a member has timed out.
     WritesTimingOut,
+    /// The leader's entries wait longer than the request timeout for their commit.
+    ReplicationSlow,
     /// A member does not respond.
     MemberUnreachable,
     /// A member responds, but is far behind the leader.
@@ -95,14 +97,17 @@ pub enum ProblemKind {
     BackupTargetShared,
     /// Backups take the disk space that a member's log needs.
     BackupsFillingDisk,
+    /// A member's own certificate has expired.
+    CertificateExpired,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 21] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::WritesTimingOut,
+        Self::ReplicationSlow,
         Self::MemberUnreachable,
         Self::MemberStuck,
         Self::PromotionWaiting,
@@ -119,6 +124,7 @@ impl ProblemKind {
         Self::BackupDamaged,
         Self::BackupTargetShared,
         Self::BackupsFillingDisk,
+        Self::CertificateExpired,
     ];
 
     /// Returns the name of the variant.
@@ -132,6 +138,8 @@ impl ProblemKind {
             Self::NoQuorum
             | Self::NoLeader
             | Self::WritesTimingOut
+            | Self::ReplicationSlow
+            | Self::CertificateExpired
             | Self::DiskFull
             | Self::DiskHung
             | Self::StoreFull
