@@ -287,6 +287,10 @@ tests:
     input_series:
       - series: 'raftkv_problem{job="raftkv", instance="a", name="StoreFull", member="2"}'
         values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="ReplicationSlow", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="CertificateExpired", member="2"}'
+        values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="DiskFull", member="2"}'
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="DiskHung", member="2"}'
@@ -317,6 +321,8 @@ tests:
         eval_time: 9m
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvReplicationSlow", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvCertificateExpired", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv"}'}
@@ -326,6 +332,8 @@ tests:
         eval_time: 11m
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvReplicationSlow", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvCertificateExpired", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv"}'}

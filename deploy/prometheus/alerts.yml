@@ -57,6 +57,15 @@ groups:
           summary: "Writes at member {{ $labels.member }} of {{ $labels.job }} time out."
           runbook_url: docs/troubleshooting.md#writestimingout
 
+      - alert: RaftkvReplicationSlow
+        expr: max by (namespace, job, member) (raftkv_problem{name="ReplicationSlow"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The leader of {{ $labels.job }} commits too slowly and rejects writes."
+          runbook_url: docs/troubleshooting.md#replicationslow
+
       - alert: RaftkvMemberDown
         expr: up{job=~".*raftkv.*"} == 0
         for: 5m
@@ -359,6 +368,15 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."
           runbook_url: docs/troubleshooting.md#certificateexpiring
+
+      - alert: RaftkvCertificateExpired
+        expr: max by (namespace, job, member) (raftkv_problem{name="CertificateExpired"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A certificate of member {{ $labels.member }} of {{ $labels.job }} has expired."
+          runbook_url: docs/troubleshooting.md#certificateexpired
 
       - alert: RaftkvLoginsFailing
         expr: sum by (namespace, job) (increase(raftkv_login_failures_total[10m])) > 100

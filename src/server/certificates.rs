@@ -11,8 +11,10 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_config::Config;
 use raftkv_front_end::metrics::Metrics;
+use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_net::Tls;
-use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
+use raftkv_store::Service;
+use raftkv_tls::{Expiry, Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -91,6 +93,31 @@ impl Reloader {
     }
 }
 
+/// Reports this member's expired certificates in the verdict. Open connections outlast a certificate,
+/// so nothing else would show the fault before the next one breaks.
+pub async fn report_expired(tls: Tls, service: Service) {
+    let id = service.id();
+    let problem = |expiry: &Expiry| {
+        // An expired CA still verifies, and may be left over in a bundle.
+        if expiry.certificate.ends_with("-ca") || SystemTime::now() < end_of(expiry) {
+            return None;
+        }
+        let end = humantime::format_rfc3339_seconds(end_of(expiry));
+        let cause = format!("the {} certificate of member {id} expired at {end}", expiry.certificate);
+        let action = "replace its file before a connection breaks. The member needs no restart";
+        Some(Problem::new(ProblemKind::CertificateExpired, Some(id), cause, action))
+    };
+    loop {
+        let problems = tls.credentials.borrow().expiries.iter().filter_map(problem).collect();
+        service.report_problems("certificates", problems);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn end_of(expiry: &Expiry) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(expiry.unix_seconds.try_into().unwrap_or(0))
+}
+
 /// Builds credentials, and passes them to the ports.
 struct Publisher {
     keyring: Keyring,
@@ -139,7 +166,7 @@ impl Publisher {
 
     fn warn_about_expiry(&self) {
         for expiry in &self.sender.borrow().expiries {
-            let end = UNIX_EPOCH + Duration::from_secs(expiry.unix_seconds.try_into().unwrap_or(0));
+            let end = end_of(expiry);
             let verb = match end.duration_since(SystemTime::now()) {
                 Ok(left) if left > WARNING_PERIOD => continue,
                 Ok(_) => "expires",

@@ -20,7 +20,7 @@ use tokio::runtime;
 use tracing::info;
 
 use super::advertise::Advertised;
-use super::certificates::Reloader;
+use super::certificates::{Reloader, report_expired};
 use super::error::Error;
 use super::etcd_directory::{self, Permit};
 use super::listen::{Clients, Ports, StartingPorts};
@@ -123,6 +123,7 @@ impl Setup {
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
+        tokio::spawn(report_expired(self.tls.clone(), service.clone()));
         let metrics = self.metrics.clone();
         tokio::spawn(service.clone().follow_verdict(move |verdict| *metrics.verdict.lock() = verdict));
         service

@@ -179,8 +179,11 @@ story(async ({ page, see, click, check }) => {
   await check('settings');
 
   await see('Overhead');
-  status.memory.is_nearly_exhausted = true;
-  await see('is nearly exhausted');
-  status.is_full = true;
-  await see('The store fills the memory of member 99');
+
+  // The page shows each problem of the verdict, also one that it has never heard of.
+  const verdict = JSON.parse(await request('GET', '/v1/verdict'));
+  const problem = { name: 'FromTheFuture', severity: 'critical', cause: 'it is <b>new</b>', action: 'run `this`' };
+  await page.route('**/v1/verdict', (route) => route.fulfill({ json: { ...verdict, problems: [problem] } }));
+  await see('It is <b>new</b>.');
+  await page.locator('.health.error code', { hasText: 'this' }).waitFor();
 }, /status of 404/);

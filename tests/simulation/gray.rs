@@ -10,7 +10,7 @@
 //! Before the faults, no verdict may have a problem, even under full load.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -77,6 +77,10 @@ struct Clients {
     is_stopped: bool,
 }
 
+fn locked(clients: &Mutex<Clients>) -> MutexGuard<'_, Clients> {
+    clients.lock().expect("no task panics with the lock")
+}
+
 struct Scenario<'a> {
     world: &'a Shared,
     voters: Vec<u64>,
@@ -116,7 +120,7 @@ pub fn run(seed: u64, _fault_millis: Millis, keep_events: bool) -> RunResult {
         scenario.check_failing_members().await;
         scenario.check_tolerance(&mut rng).await;
 
-        scenario.clients.lock().unwrap().is_stopped = true;
+        locked(&scenario.clients).is_stopped = true;
         faults::repair(&mut lock(world), &parameters);
         check_recovery(world, 1).await;
         // A failed snapshot is retried only after a pause.
@@ -131,14 +135,14 @@ impl Scenario<'_> {
         for &id in &self.voters {
             let (world, clients) = (self.world.clone(), self.clients.clone());
             tokio::spawn(async move {
-                while !clients.lock().unwrap().is_stopped {
+                while !locked(&clients).is_stopped {
                     let now = lock(&world).now();
                     let value = format!("{:VALUE_BYTES$}", format!("gray.{id}.{now}"));
                     let result = write(&world, 5_000_000 + id, id, format!("gray{id}").into(), value.into()).await;
                     let now = lock(&world).now();
                     match result {
-                        Ok(()) => clients.lock().unwrap().last.entry(id).or_default().succeeded = now,
-                        Err(_) => clients.lock().unwrap().last.entry(id).or_default().failed = now,
+                        Ok(()) => locked(&clients).last.entry(id).or_default().succeeded = now,
+                        Err(_) => locked(&clients).last.entry(id).or_default().failed = now,
                     }
                     sleep(WRITE_PAUSE).await;
                 }
@@ -150,7 +154,7 @@ impl Scenario<'_> {
     /// failed.
     fn recent_writes(&self, id: u64) -> (bool, bool) {
         let since = lock(self.world).now() - WINDOW_MILLIS;
-        let last = self.clients.lock().unwrap().last[&id];
+        let last = locked(&self.clients).last[&id];
         (last.succeeded > since, last.failed > since)
     }
 
@@ -252,7 +256,7 @@ impl Scenario<'_> {
         if leader.is_some_and(is_slow) || (leader.is_some() && self.voters.iter().any(|id| is_slow(*id))) {
             return count_exempt("exempt: a leader stays while the links that it needs advance slowly");
         }
-        let last = &self.clients.lock().unwrap().last;
+        let last = &locked(&self.clients).last;
         self.fail(format!("{majorities:?} are healthy, but writes fail under leader {leader:?}: {last:?}"));
     }
 

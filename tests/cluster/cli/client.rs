@@ -43,7 +43,7 @@ fn client_without_server_names_endpoints_flag() {
     let cluster = Cluster::new(2);
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
     let tried = format!("no response from {}, {};", first.endpoint(), second.endpoint());
-    for (line, expected) in [("get k", 3), ("put k v", 3), ("member list", 3), ("status", 1), ("health", 1)] {
+    for (line, expected) in [("get k", 3), ("put k v", 3), ("member list", 3), ("health", 1)] {
         let flag = endpoints(&[first, second]);
         let args = Vec::from_iter(line.split(' ').chain(["--timeout=200ms", &flag]));
         let (code, _, errors) = run(&args);
@@ -51,6 +51,9 @@ fn client_without_server_names_endpoints_flag() {
         let tip = errors.lines().last().unwrap();
         assert!(tip.contains(&tried) && tip.contains("--endpoints or RAFTKV_ENDPOINTS"), "{line}: {errors}");
     }
+    let (code, _, errors) = run(&["status", &endpoints(&[first, second])]);
+    assert!(code == Some(1) && errors.lines().all(|line| line.len() <= 100), "{errors}");
+    assert!(errors.contains(&second.endpoint()) && errors.contains("--endpoints"), "{errors}");
 }
 
 /// A script starts a server and writes at once. A user sees the tip long before the timeout.

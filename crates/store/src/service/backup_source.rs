@@ -8,7 +8,6 @@ use std::io;
 
 use bytes::Bytes;
 use raftkv_log::ClusterId;
-use raftkv_log::internal;
 use raftkv_log::verdict::Problem;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -41,7 +40,7 @@ impl BackupSource {
 
     /// Replaces the problems of the backups in this member's health report.
     pub fn report_problems(&self, problems: Vec<Problem>) {
-        internal::report_problems(&self.0.log, "backups", problems);
+        self.0.report_problems("backups", problems);
     }
 
     /// Returns the cluster ID, unless this member has just started and does not know it yet.

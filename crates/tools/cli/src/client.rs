@@ -104,6 +104,7 @@ impl<R: Request> Remote<R> {
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = match self.request.send(&client, &mut out).await {
             Err(CommandError::Output(error)) if R::ALLOWS_TRUNCATION => ignore_closed_pipe(Err(error)),
+            Err(reported @ CommandError::Reported(_)) => Err(reported),
             Err(cause) => match endpoints_tip(&client) {
                 Some(tip) => Err(CommandError::Unreachable { cause: Box::new(cause), tip }),
                 None => Err(cause),

@@ -239,3 +239,16 @@ fn secret_joins_port_with_own_certificate() {
     let root = Https::new(ClientSettings { ca, secrets: Some(secret.into()), identity: None });
     cluster.nodes.iter().for_each(|node| root.put(node, "key", "value"));
 }
+
+/// The member accepts writes, but no peer could connect to it.
+#[test]
+fn expired_certificate_is_a_problem_until_renewed() {
+    let pki = Pki::new();
+    pki.issue("peer", &["localhost", "127.0.0.1"], 2020);
+    let cluster = pki.start(1, &[]);
+    let verdict = || pki.client("healthcheck-client").get(&cluster.nodes[0], "v1/verdict");
+    let cause = "the peer certificate of member 1 expired at 2020-01-01";
+    wait_for("the problem", || verdict().contains(cause).then_some(()));
+    pki.issue("peer", &["localhost", "127.0.0.1"], 2100);
+    wait_for("the end of the problem", || verdict().contains("The cluster is healthy").then_some(()));
+}

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use raftkv_log::internal::{Memory, report_problems};
+use raftkv_log::internal::Memory;
 use raftkv_log::verdict::{Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -105,7 +105,7 @@ impl Service {
     pub fn report_memory(&self, status: MemoryStatus, size_bytes_max: u64) {
         *self.memory.lock() = Some(status);
         Memory(&self.log).report_capacity(size_bytes_max);
-        report_problems(&self.log, "memory", Vec::from_iter(status.problem(self.id())));
+        self.report_problems("memory", Vec::from_iter(status.problem(self.id())));
     }
 
     /// Returns the last measurement. An embedded member has none.

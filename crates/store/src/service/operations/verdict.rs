@@ -40,6 +40,11 @@ impl Service {
         Ok(Verdict::new(self.id, &self.node_status().await?.members, &reports))
     }
 
+    /// Replaces the problems that `part` of the server contributes to the verdict.
+    pub fn report_problems(&self, part: &'static str, problems: Vec<Problem>) {
+        internal::report_problems(&self.log, part, problems);
+    }
+
     /// Passes a new verdict to `show` every few seconds, or `None` if the node does not respond.
     pub async fn follow_verdict(self, show: impl Fn(Option<Verdict>)) {
         loop {

@@ -184,7 +184,8 @@ impl<'a> Evidence<'a> {
     /// Returns each kind of problem once per member, the most urgent one first.
     fn problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
         let mut problems = self.leadership_problems(members);
-        problems.extend(members.iter().filter_map(|member| self.health_problem(member)));
+        let may_remove = self.leader.is_some() && !problems.iter().any(|problem| problem.is(ProblemKind::NoQuorum));
+        problems.extend(members.iter().filter_map(|member| self.health_problem(member, may_remove)));
         for (&id, report) in self.reports {
             // What an unhealthy member knows about the others may be long out of date.
             let is_current = members.iter().any(|member| member.id == id && member.health == MemberHealth::Healthy);
@@ -227,7 +228,7 @@ impl<'a> Evidence<'a> {
         Problem::new(ProblemKind::NoLeader, Some(id), cause, action)
     }
 
-    fn health_problem(&self, member: &MemberVerdict) -> Option<Problem> {
+    fn health_problem(&self, member: &MemberVerdict, may_remove: bool) -> Option<Problem> {
         let MemberVerdict { id, name, health, .. } = member;
         let subject = if name.is_empty() { format!("member {id}") } else { format!("member {id} ({name})") };
         let problem = |kind, detail: &str, action: &str| {
@@ -236,7 +237,7 @@ impl<'a> Evidence<'a> {
         match health {
             MemberHealth::Healthy => None,
             MemberHealth::Unreachable => {
-                let (detail, action) = self.explain_silence(*id);
+                let (detail, action) = self.explain_silence(*id, may_remove);
                 problem(ProblemKind::MemberUnreachable, &detail, &action)
             }
             MemberHealth::HungDisk => {
@@ -260,8 +261,9 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns what is known about an unreachable member, and what to do about it.
-    fn explain_silence(&self, id: u64) -> (String, String) {
+    /// Returns what is known about an unreachable member, and what to do about it. A removal
+    /// needs a leader with a quorum.
+    fn explain_silence(&self, id: u64, may_remove: bool) -> (String, String) {
         let (observer, report) = self.leader.unwrap_or((self.id, &self.reports[&self.id]));
         let error = report.connection_errors.get(&id);
         let detail = match error {
@@ -269,13 +271,18 @@ impl<'a> Evidence<'a> {
             None => format!(" to member {observer}, although its connection is open"),
         };
         let action = if error.is_some_and(|error| error.is_rejection) {
-            "a process runs at its address, so compare the secret, the certificates and the flags of both".to_owned()
+            "a process runs at its address, so correct the secret, the certificate or the flag that the error names"
+                .to_owned()
         } else if self.reports.contains_key(&id) {
-            format!("it is running, so check its link to member {observer}, also with `ping -M do -s 1472`")
-        } else if self.leader.is_some() {
-            format!("start it, or repair its network. If it is gone for good, run `raftkv member remove {id}`")
+            format!(
+                "it is running, so check its link to member {observer}, also with `ping -M do -s 1472`. If the \
+                 fault is on the side of the leader, run `raftkv leader transfer ID`"
+            )
+        } else if may_remove {
+            format!(
+                "read its log, and start it or repair its network. If it is gone for good, run `raftkv member remove {id}`"
+            )
         } else {
-            // A removal needs a leader.
             "start it, or repair the network".to_owned()
         };
         (detail, action)

@@ -143,6 +143,9 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     if response.status() != StatusCode::OK {
         return match trusted_rejection(shared, peer, &response).await {
             Some(rejection) => Ended::Rejected(rejection),
+            None if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                Ended::NotOpened("the peer is running, but is still starting or is overloaded".to_owned())
+            }
             None => Ended::NotOpened(format!("open the stream: the peer returned {}", response.status())),
         };
     }

@@ -26,9 +26,9 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 
 /// Check the cluster's health, and list its problems and members
 ///
-/// The verdict says whether the cluster accepts writes, and how many more failures it tolerates.
-/// Each problem comes with its cause and the next step. One endpoint is enough, and it needs no
-/// quorum.
+/// The verdict says whether the cluster accepts writes, and how many more failures it tolerates,
+/// provided that the followers reach each other. Each problem comes with its cause and the next step.
+/// One endpoint is enough, and it needs no quorum.
 ///
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters.
@@ -54,6 +54,13 @@ impl Request for ShowStatus {
         let mut errors = Vec::new();
         let responses = ask_endpoints(client, out, &mut errors).await?;
         let statuses = Vec::from_iter(responses.iter().map(|response| &response.status));
+
+        if client.is_unreachable() {
+            errors.push(
+                "no endpoint responds; start a server, or set its address with --endpoints or RAFTKV_ENDPOINTS"
+                    .to_owned(),
+            );
+        }
 
         let mut notes = Vec::new();
         let cluster_ids = BTreeSet::from_iter(statuses.iter().filter_map(|status| status["cluster_id"].as_str()));
