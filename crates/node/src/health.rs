@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftkv_channels as channel;
 use raftkv_cluster::status::{Finding, FindingKind, MemberHealth};
 use raftkv_cluster::verdict::{ConnectionError, HealthReport, HealthReports, Problem, ProblemKind};
 use tokio::sync::oneshot;
@@ -24,13 +23,8 @@ const TIMED_OUT_TIMEOUTS: u64 = 2;
 impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their reports.
     pub(crate) fn find_health_reports(&self, reply: oneshot::Sender<HealthReports>) {
-        let mut reports = HealthReports::from([(self.settings.id, self.health_report())]);
-        let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_in).map(|peer| peer.id));
-        let responses = ask_members(&*self.peers, &connected, &Call::Health, REPORT_TIMEOUT);
-        tokio::spawn(async move {
-            reports.extend(responses.await);
-            channel::respond(reply, reports);
-        });
+        let own = HealthReports::from([(self.settings.id, self.health_report())]);
+        ask_members(&*self.peers, &Call::Health, REPORT_TIMEOUT, own, reply);
     }
 
     pub(crate) fn health_report(&self) -> HealthReport {

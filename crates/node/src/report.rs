@@ -133,13 +133,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Asks all connected members for their positions.
     pub(crate) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
-        let mut positions = Positions::from([(self.settings.id, self.position())]);
-        let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| peer.id));
-        let responses = ask_members(&*self.peers, &connected, &Call::Position, POSITION_TIMEOUT);
-        tokio::spawn(async move {
-            positions.extend(responses.await);
-            channel::respond(reply, positions);
-        });
+        let own = Positions::from([(self.settings.id, self.position())]);
+        ask_members(&*self.peers, &Call::Position, POSITION_TIMEOUT, own, reply);
     }
 
     pub(crate) fn position(&self) -> Position {

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_channels as channel;
 use raftkv_transport::Peers;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::integrity_report::IntegrityReport;
@@ -35,22 +37,23 @@ pub fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("calls and their responses are serializable").into()
 }
 
-/// Sends a call to these members in parallel. Returns the responses that arrive within `limit`.
-pub fn ask_members<T: DeserializeOwned>(
+/// Sends a call to all connected members in parallel. Adds the responses that arrive within `limit`
+/// to `responses`, and passes those to `reply`.
+pub fn ask_members<T: DeserializeOwned + Send + 'static>(
     peers: &dyn Peers,
-    members: &[u64],
     call: &Call,
     limit: Duration,
-) -> impl Future<Output = BTreeMap<u64, T>> + use<T> {
+    mut responses: BTreeMap<u64, T>,
+    reply: oneshot::Sender<BTreeMap<u64, T>>,
+) {
     let call = to_json(call);
     let mut requests = Vec::new();
-    for &id in members {
-        let response = timeout(limit, peers.call(id, call.clone()));
-        requests.push((id, tokio::spawn(response)));
+    for peer in peers.status().iter().filter(|peer| peer.stream_in) {
+        let response = timeout(limit, peers.call(peer.id, call.clone()));
+        requests.push((peer.id, tokio::spawn(response)));
     }
 
-    async move {
-        let mut responses = BTreeMap::new();
+    tokio::spawn(async move {
         for (id, request) in requests {
             // The three results are those of the task, the timeout and the call.
             if let Ok(Ok(Ok(body))) = request.await
@@ -59,6 +62,6 @@ pub fn ask_members<T: DeserializeOwned>(
                 responses.insert(id, response);
             }
         }
-        responses
-    }
+        channel::respond(reply, responses);
+    });
 }
