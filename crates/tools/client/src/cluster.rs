@@ -142,21 +142,6 @@ impl Client {
         self.send(Request::new(Method::GET, "/v1/verdict")).await?.json()
     }
 
-    /// Returns the version of raftkv at one endpoint, such as `0.3.0`.
-    ///
-    /// # Errors
-    ///
-    /// The [common errors](Error#common-errors), without a retry or a failover.
-    ///
-    /// # Panics
-    ///
-    /// Panics unless `endpoint` is an index into [`Client::endpoints`].
-    pub async fn version(&self, endpoint: usize) -> Result<String, Error> {
-        let response: Value = self.send_to(endpoint, Request::new(Method::GET, "/version")).await?.json()?;
-        let version = response["version"].as_str().ok_or_else(|| Error::unexpected("the version is missing"))?;
-        Ok(version.to_owned())
-    }
-
     /// Returns the cluster ID, as 16 hexadecimal digits.
     ///
     /// # Errors
