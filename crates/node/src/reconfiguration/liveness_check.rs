@@ -126,16 +126,6 @@ mod tests {
 
     /// Polls once per tick until the check completes. Only the members in `up` respond.
     fn poll(
-        liveness_check: &mut LivenessCheck,
-        core: &mut Core,
-        change: &Change,
-        voters: &[u64],
-        up: &[u64],
-    ) -> Liveness {
-        poll_with(PeerTable::new(1, TIMEOUT), liveness_check, core, change, voters, up)
-    }
-
-    fn poll_with(
         mut table: PeerTable,
         liveness_check: &mut LivenessCheck,
         core: &mut Core,
@@ -172,21 +162,22 @@ mod tests {
                 table.note_health(id, Health { is_full: full.contains(&id), ..Health::default() });
             }
             let mut check = LivenessCheck::default();
-            assert_eq!(poll_with(table, &mut check, &mut leader(), &Change::Remove(2), &[1, 3], &[2, 3]), expected);
+            assert_eq!(poll(table, &mut check, &mut leader(), &Change::Remove(2), &[1, 3], &[2, 3]), expected);
         }
     }
 
     #[test]
     fn only_responding_members_count() {
+        let table = || PeerTable::new(1, TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
         let without_two = Change::Remove(2);
-        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), silent(&[3]));
-        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
+        assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), silent(&[3]));
+        assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
         let four = Change::Promote(4);
-        assert_eq!(poll(&mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), silent(&[3, 4]));
+        assert_eq!(poll(table(), &mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), silent(&[3, 4]));
         assert_eq!(
-            poll(&mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
+            poll(table(), &mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
             Liveness::Majority,
             "it is alone"
         );
