@@ -280,7 +280,8 @@ impl<'a> Evidence<'a> {
             )
         } else if may_remove {
             format!(
-                "read its log, and start it or repair its network. If it is gone for good, run `raftkv member remove {id}`"
+                "read its log, and start it or repair its network. If it is gone for good, run \
+                 `raftkv member remove {id}`"
             )
         } else {
             "start it, or repair the network".to_owned()
