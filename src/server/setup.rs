@@ -15,7 +15,7 @@ use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_process::MemoryLimit;
-use raftkv_store::{Service, Store, settings};
+use raftkv_store::{HEADROOM_DIVISOR, Service, Store, settings};
 use tokio::runtime;
 use tracing::info;
 
@@ -117,7 +117,7 @@ impl Setup {
         let service = Service::new(log.id(), log, config.max_value_bytes as usize)
             // Password hashes must fit into the headroom. They allocate memory faster than closing
             // connections can free it.
-            .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
+            .password_hashing(shares.memory_bytes / HEADROOM_DIVISOR)
             // With --allow-plain, the operator is securing a running cluster, and enables
             // authentication later.
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
@@ -152,12 +152,13 @@ impl Setup {
         let redis = ports.redis_address().map_err(Error::Runtime)?.map(tracing::field::display);
         info!(id = store.id(), clients = ?listening, redis, "started in {:.1?}", self.started.elapsed());
         info!("web console at {}/", addresses.client_url);
-        self.shares.log();
+        self.shares.log(&self.config);
         protections::warn_about_exposure(&self.config, &self.tls, &ports, &advertised.peer_urls, &store)
             .map_err(Error::Runtime)?;
 
         let limits = self.limits(ports.count());
-        memory::start(self.meter, &store, &limits.net.budget, &self.metrics).map_err(Error::Runtime)?;
+        memory::start(self.meter, self.shares.memory_bytes, &store, &limits.net.budget, &self.metrics)
+            .map_err(Error::Runtime)?;
         let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
         let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
         let backup_status = Box::new(move || serde_json::json!(self.backup_metrics.status()));

@@ -16,8 +16,6 @@ pub struct Usage {
     pub state_bytes: AtomicU64,
     /// The size of the state's history.
     pub history_bytes: AtomicU64,
-    /// The largest state that the member's memory can hold now, if the service reports it.
-    pub capacity_bytes: Mutex<Option<u64>>,
     /// The memory usage of the log entries at the last tick.
     pub log_bytes: AtomicU64,
     /// The directories with files that the member has set aside.

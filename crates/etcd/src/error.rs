@@ -70,7 +70,7 @@ pub fn status(error: Error) -> Status {
     let mut status = match error {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
-        Error::StoreFull | Error::MemoryFull { .. } => no_space(),
+        Error::StoreFull => no_space(),
         Error::BackupRuns | Error::TooManyLogins => busy(),
         Error::EmptyRange => invalid("invalid auth management"),
         Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),

@@ -50,12 +50,6 @@ impl<S: StateMachine> Memory<'_, S> {
     pub fn in_flight_bytes_max(&self) -> u64 {
         self.0.in_flight_bytes_max
     }
-
-    /// Sets the largest [`StateMachine::size_bytes`] that this member's memory can hold now. All
-    /// members see it in [`positions`]. The log does not enforce it.
-    pub fn report_capacity(&self, bytes: u64) {
-        *self.0.view.usage.capacity_bytes.lock() = Some(bytes);
-    }
 }
 
 /// Returns how far each member is behind the leader, or `None` if no leader responds.

@@ -149,7 +149,6 @@ impl<A: Send + 'static> Node<A> {
             applied: self.commits.applied(),
             log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
-            capacity_bytes: *self.usage.capacity_bytes.lock(),
         }
     }
 

@@ -38,7 +38,7 @@ pub fn error_reply(error: PipelineError) -> Frame {
         }
         Error::Apply(ApplyError::Denied(Denial::Forbidden)) => ErrorCode::NoPerm,
         Error::Apply(ApplyError::Denied(_)) => ErrorCode::NoAuth,
-        Error::StoreFull | Error::MemoryFull { .. } | Error::DeletionTooLarge { .. } => ErrorCode::Oom,
+        Error::StoreFull | Error::DeletionTooLarge { .. } => ErrorCode::Oom,
         Error::Apply(ApplyError::NoSpace) => return ErrorCode::Oom.reply(format!("not applied: {error}")),
         Error::EmptyKey
         | Error::KeyTooLong { .. }

@@ -75,12 +75,6 @@ impl SettingStatus {
         })
     }
 
-    /// Lowers a size to what the memory of a voter holds at the moment.
-    pub(crate) fn cap(&mut self, voter: u64, cap_bytes: u64) {
-        self.value = format_bytes(cap_bytes);
-        self.capped_by = Some(voter);
-    }
-
     /// Returns the flag with its value in effect, and the voter that caps it.
     pub fn describe(&self) -> String {
         let SettingStatus { name, value, .. } = self;
@@ -125,7 +119,7 @@ pub async fn log_changes(mut settings: watch::Receiver<SharedSettings>) {
 }
 
 /// Formats a size in the syntax of the flags. It rounds down to whole mebibytes.
-pub(crate) fn format_bytes(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     match bytes {
         _ if bytes < 1 << 20 => format!("{bytes}B"),
         _ if bytes.is_multiple_of(1 << 30) => format!("{}GiB", bytes >> 30),

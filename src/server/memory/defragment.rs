@@ -165,8 +165,7 @@ impl Copies {
 }
 
 fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
-    let estimated_bytes =
-        BASE_BYTES + data.store_bytes + data.history_bytes + data.log_bytes + measurement.clients_bytes;
+    let estimated_bytes = BASE_BYTES + data.total_bytes() + measurement.clients_bytes;
     measurement.heap_bytes as f64 / estimated_bytes as f64
 }
 

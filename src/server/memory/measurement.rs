@@ -7,9 +7,7 @@ use raftkv_front_end::metrics::{ProcessMemory, process_memory};
 use raftkv_memory_budget::Budget;
 use raftkv_process::MemoryLimit;
 use raftkv_process::cgroup::{Cgroup, Counters};
-
-/// The headroom is a tenth of the limit. With less than that free, memory is *nearly exhausted*.
-pub const HEADROOM_DIVISOR: u64 = 10;
+use raftkv_store::HEADROOM_DIVISOR;
 
 /// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts
 /// as the member's, for its peers and its backups.

@@ -8,13 +8,13 @@
 //! | `measurement` | Measures the memory that the kernel counts |
 //! | `clients` | Closes connections, if clients hold the memory |
 //! | `defragment`, `allocator` | Free pages, if the allocator holds the memory |
-//! | `store` | Lowers the quota, if the store holds the memory |
+//! | `report` | Shows the measurements in the status and the verdict |
 
 pub mod allocator;
 mod clients;
 mod defragment;
 mod measurement;
-mod store;
+mod report;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-pub use self::measurement::{HEADROOM_DIVISOR, Meter};
+pub use self::measurement::Meter;
 use self::measurement::{Measurement, Usage};
 
 /// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100
@@ -64,17 +64,17 @@ pub fn warn_during_start(meter: Arc<Meter>) -> AbortOnDropHandle<()> {
     }))
 }
 
-/// Starts the memory control. Without a meter, it only enforces the client budget and the
-/// capacities of the other voters.
+/// Starts the memory control. Without a meter, it only enforces the client budget.
 pub fn start(
     meter: Option<Arc<Meter>>,
+    limit_bytes: u64,
     service: &Service,
     budget: &Arc<Budget>,
     metrics: &Arc<Metrics>,
 ) -> io::Result<()> {
     if let Some(meter) = meter {
         let (sender, measurements) = watch::channel(meter.measure(budget));
-        tokio::spawn(store::report(service.clone(), measurements.clone(), metrics.clone()));
+        tokio::spawn(report::run(service.clone(), limit_bytes, measurements.clone(), metrics.clone()));
         tokio::spawn(defragment::run(service.clone(), measurements, metrics.clone()));
         let budget = Arc::downgrade(budget);
         // The measurements need their own thread, because a flood of requests delays all tasks.
@@ -88,7 +88,6 @@ pub fn start(
             }
         });
     }
-    tokio::spawn(service.clone().follow_capacities());
     Ok(())
 }
 

@@ -3,7 +3,6 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, DEADLINE, Node, agent, request, request_with, wait_for, wait_for_or};
@@ -130,31 +129,14 @@ fn deleting_long_keys_copies_them_only_once() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn voter_without_memory_stops_growing_writes() {
-    let mut cluster = Cluster::with_flags(3, &["--quota-bytes=1GiB"]);
-    cluster.nodes[2].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=128MiB", "--last-resort"]);
+fn quota_above_the_memory_is_lowered() {
+    let mut cluster = Cluster::with_flags(2, &["--quota-bytes=1GiB", "--memory-bytes=4GiB"]);
+    cluster.nodes[1].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=256MiB"]);
     cluster.start_all();
-    let (large, small) = (&cluster.nodes[0], &cluster.nodes[2]);
-    assert_eq!(large.wait_reported("iB (capped by the memory of member 3), --history-bytes"), Some(0));
-    let put = |key: u32| request("PUT", large.port, &format!("/v1/kv/k{key}"), &vec![b'v'; 500_000]).unwrap();
-    let rejection = (0..200).map(put).find(|response| response.status == 507).expect("100 MB do not fit");
-    assert!(rejection.text().contains("not applied: the store fills the memory of member 3"), "{}", rejection.text());
-    assert!(large.status().unwrap()["keys"].as_u64() > Some(50), "more than the default quota fits");
-
-    // A voter that is down must not block the others.
-    small.signal(Signal::STOP);
-    for key in 200..220 {
-        wait_for("the report to expire", || (put(key).status == 204).then_some(()));
-    }
-    small.signal(Signal::CONT);
-    assert_eq!(large.wait_reported("the store is full, and rejects new values"), Some(1));
-    large.wait_logged("the store fills the memory of member 3", 1);
-
-    assert_eq!(request("GET", large.port, "/v1/kv/k0", b"").unwrap().status, 200);
-    compact(large, write(large, "DELETE", "/v1/kv?prefix=k", ""));
-    wait_for("writes to resume", || (put(0).status == 204).then_some(()));
-    assert!(!small.log().contains("closing a connection"), "{}", small.log());
+    let (large, small) = (&cluster.nodes[0], &cluster.nodes[1]);
+    small.wait_logged("--quota-bytes is 1GiB, but the quota is 64MiB", 1);
+    large.wait_reported("--quota-bytes 64MiB (capped by the memory of member 2)");
+    assert!(!large.log().contains("but the quota is"), "{}", large.log());
 }
 
 /// The client budget is far too large for the member's limit.

@@ -294,7 +294,6 @@ fn status(commit: u64) -> NodeStatus {
             committed: commit,
             applied: commit,
             log_terms: Vec::new(),
-            capacity_bytes: None,
             round_trip_seconds: None,
         },
         findings: Vec::new(),

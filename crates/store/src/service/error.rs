@@ -26,20 +26,15 @@ pub enum Error {
     )]
     TxnTooLarge,
     /// The store is larger than its quota.
-    #[error("not applied: the store is full; delete keys and compact the history, or raise --quota-bytes")]
+    #[error("not applied: the store is full; delete keys, or raise the quota")]
     StoreFull,
-    /// The store is below its quota, but a voter's memory cannot hold more.
+    /// The store is too large for this member's memory, and a deletion takes memory before it frees
+    /// any.
     #[error(
-        "not applied: the store fills the memory of member {member}; delete keys and compact the history, or give \
-         that member more memory"
+        "not applied: this member lacks the memory for such a large deletion; delete at most {keys_max} keys at \
+         once, or give it more memory"
     )]
-    MemoryFull { member: u64 },
-    /// The store is far above a voter's capacity, and a deletion takes memory before it frees any.
-    #[error(
-        "not applied: member {member} lacks the memory to delete over {keys_max} keys at once; delete a smaller \
-         range, or give that member more memory"
-    )]
-    DeletionTooLarge { member: u64, keys_max: u64 },
+    DeletionTooLarge { keys_max: u64 },
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]
     OverBudget { max: usize },
     #[error("another backup of this member is in progress; use another member, or retry later")]
@@ -101,7 +96,6 @@ impl Error {
         match self {
             Error::Unknown => Outcome::Unknown,
             Error::StoreFull
-            | Error::MemoryFull { .. }
             | Error::DeletionTooLarge { .. }
             | Error::BackupRuns
             | Error::TooManyLogins

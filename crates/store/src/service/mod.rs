@@ -51,8 +51,8 @@ pub use self::auth::passwords::LastPassword;
 pub use self::auth::users::AuthStatus;
 pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
-pub use self::limits::memory::{DataMemory, MemoryStatus};
-use self::limits::quota::{Limit, Quota};
+pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR, MemoryStatus};
+use self::limits::quota::{self, Quota};
 pub use self::operations::backup::Backup;
 pub use self::operations::leases::LeaseStatus;
 pub use self::operations::lists::{Parts, rest_after};
@@ -270,19 +270,16 @@ impl Service {
     /// An alarm that an operator has raised comes first. Otherwise, a full store names the voter
     /// whose memory caps the quota, or this member if there is no such voter.
     pub fn alarm(&self) -> Option<u64> {
-        let limit = self.quota.limit(&self.log);
-        self.log.read_stale(|store| self.alarm_in(store, limit))
+        let (alarm, size_bytes) = self.log.read_stale(|store| (store.alarm(), store.size_bytes()));
+        if alarm.is_none() && quota::is_full(size_bytes, self.quota_bytes()) {
+            return Some(self.quota_capped_by().unwrap_or(self.id));
+        }
+        alarm
     }
 
-    /// Like [`Service::alarm`], for a given state and quota.
-    fn alarm_in(&self, state: &State, limit: Limit) -> Option<u64> {
-        if let Some(member) = state.alarm() {
-            return Some(member);
-        }
-        if limit.is_reached(state.size_bytes()) {
-            return Some(limit.capped_by.unwrap_or(self.id));
-        }
-        None
+    /// Returns the voter whose memory keeps the quota below another voter's value.
+    fn quota_capped_by(&self) -> Option<u64> {
+        self.log.read_settings(|settings| settings.capped_by(QUOTA_BYTES))
     }
 
     /// Returns whether writes that take space are rejected.
@@ -292,7 +289,7 @@ impl Service {
 
     /// Returns the size at which the store is full.
     pub fn quota_bytes(&self) -> u64 {
-        self.quota.limit(&self.log).bytes
+        quota::quota_bytes(&self.log)
     }
 
     /// Returns how much the history can grow before it drops a change after `revision`.
@@ -363,16 +360,12 @@ impl Service {
     /// Like [`Service::status`], with the hashes if the caller may see them.
     async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
         let node = self.node_status().await?;
-        let limit = self.quota.limit(&self.log);
-        let mut settings = self.log.read_settings(SettingStatus::list);
-        if let Some(voter) = limit.capped_by
-            && let Some(quota) = settings.iter_mut().find(|setting| setting.name == QUOTA_BYTES)
-        {
-            quota.cap(voter, limit.bytes);
-        }
+        let quota_bytes = self.quota_bytes();
+        let is_full = self.is_full();
+        let settings = self.log.read_settings(SettingStatus::list);
         Ok(self.log.read_stale(|state| ServiceStatus {
-            is_full: self.alarm_in(state, limit).is_some(),
-            quota_room_bytes: limit.bytes.saturating_sub(state.size_bytes()),
+            is_full,
+            quota_room_bytes: quota_bytes.saturating_sub(state.size_bytes()),
             memory: self.memory(),
             node,
             settings,

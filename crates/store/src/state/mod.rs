@@ -426,9 +426,9 @@ impl State {
         self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES
     }
 
-    /// Returns the further memory that it takes to delete this many average keys in one revision.
-    pub fn deletion_bytes(&self, keys: usize) -> u64 {
-        keys as u64 * (DELETION_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0))
+    /// Returns the further memory that it takes to delete an average key.
+    pub fn deletion_bytes_per_key(&self) -> u64 {
+        DELETION_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0)
     }
 
     /// Returns the approximate memory usage of the results that are stored for retries.

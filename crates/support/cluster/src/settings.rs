@@ -111,7 +111,8 @@ impl SharedSettings {
         self.voters.iter().filter_map(move |(id, settings)| Some((*id, *settings.get(name)?)))
     }
 
-    fn lowest_cap(&self, name: &str) -> Option<u64> {
+    /// Returns the largest value that the memory of every voter allows.
+    pub fn lowest_cap(&self, name: &str) -> Option<u64> {
         self.by_voter(name).filter_map(|(_, setting)| setting.cap).min()
     }
 

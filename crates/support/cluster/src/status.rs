@@ -264,10 +264,6 @@ pub struct Position {
     pub log_terms: Vec<LogPosition>,
     /// The last round-trip time to its leader.
     pub round_trip_seconds: Option<f64>,
-    /// The largest state that its memory can hold now, from
-    /// `raftkv_log::internal::Memory::report_capacity`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub capacity_bytes: Option<u64>,
 }
 
 /// How the leader sends entries to a member.

@@ -1,7 +1,7 @@
 //! Divides the memory limit at startup. `docs/design/limits.md` explains the shares.
 
 use raftkv_process::MemoryLimit;
-use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting};
+use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting, format_bytes};
 use raftkv_store::state::HISTORY_BYTES_MIN;
 use tracing::{info, warn};
 
@@ -33,12 +33,12 @@ impl Shares {
         Shares::divide(config, MemoryLimit::new(config.memory_bytes).bytes())
     }
 
-    /// Divides a memory limit. Flags override single shares.
+    /// Divides a memory limit. Flags override single shares, but cannot raise the quota.
     ///
     /// For example, 1 GiB gives a quota of 320 MiB, 64 MiB of history, 224 MiB for clients, and 80
     /// MiB for the log.
     pub fn divide(config: &Config, memory_bytes: u64) -> Self {
-        let quota_bytes = config.quota_bytes.unwrap_or(safe_quota_bytes(memory_bytes));
+        let quota_bytes = config.quota_bytes.unwrap_or(u64::MAX).min(safe_quota_bytes(memory_bytes));
         let default_history_bytes = HISTORY_BYTES_DEFAULT.min(quota_bytes / 4);
         let default_client_bytes =
             (memory_bytes.saturating_sub(2 * FIXED_BYTES) / 4).clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX);
@@ -55,9 +55,10 @@ impl Shares {
     /// has a cap: the largest value that this member's memory allows.
     pub fn shared_settings(&self, config: &Config) -> MemberSettings {
         let quota = Setting {
-            value: self.quota_bytes,
-            // Only this member's own --quota-bytes can overcommit its memory.
-            cap: Some(safe_quota_bytes(self.memory_bytes).max(self.quota_bytes)),
+            // The cap lowers a larger flag. A value within the cap would tell the log that the
+            // operator accepts that quota, even if the data exceeds it.
+            value: config.quota_bytes.unwrap_or(self.quota_bytes),
+            cap: Some(safe_quota_bytes(self.memory_bytes)),
             is_derived: config.quota_bytes.is_none(),
         };
         let history = Setting {
@@ -77,11 +78,17 @@ impl Shares {
     }
 
     /// Logs the limits, and warns if they do not fit together.
-    pub fn log(&self) {
+    pub fn log(&self, config: &Config) {
         let Shares { memory_bytes, quota_bytes, client_bytes, .. } = *self;
         info!(memory_bytes, quota_bytes, client_memory_bytes = client_bytes, "memory limits");
-        if quota_bytes > safe_quota_bytes(memory_bytes) || memory_bytes < MEMORY_BYTES_MIN {
-            warn!("a full store may exceed the memory limit: lower --quota-bytes, or give this member more memory");
+        if let Some(wanted_bytes) = config.quota_bytes
+            && wanted_bytes > quota_bytes
+        {
+            let [wanted, quota, memory] = [wanted_bytes, quota_bytes, memory_bytes].map(format_bytes);
+            warn!("--quota-bytes is {wanted}, but the quota is {quota}, because {memory} of memory cannot hold more");
+        }
+        if memory_bytes < MEMORY_BYTES_MIN {
+            warn!("a full store may exceed the memory limit: give this member more memory");
         }
         let cap_bytes = self.history_cap_bytes();
         if self.history_bytes > cap_bytes {
@@ -90,8 +97,10 @@ impl Shares {
     }
 }
 
-/// Returns the default quota, a third of the memory above `FIXED_BYTES`. A member holds the store
-/// twice while it installs a snapshot.
+/// Returns the largest quota, which is also the default: a third of the memory above `FIXED_BYTES`.
+///
+/// Deleting all keys at once can double the memory of a store, and the last third is for the
+/// history and the log. `scripts/overload --sizing` measures the margin that remains.
 pub fn safe_quota_bytes(memory_bytes: u64) -> u64 {
     (memory_bytes.max(MEMORY_BYTES_MIN) - FIXED_BYTES) / 3
 }

@@ -1,4 +1,4 @@
-//! Lets a server that measures its memory defragment the store, and limit its growth.
+//! Lets a server that measures its memory defragment the store, and report its usage.
 //!
 //! The server's memory monitor calls these methods. A *defragmentation* copies values to new
 //! allocations, so that the allocator can release sparsely used pages. Values that a copy of the
@@ -15,6 +15,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::service::Service;
 use crate::state::Defragmentation;
+
+/// The *headroom* is a tenth of the memory limit. With less than that free, memory is *nearly
+/// exhausted*.
+pub const HEADROOM_DIVISOR: u64 = 10;
 
 /// One step of a defragmentation holds the store's lock for as long as it takes to copy this much.
 const STEP_BYTES: usize = 64 << 10;
@@ -36,15 +40,18 @@ pub struct DataMemory {
     pub history_bytes: u64,
     /// The log entries in memory, and the changes that wait for the backup archive.
     pub log_bytes: u64,
-    /// The size that counts for the quota.
-    pub size_bytes: u64,
-    /// The further memory that it takes to delete all keys at once.
-    pub deletion_bytes: u64,
     /// Whether a snapshot, a backup, a long read or a script holds a copy of the store.
     pub has_copies: bool,
 }
 
-/// How a member's memory divides. The total is measured, and its five parts are estimated.
+impl DataMemory {
+    /// Returns the sum of all parts.
+    pub fn total_bytes(&self) -> u64 {
+        self.store_bytes + self.history_bytes + self.log_bytes
+    }
+}
+
+/// A breakdown of a member's memory use. The total is measured, and its five parts are estimated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryStatus {
     /// The lowest limit on the member's memory.
@@ -95,27 +102,19 @@ impl Service {
             store_bytes: store.live_memory_bytes() + store.stored_results_bytes(),
             history_bytes: store.history_memory_bytes(),
             log_bytes: Memory(&self.log).log_bytes() + store.journal().size_bytes(),
-            size_bytes: store.size_bytes(),
-            deletion_bytes: store.deletion_bytes(store.len()),
             has_copies: store.has_copies(),
         })
     }
 
-    /// Publishes a measurement, and the largest store that this member's memory can hold now.
-    pub fn report_memory(&self, status: MemoryStatus, size_bytes_max: u64) {
+    /// Publishes a measurement.
+    pub fn report_memory(&self, status: MemoryStatus) {
         *self.memory.lock() = Some(status);
-        Memory(&self.log).report_capacity(size_bytes_max);
         self.report_problems("memory", Vec::from_iter(status.problem(self.id())));
     }
 
     /// Returns the last measurement. An embedded member has none.
     pub fn memory(&self) -> Option<MemoryStatus> {
         *self.memory.lock()
-    }
-
-    /// Keeps the quota within the capacity that each voter reports, until the member stops.
-    pub async fn follow_capacities(self) {
-        self.quota.follow_capacities(&self.log).await;
     }
 
     /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would

@@ -13,7 +13,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::lists::PinnedState;
-use crate::service::limits::quota::Quota;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
 use crate::state::{Requirement, State, write_snapshot};
 
@@ -78,7 +77,7 @@ impl Service {
     /// Returns how much memory a backup's copy may hold beyond what it shares with the store. The
     /// member's memory plan includes this amount.
     pub(crate) fn backup_bytes_max(&self) -> u64 {
-        Quota::setting_bytes(&self.log) / 2
+        self.quota_bytes() / 2
     }
 }
 

@@ -6,7 +6,7 @@ use raftkv_log::internal;
 use raftkv_log::verdict::{Problem, ProblemKind, Verdict};
 use tokio::time::{sleep, timeout};
 
-use crate::service::limits::quota::Limit;
+use crate::service::limits::quota;
 use crate::service::{Error, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
 use crate::state::Requirement;
@@ -61,19 +61,20 @@ impl Service {
             return Some(Problem::new(ProblemKind::StoreFull, Some(member), cause, "run `etcdctl alarm disarm`"));
         }
 
-        let limit = self.quota.limit(&self.log);
-        let Limit { bytes, capped_by } = limit;
-        let capped_by = capped_by.or_else(|| self.log.read_settings(|settings| settings.capped_by(QUOTA_BYTES)));
+        let bytes = self.quota_bytes();
+        let capped_by = self.quota_capped_by();
+        let is_at_cap = self.log.read_settings(|settings| settings.lowest_cap(QUOTA_BYTES)) == Some(bytes);
         let (quota, remedy) = match capped_by {
             Some(id) => (
                 format!("the {} that the memory of member {id} holds", format_bytes(bytes)),
                 "give that member more memory",
             ),
+            None if is_at_cap => (format!("its quota of {}", format_bytes(bytes)), "give the members more memory"),
             None => (format!("its quota of {}", format_bytes(bytes)), "raise --quota-bytes"),
         };
         let action = format!("delete keys and run `raftkv compact 0s`, or {remedy}");
         let percent = size_bytes.saturating_mul(100) / bytes.max(1);
-        if limit.is_reached(size_bytes) {
+        if quota::is_full(size_bytes, bytes) {
             let cause = format!("the store is full, and rejects new values: it has reached {quota}");
             Some(Problem::new(ProblemKind::StoreFull, capped_by, cause, action))
         } else if percent >= FILLING_PERCENT {

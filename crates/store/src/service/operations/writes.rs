@@ -295,6 +295,7 @@ impl Service {
         if size_bytes(command) >= ENCODED_BYTES_MAX as u64 {
             return Err(Error::TxnTooLarge);
         }
+        self.check_deletion(command)?;
         self.quota.reserve(&self.log, command)
     }
 
@@ -346,7 +347,6 @@ fn is_lack_of_space(error: Error) -> bool {
     matches!(
         error,
         Error::StoreFull
-            | Error::MemoryFull { .. }
             | Error::DeletionTooLarge { .. }
             | Error::NotApplied(Rejection::DiskFull { .. })
             | Error::Apply(ApplyError::TooManyResults)

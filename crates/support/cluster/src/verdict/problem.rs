@@ -83,7 +83,7 @@ pub enum ProblemKind {
     StoreFilling,
     /// A member's memory is nearly exhausted.
     MemoryHigh,
-    /// A learner's memory cannot hold the data.
+    /// A learner's memory cannot hold the data, or the limit of a running member has fallen.
     MemoryTooSmall,
     /// A member has failed an integrity check, and is not repaired yet.
     CorruptionUnrepaired,

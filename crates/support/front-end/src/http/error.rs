@@ -142,9 +142,7 @@ impl ApiError {
         let reason = match error {
             store::Error::NotApplied(rejection) => format!("{error}{}", write_hint(rejection)),
             store::Error::Unknown => format!("{error}; a retry is safe only with the same Idempotency-Key"),
-            store::Error::StoreFull | store::Error::MemoryFull { .. } | store::Error::DeletionTooLarge { .. } => {
-                error.to_string()
-            }
+            store::Error::StoreFull | store::Error::DeletionTooLarge { .. } => error.to_string(),
             // The messages of these errors do not state the outcome, because reads have them too.
             store::Error::EmptyKey
             | store::Error::KeyTooLong { .. }
@@ -284,7 +282,6 @@ fn status(error: store::Error) -> StatusCode {
         },
         store::Error::NotApplied(Rejection::DiskFull { .. })
         | store::Error::StoreFull
-        | store::Error::MemoryFull { .. }
         | store::Error::DeletionTooLarge { .. } => StatusCode::INSUFFICIENT_STORAGE,
         store::Error::NotApplied(_) | store::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
         store::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
