@@ -212,10 +212,8 @@ fn full_store_rejects_writes_until_space_is_freed() {
     assert_eq!(rejected.json()["outcome"], "not_applied");
     assert_eq!(idempotent_put().status, 204, "a retry of an applied write succeeds");
     must("POST", port, "leases/7", "");
-    // The history keeps the deleted values.
-    let deleted = must("DELETE", port, "kv?all=true", "").json();
-    must("POST", port, &format!("compact?revision={}", deleted["revision"]), "");
-    must("PUT", port, "kv/c", "1");
+    must("DELETE", port, "kv?all=true", "");
+    must("PUT", port, "kv/b", &value);
 }
 
 #[test]

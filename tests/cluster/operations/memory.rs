@@ -32,10 +32,9 @@ fn full_store_stays_within_256_mib() {
     assert!(keys * value.len() > 60 << 20, "only {keys} values fit");
     cluster.must_agree();
 
-    // The follower misses a whole new store, and loads it beside its old one.
+    // The follower misses a whole new store, for which the deletion makes room without a compaction.
     assert_eq!(cluster.nodes[follower].stop(), Some(0));
-    let deleted = send("DELETE", "/v1/kv?all=true", "").json();
-    assert_eq!(send("POST", &format!("/v1/compact?revision={}", deleted["revision"]), "").status, 204);
+    assert_eq!(send("DELETE", "/v1/kv?all=true", "").status, 200);
     assert_eq!(fill(&cluster), keys);
     cluster.nodes[follower].start();
     cluster.nodes[follower].wait_logged("snapshot installed", 1);

@@ -15,8 +15,7 @@ use raftkv_store::command::{
     Relation, Script,
 };
 use raftkv_store::state::{
-    Cost, HISTORY_BYTES_MIN, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot,
-    write_snapshot,
+    Cost, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot, write_snapshot,
 };
 
 use crate::models;
@@ -312,9 +311,7 @@ fn check_totals(state: &State, model: &StoreModel) {
         }
     }
     let keys = model.newest.len() as u64;
-    let history_bytes = state.snapshot_bytes() - live_bytes - 40 * keys - state.journal().size_bytes();
-    let compactable_bytes = history_bytes.saturating_sub(HISTORY_BYTES_MIN.get().max(live_bytes / 8));
-    assert_eq!(state.size_bytes(), live_bytes + 88 * keys + lease_bytes + compactable_bytes);
+    assert_eq!(state.size_bytes(), live_bytes + 88 * keys + lease_bytes);
     assert_eq!((state.is_empty(), state.count(&KeyRange::ALL).with_lease), (keys == 0, with_lease));
     assert_eq!(state.leases().granted().count(), model.leases.values().filter(|lease| !lease.is_of_key).count());
 }

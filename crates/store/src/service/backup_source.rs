@@ -64,9 +64,14 @@ impl BackupSource {
         self.0.position().revision
     }
 
-    /// Returns the store's approximate size, without the journal.
+    /// Returns the store's approximate size, without the history and the journal.
     pub fn size_bytes(&self) -> u64 {
         self.0.size_bytes()
+    }
+
+    /// Returns by how much the history exceeds its minimum. Snapshots contain it, unlike backups.
+    pub fn long_history_bytes(&self) -> u64 {
+        self.0.log.read_stale(|store| store.history_memory_bytes()).saturating_sub(HISTORY_BYTES_MIN.get())
     }
 
     /// Returns the changes that are waiting for the archive.

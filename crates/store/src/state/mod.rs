@@ -410,14 +410,8 @@ impl State {
         self.keys.len()
     }
 
-    /// Returns the approximate memory usage of all keys, values and leases, plus the history that
-    /// compaction can free.
+    /// Returns the approximate memory usage of all keys, values and leases, which the quota limits.
     pub fn size_bytes(&self) -> u64 {
-        self.live_memory_bytes() + self.history.bytes().saturating_sub(self.history_bytes_min())
-    }
-
-    /// Returns the approximate memory usage of all keys, values and leases.
-    pub fn live_memory_bytes(&self) -> u64 {
         self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES + self.leases.size_bytes()
     }
 
@@ -439,7 +433,7 @@ impl State {
     /// Estimates the memory that only this copy holds, now that the store has moved on to
     /// `current`.
     pub fn unshared_bytes(&self, current: &State) -> u64 {
-        let whole_bytes = self.size_bytes() + self.history.bytes().min(self.history_bytes_min());
+        let whole_bytes = self.size_bytes() + self.history.bytes();
         let Some(changed_bytes) = current.history.recorded_bytes().checked_sub(self.history.recorded_bytes()) else {
             // The member has installed a snapshot, which resets the count and shares nothing.
             return whole_bytes;
@@ -563,8 +557,7 @@ impl State {
     }
 }
 
-/// Returns how much a command can add to the live data in [`State::size_bytes`], if each key is
-/// new.
+/// Returns how much a command can add to [`State::size_bytes`], if each key is new.
 pub fn added_bytes(command: &Command<'_>) -> u64 {
     let of_key = |key: &[u8], value: &[u8]| (key.len() + value.len()) as u64 + KEY_OVERHEAD_BYTES;
     let of_lease = |key: &[u8], lease| match lease {

@@ -69,7 +69,7 @@ impl Shares {
         [(QUOTA_BYTES.to_owned(), quota), (HISTORY_BYTES.to_owned(), history)].into()
     }
 
-    /// Returns the largest history that leaves half of a safe quota to the keys.
+    /// Returns the largest history: half of a safe quota.
     ///
     /// Only the memory counts. If a flag could raise this cap, then omitting that flag on one
     /// member would shorten the history of all.

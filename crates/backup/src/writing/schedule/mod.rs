@@ -336,7 +336,8 @@ impl Scheduler {
     /// Estimates the size of a snapshot, which also contains the journal. The journal counts as at
     /// least the size that triggers an early upload.
     fn snapshot_bytes(&self) -> u64 {
-        self.source.size_bytes() + self.source.journal().size_bytes().max(archiver::FILE_BYTES)
+        let journal_bytes = self.source.journal().size_bytes().max(archiver::FILE_BYTES);
+        self.source.size_bytes() + self.source.long_history_bytes() + journal_bytes
     }
 
     async fn lead(&self, term: u64) {

@@ -99,7 +99,7 @@ impl Service {
     /// Estimates the memory of this member's data.
     pub fn data_memory(&self) -> DataMemory {
         self.log.read_stale(|store| DataMemory {
-            store_bytes: store.live_memory_bytes() + store.stored_results_bytes(),
+            store_bytes: store.size_bytes() + store.stored_results_bytes(),
             history_bytes: store.history_memory_bytes(),
             log_bytes: Memory(&self.log).log_bytes() + store.journal().size_bytes(),
             has_copies: store.has_copies(),

@@ -72,7 +72,7 @@ impl Service {
             None if is_at_cap => (format!("its quota of {}", format_bytes(bytes)), "give the members more memory"),
             None => (format!("its quota of {}", format_bytes(bytes)), "raise --quota-bytes"),
         };
-        let action = format!("delete keys and run `raftkv compact 0s`, or {remedy}");
+        let action = format!("delete keys, or {remedy}");
         let percent = size_bytes.saturating_mul(100) / bytes.max(1);
         if quota::is_full(size_bytes, bytes) {
             let cause = format!("the store is full, and rejects new values: it has reached {quota}");
