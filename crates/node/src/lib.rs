@@ -243,7 +243,7 @@ impl<A: Send + 'static> Node<A> {
             backlog: Backlog::new(request_ticks),
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commit_channel, applied),
-            snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick),
+            snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick, settings.is_temporary),
             integrity,
             propose_channel: io.propose_channel,
             has_watchers: io.has_watchers,

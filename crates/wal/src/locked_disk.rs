@@ -25,7 +25,8 @@ pub enum Durability {
     /// Writes survive a power failure, and disk space is reserved ahead of them.
     #[default]
     Durable,
-    /// Nothing is synced, and the log's files are sparse. This is for tests.
+    /// Nothing is synced, the log's files are sparse, and snapshots omit the state. This is for
+    /// tests.
     ///
     /// The directory must never be opened a second time. After a power failure, the member could
     /// have forgotten its votes without noticing. A temporary member joins only other temporary

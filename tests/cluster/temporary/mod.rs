@@ -101,6 +101,22 @@ fn largest_values_fill_several_segments() {
     stdout_of(&mut raftkv(&["verify", "--endpoints", member.text("client_url")]));
 }
 
+/// The directory may be on a tmpfs, where it counts toward the memory limit.
+#[test]
+fn directory_stays_smaller_than_the_store() {
+    let tmp = TempDir::new().unwrap();
+    let member = Temporary::start(&tmp, &[]);
+    let value = "v".repeat(1 << 20);
+    for key in 0..80 {
+        assert_eq!(member.request("PUT", &format!("/{key}"), &value).0, 204);
+    }
+    wait_for("a small directory", || (disk_bytes(member.text("data_dir").as_ref()) < 50 << 20).then_some(()));
+
+    // A new member still gets the whole store.
+    let joined = Temporary::start(&tmp, &["--join", member.text("peer_url")]);
+    wait_for("the first key", || (joined.request("GET", "/0", "").1 == value).then_some(()));
+}
+
 #[test]
 fn killed_test_run_leaves_no_server() {
     let tmp = TempDir::new().unwrap();

@@ -19,11 +19,7 @@ pub fn copy_state<A>(
     members: &Members,
     commits: &mut Commits<A>,
 ) -> impl Future<Output = (Meta, WriteSnapshot)> + use<A> {
-    let index = commits.published();
-    let term = core.term_at(index).expect("the last entry applied is held");
-    let log_hash = core.log_hash(index).expect("the last entry applied is held");
-    let term_hashes = core.term_hashes().clone();
-    let meta = Meta { term_hashes, ..members.meta(index, term, log_hash, core.conf_state()) };
+    let meta = meta_at(commits.published(), core, members);
     let (reply, data) = oneshot::channel();
     commits.request_snapshot(reply);
     async move {
@@ -31,6 +27,14 @@ pub fn copy_state<A>(
         let Ok(data) = data.await else { return std::future::pending().await };
         (meta, data)
     }
+}
+
+/// Returns the metadata of a snapshot at the published `index`.
+pub fn meta_at(index: u64, core: &Core, members: &Members) -> Meta {
+    let term = core.term_at(index).expect("the last entry applied is held");
+    let log_hash = core.log_hash(index).expect("the last entry applied is held");
+    let term_hashes = core.term_hashes().clone();
+    Meta { term_hashes, ..members.meta(index, term, log_hash, core.conf_state()) }
 }
 
 /// Converts snapshot metadata to raft's type.

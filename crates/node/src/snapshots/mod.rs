@@ -63,9 +63,9 @@ pub struct Snapshotter {
 }
 
 impl Snapshotter {
-    pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin, tick: Duration) -> Self {
+    pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin, tick: Duration, is_temporary: bool) -> Self {
         Snapshotter {
-            taker: Taker::new(id, origin),
+            taker: Taker::new(id, origin, is_temporary),
             sender: Sender::new(tick),
             receiver: Receiver::default(),
             tasks: Tasks::new(files),

@@ -9,13 +9,16 @@
 //!
 //! An entry is *published* once the node has passed it to the service. Times are in ticks.
 
+use std::future::ready;
+
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::status::SnapshotStatus;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_wal as wal;
 use tracing::{info, warn};
 
-use super::meta::copy_state;
+use super::meta::{copy_state, meta_at};
 use super::repair::Repair;
 use super::retention::{Growth, Retention};
 use super::tasks::{Taken, Tasks};
@@ -36,6 +39,9 @@ const FULL_FACTOR: u64 = 10;
 /// This member's newest snapshot, and the attempt to take the next one.
 pub struct Taker {
     id: u64,
+    /// A temporary member never restarts, so its snapshots omit the state. They only let it compact
+    /// the log.
+    is_temporary: bool,
     pub(super) retention: Retention,
     /// The position of the snapshot that a restart would load.
     newest: LogPosition,
@@ -78,9 +84,10 @@ pub struct Origin {
 }
 
 impl Taker {
-    pub(super) fn new(id: u64, origin: Origin) -> Self {
+    pub(super) fn new(id: u64, origin: Origin, is_temporary: bool) -> Self {
         Taker {
             id,
+            is_temporary,
             retention: origin.retention,
             newest: origin.newest,
             log_base: origin.log_base,
@@ -166,7 +173,12 @@ impl Taker {
         // repair that snapshot may be corrupt, so index 0 keeps all files until the new one is durable.
         let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
         let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
-        tasks.take(copy_state(core, members, commits), previous_index, keep);
+        if self.is_temporary {
+            let no_state: WriteSnapshot = Box::new(|_| Ok(()));
+            tasks.take(ready((meta_at(index, core, members), no_state)), previous_index, 1);
+        } else {
+            tasks.take(copy_state(core, members, commits), previous_index, keep);
+        }
     }
 
     /// Whether a full disk or the growth of the log calls for a snapshot.
@@ -227,6 +239,8 @@ impl Taker {
 
     /// Records that a snapshot from the leader has replaced the whole log.
     pub(super) fn on_installed(&mut self, position: LogPosition, size_bytes: u64, core: &Core) {
+        // The size predicts the cost of this member's next snapshot.
+        let size_bytes = if self.is_temporary { 0 } else { size_bytes };
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;

@@ -23,7 +23,7 @@ fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
     let retention = Retention::new(Policy::default(), index, file_bytes);
     let newest = meta_at(index).position();
     let origin = Origin { retention, newest, log: Growth::default(), log_base: 1 };
-    Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100))
+    Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100), false)
 }
 
 /// Returns the metadata of a snapshot with members 1 to 3.

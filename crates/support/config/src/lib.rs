@@ -244,7 +244,7 @@ pub struct Config {
     ///
     /// An eighth of this size is retained, so that lagging followers can catch up.
     #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = bytes(ranges::SNAPSHOT_LOG_BYTES))]
-    #[arg(help_heading = "Snapshots")]
+    #[arg(default_value_if("temporary", "true", "4MiB"), help_heading = "Snapshots")]
     pub snapshot_log_bytes: u64,
 
     /// Number of snapshot files to keep. Only for tests
