@@ -188,7 +188,7 @@ async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
 /// lists joined. The length comes first, so the range is read twice.
 async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messages<Bytes>, Status> {
     let mut length = first.encoded_len();
-    let mut measured = rest.clone();
+    let mut measured = rest.preview();
     while let Some(part) = next_part(&mut measured).await {
         length += part?.encoded_len();
     }

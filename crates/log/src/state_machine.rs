@@ -56,6 +56,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// If the state has a checksum, the function should verify it, and fail with
     /// [`std::io::ErrorKind::InvalidData`] on a mismatch. The member also runs it every 30 minutes
     /// for this purpose, and discards the output.
+    ///
+    /// The function may give up with [`std::io::ErrorKind::ConnectionAborted`], for example to free
+    /// its copy of the state. The member then tries again later.
     fn snapshot(&self) -> WriteSnapshot;
 
     /// Restores the state from a snapshot that any member took at `index`.

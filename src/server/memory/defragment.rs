@@ -6,7 +6,7 @@
 //!
 //! A *pass* moves the store's data into new allocations, so that sparse pages become empty. A
 //! *copy* is a copy-on-write view of the store, held by a snapshot or a long read. A pass cannot
-//! move the data that a copy shares.
+//! move the data that a copy shares, so it takes turns with the long reads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use raftkv_front_end::metrics::Metrics;
 use raftkv_store::state::Defragmentation;
 use raftkv_store::{DataMemory, Service};
 use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -29,7 +30,7 @@ const BASE_BYTES: u64 = 16 << 20;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// The pause between two slices of a pass. Tokio's timer rounds it up to the next millisecond.
+/// The pause between two turns of a pass. Tokio's timer rounds it up to the next millisecond.
 const PAUSE: Duration = Duration::from_micros(100);
 /// The longest time for which a pass keeps its thread from the clients.
 const SLICE_MAX: Duration = Duration::from_millis(5);
@@ -116,8 +117,6 @@ pub async fn run(service: Service, mut measurements: watch::Receiver<Measurement
         let data = service.data_memory();
         let ratio = ratio(&measurement, &data);
         let effort = Effort::new(&measurement);
-        // Long reads that follow each other could keep every pass incomplete.
-        service.delay_long_reads(effort == URGENT && ratio > NORMAL.threshold && schedule.is_incomplete);
 
         // A copy raises the ratio while it lasts, which is no reason for a pass.
         copies.observe(&data);
@@ -171,17 +170,20 @@ fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
 
 /// Runs a pass, and returns false if it had to skip what a copy shares.
 ///
-/// It works in slices that are proportional to the pauses. A busy member makes the pauses longer,
-/// and the pass must still keep up with its clients.
+/// Each turn is proportional to the wait before it. A busy member or a slow read makes that wait
+/// longer, and the pass must still keep up with the writes.
 async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>, mut copies: Copies) -> bool {
     let mut pass = Defragmentation::default();
     let mut is_complete = true;
     loop {
-        let paused = Instant::now();
+        let waiting_since = Instant::now();
         sleep(PAUSE).await;
+        let _paused = service.pause_long_reads().await;
         let effort = Effort::new(&measurements.borrow());
-        let end = Instant::now() + paused.elapsed().mul_f64(effort.work_share).min(SLICE_MAX);
-        while Instant::now() < end {
+        let turn_end = Instant::now() + waiting_since.elapsed().mul_f64(effort.work_share);
+
+        let mut slice_start = Instant::now();
+        while Instant::now() < turn_end {
             let data = service.data_memory();
             copies.observe(&data);
             if copies.are_worth_waiting_for(effort) {
@@ -193,6 +195,10 @@ async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>
             let has_ended = service.defragment(&mut pass);
             if has_ended {
                 return is_complete;
+            }
+            if slice_start.elapsed() >= SLICE_MAX {
+                yield_now().await;
+                slice_start = Instant::now();
             }
         }
     }

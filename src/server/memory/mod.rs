@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `measurement` | Measures the memory that the kernel counts |
 //! | `clients` | Closes connections, if clients hold the memory |
+//! | `snapshots` | Aborts a snapshot or a backup, if its copy of the store holds the memory |
 //! | `defragment`, `allocator` | Free pages, if the allocator holds the memory |
 //! | `report` | Shows the measurements in the status and the verdict |
 
@@ -15,6 +16,7 @@ mod clients;
 mod defragment;
 mod measurement;
 mod report;
+mod snapshots;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,6 +33,7 @@ use tracing::warn;
 
 pub use self::measurement::Meter;
 use self::measurement::{Measurement, Usage};
+use self::snapshots::CopyLimit;
 
 /// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100
 /// ms.
@@ -74,11 +77,12 @@ pub fn start(
 ) -> io::Result<()> {
     if let Some(meter) = meter {
         let (sender, measurements) = watch::channel(meter.measure(budget));
+        let copies = CopyLimit::new(service.snapshot_copies(), &measurements.borrow());
         tokio::spawn(report::run(service.clone(), limit_bytes, measurements.clone(), metrics.clone()));
         tokio::spawn(defragment::run(service.clone(), measurements, metrics.clone()));
         let budget = Arc::downgrade(budget);
         // The measurements need their own thread, because a flood of requests delays all tasks.
-        thread::Builder::new().name("memory".to_owned()).spawn(move || measure(&meter, &budget, &sender))?;
+        thread::Builder::new().name("memory".to_owned()).spawn(move || measure(&meter, &budget, copies, &sender))?;
     } else {
         let budget = budget.clone();
         tokio::spawn(async move {
@@ -91,13 +95,14 @@ pub fn start(
     Ok(())
 }
 
-/// Measures the memory and limits the clients, for as long as their budget exists.
-fn measure(meter: &Meter, budget: &Weak<Budget>, measurements: &watch::Sender<Measurement>) {
+/// Measures the memory and limits the clients and the copies, for as long as the budget exists.
+fn measure(meter: &Meter, budget: &Weak<Budget>, mut copies: CopyLimit, measurements: &watch::Sender<Measurement>) {
     let log_throttle = LogThrottle::default();
     while let Some(budget) = budget.upgrade() {
         let measurement = meter.measure(&budget);
         clients::enforce(measurement.tightest(), &budget, &log_throttle);
         drop(budget);
+        copies.enforce(&measurement);
         measurements.send_replace(measurement);
         thread::sleep(interval(&measurement));
     }

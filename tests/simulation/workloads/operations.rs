@@ -244,6 +244,10 @@ async fn read_parts(
     let mut whole = Page::default();
     while let Some(part) = parts.next().await {
         append(&mut whole, part?);
+        // A slow client lets the history drop the revision of its list.
+        if header.index.is_multiple_of(4) {
+            sleep(Duration::from_millis(50)).await;
+        }
     }
     lock(world).oracle.listed(&query, query.revision.unwrap_or(header.revision), &whole);
     Ok(header.index)

@@ -13,7 +13,7 @@ use raftkv_cluster::status::FindingKind;
 use raftkv_wal::{ScrubError, Scrubber};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::commits::Commits;
 use crate::formats::integrity_report::Faults;
@@ -49,7 +49,7 @@ pub struct Verifier {
     /// Why the last attempt could not read the files. Such an attempt is not a verification.
     pub error: Option<String>,
     bad_file_backoff: Backoff,
-    unreadable_backoff: Backoff,
+    inconclusive_backoff: Backoff,
 }
 
 /// A member's request that this member verifies itself.
@@ -84,7 +84,7 @@ impl Verifier {
             may_repair: false,
             error: None,
             bad_file_backoff: backoff.clone(),
-            unreadable_backoff: backoff,
+            inconclusive_backoff: backoff,
         }
     }
 
@@ -158,6 +158,13 @@ impl Verifier {
         };
         match memory {
             Ok(()) => self.faults.remove(&FindingKind::Memory),
+            // The state machine has needed the memory of its copy, so nothing was verified.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {
+                info!(%error, "the verification was aborted; retrying");
+                let delay = self.inconclusive_backoff.next_delay();
+                self.retry_after(delay, now);
+                return false;
+            }
             Err(error) => self.faults.insert(FindingKind::Memory, error.to_string()),
         };
 
@@ -176,14 +183,14 @@ impl Verifier {
             }
             Err(ScrubError::Inconclusive(error)) => {
                 warn!(%error, "cannot verify the files; retrying, and changing nothing");
-                let delay = self.unreadable_backoff.next_delay();
+                let delay = self.inconclusive_backoff.next_delay();
                 self.retry_after(delay, now);
                 self.error = Some(error.to_string());
                 return false;
             }
         }
 
-        self.unreadable_backoff.reset();
+        self.inconclusive_backoff.reset();
         self.error = None;
         self.completed += 1;
         true

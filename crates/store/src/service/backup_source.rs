@@ -10,14 +10,12 @@ use bytes::Bytes;
 use raftkv_log::ClusterId;
 use raftkv_log::verdict::Problem;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
 
-use super::operations::lists::CHARGE_INTERVAL;
 use super::{Error, Service};
 use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
-use crate::state::{HISTORY_BYTES_MIN, Journal, State};
+use crate::state::{HISTORY_BYTES_MIN, Journal};
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///
@@ -128,36 +126,7 @@ impl BackupSource {
     /// If the reader is so slow that the copy of the store takes too much memory, the copy is
     /// released and the parts end with an error.
     pub async fn snapshot(&self) -> Result<(mpsc::Receiver<io::Result<Bytes>>, Journal), Error> {
-        let (backup, copy) = self.0.begin_backup().await?;
-        let journal = copy.journal().clone();
-        let mut parts = backup.value.parts();
-        let service = self.0.clone();
-        let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(async move {
-            let forward = async {
-                while let Some(part) = parts.recv().await {
-                    if sender.send(part).await.is_err() {
-                        break;
-                    }
-                }
-            };
-            tokio::select! {
-                biased;
-                () = forward => {}
-                () = until_too_large(&service, &copy) => {
-                    drop((parts, copy));
-                    let why = "clients changed more than half of --quota-bytes meanwhile; use a faster target";
-                    sender.send(Err(io::Error::other(why))).await.ok();
-                }
-            }
-        });
-        Ok((receiver, journal))
-    }
-}
-
-/// Waits until a copy of the store holds more memory of its own than a backup may.
-async fn until_too_large(service: &Service, copy: &State) {
-    while service.log.read_stale(|current| copy.unshared_bytes(current)) <= service.backup_bytes_max() {
-        sleep(CHARGE_INTERVAL).await;
+        let (backup, journal) = self.0.begin_backup().await?;
+        Ok((backup.value.parts(), journal))
     }
 }

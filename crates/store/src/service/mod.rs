@@ -41,7 +41,7 @@ pub use raftkv_log::{
 };
 use raftkv_memory_budget::FairSemaphore;
 use serde::Serialize;
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 
 use self::audit::Audit;
 pub use self::audit::{AuditCounts, AuditEvent, AuditOutcome};
@@ -157,8 +157,8 @@ pub struct Service {
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
-    /// Set while a defragmentation makes new long reads wait.
-    long_reads_delayed_since: tokio::sync::watch::Sender<Option<tokio::time::Instant>>,
+    /// Long reads share this lock, and a defragmentation takes turns with them.
+    defragmentation: Arc<RwLock<()>>,
     memory: Arc<Mutex<Option<MemoryStatus>>>,
     /// The keys that are reserved for the next attempt of a script.
     claims: Arc<Claims>,
@@ -195,7 +195,7 @@ impl Service {
             value_bytes_max,
             watchers: Arc::default(),
             quota: Arc::default(),
-            long_reads_delayed_since: tokio::sync::watch::Sender::default(),
+            defragmentation: Arc::default(),
             memory: Arc::default(),
             claims,
             logins: Logins::new(u64::MAX),

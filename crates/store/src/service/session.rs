@@ -204,8 +204,8 @@ impl<'a> Session<'a> {
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
         count_reached("service: a long read uses a copy of the state");
-        self.service.wait_for_defragmentation().await;
         let permit = self.service.long_reads.acquire(self.account()).await;
+        let turn = self.service.defragmentation.clone().read_owned().await;
         let state = self.service.log.read_stale(|store| store.state.clone());
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let work_limit = WorkLimit::new(Cost { keys: state.full_read_keys(), bytes });
@@ -213,7 +213,7 @@ impl<'a> Session<'a> {
         let service = self.service.clone();
         let caller = self.caller.clone();
         blocking::run(move || {
-            let _permit = permit;
+            let _held = (permit, turn);
             let session = Session { service: &service, caller: &caller };
             // This thread also drops the copy, which may be the last owner of a million keys.
             let result = copy.map(|state| read(Guarded { state: &state, session }, &work_limit)).split()?;
@@ -268,6 +268,28 @@ mod tests {
             .read_stale(vec![Block { when, then: vec![get; 1100], or_else: Vec::new() }])
             .await;
         assert_eq!(read.unwrap_err().value, Error::TxnTooLarge);
+    }
+
+    #[tokio::test]
+    async fn defragmentation_gets_a_turn_between_long_reads() {
+        let member = Member::start();
+        let session = member.session();
+        let keep_reading = async || {
+            loop {
+                session.read_long(|_: Guarded<'_>, _: &WorkLimit| Ok(())).await.unwrap();
+            }
+        };
+        let defragment = async {
+            for _ in 0..200 {
+                tokio::task::yield_now().await;
+                let _paused = member.service.pause_long_reads().await;
+                assert!(!member.service.data_memory().has_copies);
+            }
+        };
+        tokio::select! {
+            _ = join_all([(); 8].map(|()| keep_reading())) => {}
+            () = defragment => {}
+        }
     }
 
     /// Their clients have stopped reading, so nothing polls these reads again.

@@ -111,7 +111,12 @@ impl Leases {
 
     /// Returns all leases in the order of their IDs.
     pub fn iter(&self) -> impl Iterator<Item = (u64, Lease)> {
-        self.leases.iter().map(|(id, lease)| (id_of(id), *lease))
+        self.iter_from(0)
+    }
+
+    /// Like [`Leases::iter`], without the first `position` leases.
+    pub(super) fn iter_from(&self, position: usize) -> impl Iterator<Item = (u64, Lease)> {
+        self.leases.iter_from(position).map(|(id, lease)| (id_of(id), *lease))
     }
 
     /// Returns the leases that clients have granted, without visiting those of single keys.

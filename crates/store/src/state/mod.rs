@@ -58,6 +58,7 @@ pub use self::auth::{Auth, User};
 pub use self::commands::expiry::EXPIRED_MAX;
 pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
+pub(crate) use self::copies::snapshot::SnapshotCopy;
 pub use self::copies::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::cost::{Cost, WorkLimit};
 use self::deletions::Deletions;
@@ -74,6 +75,7 @@ pub(crate) use self::map::value::COPIED_VALUE_BYTES_MAX;
 pub use self::map::value::{KeyValue, Revisions};
 use self::map::value::{Value, hash};
 pub(crate) use self::observer::Observer;
+pub(crate) use self::queries::list::SavedVersions;
 pub use self::queries::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
 pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, KeyCount, KeyEntry, OpResult, Output, Page, Results, TxnResult,
@@ -95,10 +97,6 @@ const KEY_SLOT_BYTES: u64 = 48;
 
 /// Memory that the deletion of a key takes besides its name, until the history drops it.
 const DELETION_BYTES: u64 = 96;
-
-/// While a copy of the state exists, a write copies a tree node. That takes up to this many times
-/// the size of the write's change in the history.
-const COPIED_NODE_FACTOR: u64 = 32;
 
 /// Bytes per key in a snapshot, besides its name and its value.
 const KEY_SNAPSHOT_BYTES: u64 = 40;
@@ -278,7 +276,7 @@ impl State {
             }
             // The changes of the revision itself stay, because a watcher may start with them.
             dropped.extend(self.history.trim(revision));
-            observer.on_dropped(&dropped);
+            observer.on_dropped(&dropped, self.compacted);
             self.forget_deletions(&dropped, revision);
         }
         Ok(Output::Compacted)
@@ -310,7 +308,7 @@ impl State {
             count_reached("store: the history reaches its limit");
             let first = self.history.first().expect("the newest chunk stays");
             self.compacted = self.compacted.max(first);
-            observer.on_dropped(&dropped);
+            observer.on_dropped(&dropped, self.compacted);
             self.forget_deletions(&dropped, first);
         }
     }
@@ -428,19 +426,6 @@ impl State {
     /// Returns the approximate memory usage of the results that are stored for retries.
     pub fn stored_results_bytes(&self) -> u64 {
         self.stored_results.size_bytes()
-    }
-
-    /// Estimates the memory that only this copy holds, now that the store has moved on to
-    /// `current`.
-    pub fn unshared_bytes(&self, current: &State) -> u64 {
-        let whole_bytes = self.size_bytes() + self.history.bytes();
-        let Some(changed_bytes) = current.history.recorded_bytes().checked_sub(self.history.recorded_bytes()) else {
-            // The member has installed a snapshot, which resets the count and shares nothing.
-            return whole_bytes;
-        };
-        let tree_bytes = self.keys.len() as u64 * KEY_SLOT_BYTES;
-        let copied_node_bytes = tree_bytes.min(changed_bytes * COPIED_NODE_FACTOR);
-        whole_bytes.min(changed_bytes + copied_node_bytes)
     }
 
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.

@@ -104,8 +104,9 @@ impl StoredResults {
         self.by_id.len()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&Key, &StoredResult)> {
-        self.by_id.iter().map(|(id, stored)| (id, stored))
+    /// Returns the results by ID, without the first `position` of them.
+    pub fn iter_from(&self, position: usize) -> impl Iterator<Item = (&Key, &StoredResult)> {
+        self.by_id.iter_from(position).map(|(id, stored)| (id, stored))
     }
 
     /// Returns the trees for defragmentation.

@@ -243,18 +243,19 @@ fn append_beyond_largest_value_is_rejected() {
 }
 
 #[test]
-fn copy_holds_more_memory_as_the_store_changes() {
+fn size_excludes_the_history() {
     let mut state = State::bootstrapped(1);
     (0..100).for_each(|name| drop(apply(&mut state, Command::Put { key: &[name], value: b"1" })));
-    let (copy, history_bytes) = (state.clone(), state.history.bytes());
-    assert_eq!((copy.size_bytes(), copy.snapshot_bytes()), (9000, 4200 + history_bytes));
-    assert_eq!(copy.full_read_keys(), Cost::LONG.keys + 9000 / 8 + history_bytes as usize / 4);
-    // Each update takes 27 bytes in the history.
-    state.put(&[0], b"2");
-    assert_eq!(copy.unshared_bytes(&state), 27 + 27 * COPIED_NODE_FACTOR);
-    (1..10).for_each(|name| state.put(&[name], b"2"));
-    assert_eq!(copy.unshared_bytes(&state), 270 + 100 * KEY_SLOT_BYTES);
-    assert_eq!(copy.unshared_bytes(&restored(&state)), 9000 + history_bytes);
+    let history_bytes = state.history.bytes();
+    assert_eq!((state.size_bytes(), state.snapshot_bytes()), (9000, 4200 + history_bytes));
+    assert_eq!(state.full_read_keys(), Cost::LONG.keys + 9000 / 8 + history_bytes as usize / 4);
+
+    apply(&mut state, Command::Settings { history_bytes_max: u64::MAX });
+    while state.history.bytes() < 2 * HISTORY_BYTES_MIN.get() {
+        state.put(&[0], &vec![7; 1 << 20]);
+    }
+    state.put(&[0], b"1");
+    assert_eq!(state.size_bytes(), 9000);
 }
 
 #[test]

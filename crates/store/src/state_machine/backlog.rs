@@ -59,7 +59,7 @@ impl Backlog {
 
 impl Observer for Backlog {
     /// Keeps the chunks if a watcher needs them.
-    fn on_dropped(&self, chunks: &[Arc<Chunk>]) {
+    fn on_dropped(&self, chunks: &[Arc<Chunk>], _oldest: u64) {
         let mut kept = self.0.lock();
         kept.bytes += chunks.iter().map(|chunk| chunk.size_bytes()).sum::<u64>();
         kept.chunks.extend(chunks.iter().cloned());

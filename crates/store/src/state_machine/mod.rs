@@ -2,6 +2,8 @@
 
 mod backlog;
 mod claims;
+mod copies;
+mod lists;
 
 use std::io::Read;
 use std::ops::Deref;
@@ -12,8 +14,11 @@ use tokio::sync::watch;
 
 use self::backlog::Backlog;
 pub(crate) use self::claims::Claims;
+pub use self::copies::SnapshotCopies;
+use self::lists::Lists;
+pub(crate) use self::lists::{ListAborted, ListCursor};
 use crate::command::{Command, Envelope, FORMAT};
-use crate::state::{Defragmentation, Results, State, read_snapshot, write_snapshot};
+use crate::state::{Defragmentation, Results, State, read_snapshot};
 
 /// A member's store: the replicated [`State`], and local data that no command reads.
 #[derive(Debug, Clone)]
@@ -22,6 +27,10 @@ pub struct Store {
     pub state: State,
     /// Changes that have left the history, but that a local watcher still needs.
     pub(crate) backlog: Arc<Backlog>,
+    /// The long lists in progress.
+    pub(crate) lists: Arc<Lists>,
+    /// The snapshots and backups in progress.
+    pub(crate) copies: Arc<SnapshotCopies>,
     /// Keys that are reserved for the next attempt of a script.
     pub(crate) claims: Arc<Claims>,
     /// When the leader must next write an entry to advance the clock: [`State::next_tick_millis`].
@@ -32,7 +41,14 @@ pub struct Store {
 impl From<State> for Store {
     fn from(state: State) -> Self {
         let next_tick = watch::Sender::new(state.next_tick_millis());
-        Store { state, backlog: Arc::default(), claims: Arc::default(), next_tick }
+        Store {
+            state,
+            backlog: Arc::default(),
+            lists: Arc::default(),
+            copies: Arc::default(),
+            claims: Arc::default(),
+            next_tick,
+        }
     }
 }
 
@@ -82,11 +98,11 @@ impl StateMachine for Store {
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {
-        self.state.before_entry(entry, envelopes, &*self.backlog);
+        self.state.before_entry(entry, envelopes, &(&*self.backlog, &*self.lists));
     }
 
     fn apply(&mut self, position: LogPosition, envelope: Envelope<'_>) -> Results {
-        let results = self.state.apply(position, &envelope, &*self.backlog);
+        let results = self.state.apply(position, &envelope, &(&*self.backlog, &*self.lists));
         if let [Command::Script(first), ..] = &envelope.commands[..] {
             self.claims.on_applied(first.claim, &envelope.commands, &results);
         }
@@ -94,7 +110,7 @@ impl StateMachine for Store {
     }
 
     fn after_entry(&mut self) {
-        self.state.after_entry(&*self.backlog);
+        self.state.after_entry(&(&*self.backlog, &*self.lists));
         let next = self.state.next_tick_millis();
         self.next_tick.send_if_modified(|known| {
             let previous = std::mem::replace(known, next);
@@ -123,17 +139,19 @@ impl StateMachine for Store {
     /// it.
     fn on_replace(&mut self, old: &Self) {
         old.next_tick.send_replace(self.state.next_tick_millis());
+        old.lists.abort_all();
+        self.copies = old.copies.clone();
         self.claims = old.claims.clone();
         self.next_tick = old.next_tick.clone();
     }
 
     fn snapshot(&self) -> WriteSnapshot {
-        let mut state = self.state.clone();
+        let copy = self.copies.add(self.state.clone());
         Box::new(move |out| {
             // `after_entry` may have left large chunks above the limit. No watcher reads this copy,
             // so the observer is `()`.
-            state.shorten_history(usize::MAX, &());
-            write_snapshot(&state, out)
+            copy.with(|state| state.shorten_history(usize::MAX, &()))?;
+            copy.write(out)
         })
     }
 

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::command::Command;
+use crate::state::write_snapshot;
 use crate::state::{CommandResult, Output};
 
 fn written(revision: u64) -> Results {

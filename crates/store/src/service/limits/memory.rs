@@ -6,15 +6,16 @@
 //!
 //! A *long* read exceeds the ordinary work limit, and runs on such a copy.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use raftkv_log::internal::Memory;
 use raftkv_log::verdict::{Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout};
+use tokio::sync::RwLockWriteGuard;
 
 use crate::service::Service;
 use crate::state::Defragmentation;
+use crate::state_machine::SnapshotCopies;
 
 /// The *headroom* is a tenth of the memory limit. With less than that free, memory is *nearly
 /// exhausted*.
@@ -22,13 +23,6 @@ pub const HEADROOM_DIVISOR: u64 = 10;
 
 /// One step of a defragmentation holds the store's lock for as long as it takes to copy this much.
 const STEP_BYTES: usize = 64 << 10;
-
-/// How long a long read waits for a defragmentation.
-const READ_DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// Long reads are delayed for at most this many seconds per minute, because a slow backup may hold
-/// a copy all the while.
-const DELAYED_SECONDS_MAX: u64 = 10;
 
 /// The estimated memory of a member's data.
 #[derive(Debug, Clone, Copy, Default)]
@@ -117,55 +111,21 @@ impl Service {
         *self.memory.lock()
     }
 
-    /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would
-    /// keep a defragmentation from ever moving a value.
-    pub fn delay_long_reads(&self, is_delayed: bool) {
-        self.long_reads_delayed_since.send_modify(|since| {
-            if !is_delayed {
-                *since = None;
-            } else if since.is_none() {
-                *since = Some(Instant::now());
-            }
-        });
+    /// Returns the copies of the store that snapshots and backups hold.
+    pub fn snapshot_copies(&self) -> Arc<SnapshotCopies> {
+        self.log.read_stale(|store| store.copies.clone())
     }
 
-    /// Waits while long reads are delayed, but for at most 5 s.
-    pub(crate) async fn wait_for_defragmentation(&self) {
-        let mut delayed_since = self.long_reads_delayed_since.subscribe();
-        // Reads wait only during the first seconds of each minute of the delay.
-        let may_run =
-            |since: &Option<Instant>| since.is_none_or(|since| since.elapsed().as_secs() % 60 >= DELAYED_SECONDS_MAX);
-        drop(timeout(READ_DELAY_MAX, delayed_since.wait_for(may_run)).await);
+    /// Waits for the running long reads, and keeps new ones waiting until the guard is dropped.
+    ///
+    /// Each holds a copy of the store, so overlapping ones would keep a defragmentation from ever
+    /// moving a value.
+    pub async fn pause_long_reads(&self) -> RwLockWriteGuard<'_, ()> {
+        self.defragmentation.write().await
     }
 
     /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.
     pub fn defragment(&self, pass: &mut Defragmentation) -> bool {
         Memory(&self.log).reorganize(|store| store.state.defragment(pass, STEP_BYTES))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::sleep;
-
-    use super::*;
-    use crate::testing::Member;
-    use crate::{Consistency, KeyRange, Query};
-
-    #[tokio::test(start_paused = true)]
-    async fn long_list_waits_for_the_pass_or_five_seconds() {
-        for (pass_seconds, arrival_seconds, list_seconds) in [(2, 0, 2), (99, 0, 5), (99, 10, 10), (99, 60, 65)] {
-            let member = Member::start();
-            let started = Instant::now();
-            let service = member.service.clone();
-            service.delay_long_reads(true);
-            tokio::spawn(async move {
-                sleep(Duration::from_secs(pass_seconds)).await;
-                service.delay_long_reads(false);
-            });
-            sleep(Duration::from_secs(arrival_seconds)).await;
-            member.session().parts(Query::new(KeyRange::One(b"key".into())), Consistency::Stale).await.unwrap();
-            assert_eq!(started.elapsed().as_secs(), list_seconds);
-        }
     }
 }

@@ -12,14 +12,14 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::lists::PinnedState;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
-use crate::state::{Requirement, State, write_snapshot};
+use crate::state::{Journal, Requirement};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
 const CHUNKS_MAX: usize = 4;
 
-/// A backup that is ready to be sent. It uses more memory with each concurrent write.
+/// A backup that is ready to be sent. It uses more memory with each concurrent write, and fails if
+/// the member needs that memory.
 pub struct Backup {
     copy: raftkv_log::Backup,
     /// Approximate size of the file.
@@ -29,11 +29,10 @@ pub struct Backup {
     download: Option<Download>,
 }
 
-/// The client of a backup. It is charged for the copy, and must keep the role `root` to the end.
+/// The client of a backup. It must keep the role `root` to the end.
 struct Download {
     service: Service,
     caller: Caller,
-    _pinned: PinnedState,
 }
 
 /// How long a backup waits for the previous one, whose client may receive the last byte just before
@@ -47,37 +46,30 @@ impl Session<'_> {
     /// The copy has the revision in the header, and no history.
     pub async fn backup(&self) -> Result<Backup> {
         self.authorize(Requirement::Root).await?;
-        let (mut backup, state) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
+        let (mut backup, _) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
         // The read barrier may have applied a revocation.
         self.authorize(Requirement::Root).await?;
 
         self.record(AuditEvent::Backup, AuditOutcome::Ok, format_args!("download a backup"));
-        let _pinned = self.pin(state, self.service.backup_bytes_max());
-        backup.value.download = Some(Download { service: self.service.clone(), caller: self.caller.clone(), _pinned });
+        backup.value.download = Some(Download { service: self.service.clone(), caller: self.caller.clone() });
         Ok(backup)
     }
 }
 
 impl Service {
-    /// Returns a backup, and a clone of the state that shares its memory.
-    pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, State), Error> {
+    /// Returns a backup, and the journal at the same position.
+    pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, Journal), Error> {
         let permit = timeout(PERMIT_TIMEOUT, self.backups.clone().acquire_owned()).await;
         let permit = permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed");
         self.caught_up().await?;
-        let state = self.log.read_stale(|store| store.state.clone());
-        let header = self.header(&state);
-        let content = state.for_backup();
-        let about_bytes = content.snapshot_bytes();
+        let (header, journal, about_bytes, content) = self.log.read_stale(|store| {
+            let content = store.for_backup();
+            (self.header(store), store.journal().clone(), content.snapshot_bytes(), store.copies.add(content))
+        });
         let copy = self.log.backup().await.map_err(Error::NotApplied)?;
-        let copy = copy.with_state(header.index, Box::new(move |out| write_snapshot(&content, out)));
+        let copy = copy.with_state(header.index, Box::new(move |out| content.write(out)));
         let backup = Backup { copy, about_bytes, permit, download: None };
-        Ok((Revisioned { header, value: backup }, state))
-    }
-
-    /// Returns how much memory a backup's copy may hold beyond what it shares with the store. The
-    /// member's memory plan includes this amount.
-    pub(crate) fn backup_bytes_max(&self) -> u64 {
-        self.quota_bytes() / 2
+        Ok((Revisioned { header, value: backup }, journal))
     }
 }
 
@@ -98,7 +90,7 @@ impl Backup {
         spawn_blocking(move || {
             let mut denial = None;
             let outcome = copy.write(&mut WriteFn(|bytes| {
-                if let Some(Download { service, caller, .. }) = &download {
+                if let Some(Download { service, caller }) = &download {
                     let checked = service.session(caller).check(Requirement::Root);
                     if let Err(denied) = checked {
                         denial.get_or_insert(denied);

@@ -48,7 +48,7 @@ fn addresses(state: &State) -> Vec<*const u8> {
     }
     addresses.extend(state.deleted.iter().map(|(key, _)| key.as_ptr()));
     addresses.extend(state.leases.keys(7).map(<[u8]>::as_ptr));
-    addresses.extend(state.stored_results.iter().map(|(_, stored)| stored.result.as_ptr()));
+    addresses.extend(state.stored_results.iter_from(0).map(|(_, stored)| stored.result.as_ptr()));
     addresses
 }
 

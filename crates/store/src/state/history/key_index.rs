@@ -38,6 +38,11 @@ impl Chunk {
         Some((revision, nth - self.position(revision)))
     }
 
+    /// Returns the changes of these keys, in key order.
+    pub(crate) fn changes_of(&self, keys: &KeyRange<'_>) -> impl Iterator<Item = Change<'_>> {
+        self.slots()[self.slots_of(keys)].iter().map(|slot| self.nth(slot.nth as usize))
+    }
+
     /// Returns whether any of these keys has a change.
     pub(in crate::state) fn has_any(&self, keys: &KeyRange<'_>) -> bool {
         !self.slots_of(keys).is_empty()

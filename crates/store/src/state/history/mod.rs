@@ -38,20 +38,12 @@ const CHUNK_BYTES: ReplicatedThreshold = ReplicatedThreshold { normal: 64 << 10,
 /// A chunk with more changes takes long to free, so that must not happen under the store's lock.
 pub(crate) const FREED_INLINE_CHANGES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 10_000, tiny: 3 };
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct History {
     /// All chunks but the newest, by their last revision in big-endian order.
     older: Tree<Arc<Chunk>>,
     newest: Option<Arc<Chunk>>,
     bytes: u64,
-    /// See [`History::recorded_bytes`]. It is not replicated.
-    recorded_bytes: u64,
-}
-
-impl PartialEq for History {
-    fn eq(&self, other: &Self) -> bool {
-        (self.bytes, &self.older, &self.newest) == (other.bytes, &other.older, &other.newest)
-    }
 }
 
 /// A change of one key.
@@ -165,7 +157,7 @@ impl History {
         chunk.has_creations |= before.is_none();
         chunk.put_value(before);
         let grown = chunk.size_bytes() - size_before;
-        self.grow(grown);
+        self.bytes += grown;
     }
 
     /// Ends the change that was started last. `after` is the new version, or `None` if the key was
@@ -176,17 +168,7 @@ impl History {
         chunk.has_deletions |= after.is_none();
         chunk.put_value(after);
         let grown = chunk.size_bytes() - size_before;
-        self.grow(grown);
-    }
-
-    fn grow(&mut self, bytes: u64) {
-        self.bytes += bytes;
-        self.recorded_bytes += bytes;
-    }
-
-    /// Returns the size of the changes that this process has recorded, including dropped ones.
-    pub fn recorded_bytes(&self) -> u64 {
-        self.recorded_bytes
+        self.bytes += grown;
     }
 
     /// Records the key order of the last changes, which share a revision. `order` holds each
@@ -301,6 +283,11 @@ impl History {
 
     pub(super) fn chunk_count(&self) -> usize {
         self.older.len() + usize::from(self.newest.is_some())
+    }
+
+    /// Returns the chunk at a position below [`History::chunk_count`].
+    pub(super) fn chunk(&self, nth: usize) -> &Chunk {
+        self.older.nth(nth).map(|(_, chunk)| chunk).or(self.newest.as_ref()).expect("the history has that chunk")
     }
 
     /// Returns the chunks that have changes from this revision on.

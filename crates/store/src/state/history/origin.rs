@@ -63,7 +63,7 @@ impl History {
             Author::Expiry => Author::Expiry,
         };
         let origin = Origin { first: revision, unix_millis, author };
-        self.grow(origin.size_bytes());
+        self.bytes += origin.size_bytes();
         self.last_chunk().put_origin(origin);
     }
 }

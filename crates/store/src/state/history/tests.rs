@@ -25,7 +25,7 @@ fn value_size_decides_sharing_and_chunk_end() {
     {
         let history = history(&[2, 3], packed_bytes);
         let bytes = 2 * (packed_bytes as u64 + overhead_bytes);
-        assert_eq!((history.bytes(), history.recorded_bytes(), history.chunk_count()), (bytes, bytes, chunks));
+        assert_eq!((history.bytes(), history.chunk_count()), (bytes, chunks));
     }
     assert_eq!(history(&[2, 2], 65_530).chunk_count(), 1, "a revision is never split");
 }

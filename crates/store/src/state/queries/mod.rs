@@ -3,5 +3,6 @@
 //! `range` reads ranges and earlier revisions. `past` finds the revision of a time, and who has
 //! changed a key.
 
+pub mod list;
 pub mod past;
 pub mod range;

@@ -26,10 +26,10 @@ const SEARCH_KEYS: usize = 4;
 const BACKWARD_STEPS: ReplicatedThreshold = ReplicatedThreshold { normal: 16, tiny: 1 };
 
 /// A key and one of its versions.
-type Found<'s> = (&'s [u8], Version<'s>);
+pub(super) type Found<'s> = (&'s [u8], Version<'s>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Direction {
+pub(super) enum Direction {
     Ascending,
     Descending,
 }
@@ -126,7 +126,7 @@ impl State {
     ///
     /// It can also read one revision before the oldest readable revision, unless an explicit
     /// compaction has dropped the versions that the oldest revision replaced.
-    fn versions_at<'s>(
+    pub(super) fn versions_at<'s>(
         &'s self,
         keys: &'s KeyRange<'_>,
         revision: u64,
@@ -291,7 +291,7 @@ fn exists(found: &Result<Found<'_>, ApplyError>) -> bool {
 }
 
 /// Returns whether a key's revisions are within the bounds of a query. An error passes.
-fn passes_filter(query: &Query<'_>, found: &Result<Found<'_>, ApplyError>) -> bool {
+pub(super) fn passes_filter(query: &Query<'_>, found: &Result<Found<'_>, ApplyError>) -> bool {
     let Ok((_, version)) = found else { return true };
     let (revisions, _) = version.parts().expect("a range has only keys that exist");
     query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
@@ -306,7 +306,7 @@ impl KeyEntry {
 
 impl Page {
     /// Adds entries up to the limits.
-    fn fill<'s>(
+    pub(super) fn fill<'s>(
         &mut self,
         found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
         query: &Query<'_>,

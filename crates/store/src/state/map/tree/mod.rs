@@ -188,6 +188,11 @@ impl<V, S: Summary<V>> Tree<V, S> {
         self.range(&[])
     }
 
+    /// Like [`Tree::iter`], without the first `position` entries.
+    pub fn iter_from(&self, position: usize) -> impl Iterator<Item = &(Key, V)> {
+        self.nth(position).into_iter().flat_map(|(first, _)| self.range(first))
+    }
+
     /// Returns the entries from the first key that is not before `start`.
     pub fn range<'t>(&'t self, start: &[u8]) -> impl Iterator<Item = &'t (Key, V)> + use<'t, V, S> {
         self.seek(Seek::From(start), |_| true)

@@ -1,0 +1,329 @@
+//! Decodes a snapshot.
+//!
+//! The reader bounds every length before using it, and verifies the checksum and the content hash.
+
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftkv_log::{COMMAND_BYTES_MAX, Timestamp};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{FORMAT, STEP_BYTES};
+use crate::command;
+use crate::state::State;
+use crate::state::auth::role::{Permissions, Role};
+use crate::state::auth::tokens::Token;
+use crate::state::auth::{Auth, User};
+use crate::state::deletions::Span;
+use crate::state::history::{Author, Chunk, Origin, Start};
+use crate::state::journal::Journal;
+use crate::state::leases::{Election, Lease};
+use crate::state::map::key::Key;
+use crate::state::map::value::{Revisions, Value, hash, try_unpack};
+use crate::state::stored_results::{StoredResult, StoredResults};
+
+/// One command contains key and value, so no state has a longer pair.
+const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
+
+/// Why snapshot data cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidSnapshot {
+    #[error("the state has format {0}, but this version of raftkv reads {FORMAT}: use the version that wrote it")]
+    OtherFormat(u8),
+    #[error("the snapshot data is corrupt: {0}")]
+    Corrupt(&'static str),
+    #[error("read the snapshot data: {0}")]
+    Read(#[from] io::Error),
+}
+
+/// Reads the output of [`write_snapshot`] to its end.
+pub fn read_snapshot(data: impl Read) -> Result<State, InvalidSnapshot> {
+    match read_corrupt(data) {
+        (state, None) => Ok(state),
+        (_, Some(corruption)) => Err(corruption),
+    }
+}
+
+/// Reads a snapshot to its end or to the first corruption. The keys before that are complete.
+pub fn read_corrupt(data: impl Read) -> (State, Option<InvalidSnapshot>) {
+    let mut state = State::bootstrapped(0);
+    let corruption = read_into(&mut state, data).err();
+    (state, corruption)
+}
+
+/// Reads the revision at the start of a snapshot, without checking the rest.
+pub fn read_revision(data: impl Read) -> Result<u64, InvalidSnapshot> {
+    read_start(&mut HashedReader::new(data)).map(|(_, revision)| revision)
+}
+
+/// Returns the applied index and the revision.
+fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
+    match input.array()? {
+        [FORMAT] => Ok((input.number()?, input.number()?)),
+        [format] => Err(InvalidSnapshot::OtherFormat(format)),
+    }
+}
+
+fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> {
+    let mut input = HashedReader::new(data);
+    (state.applied, state.revision) = read_start(&mut input)?;
+    [state.compacted, state.next_compaction, state.clock_millis, state.history_bytes_max] = input.numbers()?;
+    let content_hash = input.number()?;
+    state.log_hash = input.number()?;
+    ensure(state.compacted <= state.revision, "its revisions are not in order")?;
+    state.auth = read_auth(&mut input)?;
+    read_keys(&mut input, state)?;
+
+    state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
+    [state.time_term, state.history_start_millis] = input.numbers()?;
+    ensure(state.clock_millis <= state.log_time.clock_millis, "its clock is ahead of the log")?;
+    let [has_alarm, alarm_member] = input.numbers()?;
+    state.alarm = (has_alarm != 0).then_some(alarm_member);
+    state.backup_record = input.text()?.into();
+    state.journal = read_journal(&mut input)?;
+    read_deletions(&mut input, state)?;
+    read_history(&mut input, state)?;
+    read_leases(&mut input, state)?;
+    state.stored_results = read_stored_results(&mut input)?;
+
+    input.end()?;
+    ensure(state.content_hash == content_hash, "its content hash does not match")
+}
+
+/// Reports a corruption unless `is_valid`.
+fn ensure(is_valid: bool, why: &'static str) -> Result<(), InvalidSnapshot> {
+    if is_valid { Ok(()) } else { Err(InvalidSnapshot::Corrupt(why)) }
+}
+
+fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
+    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its users and roles are invalid");
+    type Named<T> = Vec<(String, T)>;
+    let (is_enabled, version, users, roles): (_, _, Named<User>, Named<Permissions>) =
+        command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
+    let mut auth = Auth { is_enabled, version, ..Auth::default() };
+    for (name, user) in users {
+        auth.users.insert(name.as_bytes().into(), Arc::new(user));
+    }
+    for (name, permissions) in roles {
+        auth.roles.insert(name.as_bytes().into(), Arc::new(Role::new(permissions)));
+    }
+    for _ in 0..input.number()? {
+        let hash = input.array()?;
+        let user = input.text()?;
+        auth.tokens.add(hash, Token { user, auth_version: input.number()?, deadline_millis: input.number()? });
+    }
+    Ok(auth)
+}
+
+/// Reads the keys, and sums up their hashes and sizes.
+fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    let mut last: Option<Key> = None;
+    let mut pair = Vec::new();
+    // Counts may be corrupt, so they are never used to preallocate.
+    for _ in 0..input.number()? {
+        let key_len = input.len()?;
+        let value_len = input.len()?;
+        let pair_len = key_len.saturating_add(value_len);
+        ensure(pair_len <= PAIR_BYTES_MAX, "a key and its value are longer than a command can be")?;
+        let [create, modify, version, lease] = input.numbers()?;
+        let is_ordered = create <= modify && modify <= state.revision && version > 0;
+        ensure(is_ordered, "the revisions of a key are not in order")?;
+
+        pair.resize(pair_len, 0);
+        input.fill(&mut pair)?;
+        let key = Key::from(&pair[..key_len]);
+        let value = &pair[key_len..];
+        ensure(last.as_ref().is_none_or(|last| key > *last), "its keys are not in order")?;
+        let revisions = Revisions { create, modify, version, lease };
+        state.content_hash = state.content_hash.wrapping_add(hash(&key, value, revisions));
+        state.live_bytes += (key.len() + value.len()) as u64;
+        state.key_bytes += key.len() as u64;
+        state.keys.insert(key.clone(), Value::new(value, revisions));
+        last = Some(key);
+    }
+    Ok(())
+}
+
+fn read_journal(input: &mut HashedReader<impl Read>) -> Result<Journal, InvalidSnapshot> {
+    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its journal is invalid");
+    let mut journal: Journal = command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
+    for _ in 0..input.number()? {
+        Arc::make_mut(&mut journal.sealed).push_back(input.bytes()?);
+    }
+    journal.open = Arc::new(input.bytes()?.into());
+    if journal.is_valid() { Ok(journal) } else { Err(CORRUPT) }
+}
+
+fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    for _ in 0..input.number()? {
+        let first = input.bytes()?;
+        let last = input.bytes()?;
+        let revision = input.number()?;
+        ensure(first <= last && state.deletions.range(&first).next().is_none(), "its deletions are not in order")?;
+        state.deletions.insert(Span { first: &first, last: &last, revision });
+    }
+    Ok(())
+}
+
+const CORRUPT_HISTORY: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
+
+/// Reads the history, and rebuilds the index of deleted keys from it.
+fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    for _ in 0..input.number()? {
+        let chunk = read_chunk(input)?;
+        if !state.history.push(chunk, state.revision) {
+            return Err(CORRUPT_HISTORY);
+        }
+    }
+    for change in state.history.since(0, 0) {
+        state.deleted.remove(change.key);
+        if !change.after.exists() {
+            state.deleted.insert(change.key.into(), change.revision);
+        }
+    }
+    Ok(())
+}
+
+fn read_chunk(input: &mut HashedReader<impl Read>) -> Result<Chunk, InvalidSnapshot> {
+    let mut chunk = Chunk::default();
+    chunk.first = input.number()?;
+    let [changes, large] = input.numbers()?;
+    for _ in 0..changes {
+        let revision = u32::from_le_bytes(input.array()?);
+        let offset = u32::from_le_bytes(input.array()?);
+        chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
+    }
+    for _ in 0..large {
+        let packed = input.bytes()?;
+        let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT_HISTORY)?;
+        chunk.large.push(Value::new(value, revisions));
+    }
+    chunk.bytes = input.bytes()?.into();
+    for _ in 0..input.number()? {
+        let [first, unix_millis] = input.numbers()?;
+        let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
+        chunk.put_origin(Origin { first, unix_millis, author });
+    }
+    Ok(chunk)
+}
+
+/// Reads the leases, and attaches their keys.
+fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    let leases = &mut state.leases;
+    let mut last = 0;
+    leases.generated_ids = input.number()?;
+    for _ in 0..input.number()? {
+        let term = input.number()?;
+        let grace_millis = u32::from_le_bytes(input.array()?);
+        leases.elections.push(Election { term, grace_millis });
+    }
+    for _ in 0..input.number()? {
+        let [id, ttl_millis] = input.numbers()?;
+        let is_of_key = input.number()? != 0;
+        ensure(id > last, "its leases are not in order")?;
+        last = id;
+        let term = input.number()?;
+        let grace_millis = u32::from_le_bytes(input.array()?);
+        leases.add(id, Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis });
+        leases.set_owner(id, &input.text()?);
+    }
+    for (key, entry) in state.keys.iter() {
+        let lease = entry.revisions().lease;
+        if lease != 0 {
+            ensure(leases.get(lease).is_some(), "the lease of a key is missing")?;
+            leases.attach(lease, key);
+        }
+    }
+    Ok(())
+}
+
+fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResults, InvalidSnapshot> {
+    let mut stored_results = StoredResults::default();
+    let mut last: Option<Bytes> = None;
+    for _ in 0..input.number()? {
+        let id = input.bytes()?;
+        let [command, deadline_millis] = input.numbers()?;
+        let result = input.bytes()?;
+        ensure(last.as_ref().is_none_or(|last| id > *last), "its stored results are not in order")?;
+        stored_results.add(&id, StoredResult { command, result, deadline_millis });
+        last = Some(id);
+    }
+    Ok(stored_results)
+}
+
+/// A buffered reader that hashes the consumed bytes.
+struct HashedReader<R: Read> {
+    input: BufReader<R>,
+    /// The hash is much faster with large inputs.
+    hash: BufWriter<Xxh3>,
+}
+
+impl<R: Read> HashedReader<R> {
+    fn new(input: R) -> Self {
+        HashedReader { input: BufReader::with_capacity(STEP_BYTES.get(), input), hash: BufWriter::new(Xxh3::new()) }
+    }
+
+    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), InvalidSnapshot> {
+        match self.input.read_exact(buffer) {
+            Ok(()) => Ok(self.hash.write_all(buffer)?),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(InvalidSnapshot::Corrupt("it is cut short"))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Verifies that the input ends here, with the checksum of all consumed bytes.
+    fn end(mut self) -> Result<(), InvalidSnapshot> {
+        self.hash.flush()?;
+        let hash = self.hash.get_ref().digest();
+        ensure(self.number()? == hash, "its checksum does not match")?;
+        // A file reader detects truncation only at its end.
+        let next = self.input.bytes().next().transpose()?;
+        ensure(next.is_none(), "bytes follow its end")
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], InvalidSnapshot> {
+        let mut bytes = [0; N];
+        self.fill(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn number(&mut self) -> Result<u64, InvalidSnapshot> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn numbers<const N: usize>(&mut self) -> Result<[u64; N], InvalidSnapshot> {
+        let mut numbers = [[0u8; 8]; N];
+        self.fill(numbers.as_flattened_mut())?;
+        Ok(numbers.map(u64::from_le_bytes))
+    }
+
+    fn len(&mut self) -> Result<usize, InvalidSnapshot> {
+        Ok(u32::from_le_bytes(self.array()?) as usize)
+    }
+
+    fn text(&mut self) -> Result<String, InvalidSnapshot> {
+        String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a text is not UTF-8"))
+    }
+
+    /// Reads a length and that many bytes. The length may be corrupt, so the buffer grows only as
+    /// bytes arrive.
+    fn bytes(&mut self) -> Result<Bytes, InvalidSnapshot> {
+        let len = self.len()?;
+        let mut bytes = Vec::new();
+        while bytes.len() < len {
+            let start = bytes.len();
+            let step = (len - start).min(STEP_BYTES.get());
+            if bytes.capacity() < start + step {
+                // Double the buffer, but not beyond `len`.
+                bytes.reserve_exact(step.max(start.min(len - start)));
+            }
+            bytes.resize(start + step, 0);
+            self.fill(&mut bytes[start..])?;
+        }
+        Ok(bytes.into_boxed_slice().into())
+    }
+}

@@ -1,0 +1,157 @@
+//! `tests/simulation/store/` checks round trips. These tests check invalid input.
+
+use std::io;
+
+use bytes::Bytes;
+use raftkv_base::blocking::WriteFn;
+use raftkv_log::StateMachine;
+
+use super::*;
+use crate::command::{
+    Access, AuthChange, Block, Bounds, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op, PasswordHash, ROOT,
+};
+use crate::state::deletions::Span;
+use crate::state::{State, Token};
+use crate::state_machine::Store;
+
+fn state(large_bytes: usize) -> State {
+    let put = |key: &'static str, lease| {
+        let key = key.as_bytes().into();
+        let value = Some(b"value"[..].into());
+        Op::Put { key, value, lease, prev: false }
+    };
+    let txn = |then| Command::Txn(vec![Block { then, ..Block::default() }]);
+    let once = txn(vec![Op::Add { key: b"n"[..].into(), by: 1 }]);
+    let large = vec![7; large_bytes];
+    let commands = [
+        Command::Put { key: b"a", value: b"1" },
+        Command::Put { key: b"large", value: &large },
+        Command::Grant { lease: 1, ttl_millis: 9 },
+        txn(vec![put("c", LeaseOption::Lease(1)), put("b", LeaseOption::TtlMillis(500))]),
+        txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
+        Command::RecordBackup { term: 1, record: "{}", journal: JournalChange::Reset { bytes_max: 1 << 20 }.into() },
+        Command::Put { key: b"large", value: &large },
+    ];
+    let mut state = State::bootstrapped(1);
+    for command in commands {
+        state.apply_one(command);
+    }
+    state.apply_after(3, Envelope { idempotency_key: Some(b"id"), ..once.into() });
+    state
+}
+
+fn state_with_users(large_bytes: usize) -> State {
+    let root = || ROOT.to_owned();
+    let role = || "app".to_owned();
+    let keys = Bounds::of(&KeyRange::Prefix(b"app/".into()));
+    let changes = [
+        AuthChange::AddUser { user: root(), password: Some(PasswordHash("hash".into())) },
+        AuthChange::GrantRole { user: root(), role: root() },
+        AuthChange::AddRole { role: role() },
+        AuthChange::GrantPermission { role: role(), keys, access: Access::Write },
+        AuthChange::Enable,
+    ];
+    let mut state = state(large_bytes);
+    for change in changes {
+        state.auth.change(change).unwrap();
+    }
+    state.auth.tokens.add([7; 32], Token { user: root(), auth_version: 5, deadline_millis: 5 });
+    state
+}
+
+fn encode(state: &State) -> Vec<u8> {
+    let mut data = Vec::new();
+    write_snapshot(state, &mut data).unwrap();
+    data
+}
+
+/// Snapshots on disks contain these bytes, so the format must not change.
+#[test]
+fn snapshot_keeps_its_format() {
+    let data = encode(&state_with_users(10_000));
+    assert_eq!(read_snapshot(&data[..]).unwrap(), state_with_users(10_000));
+    assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
+}
+
+const GOLDEN: (usize, u64) = (51_224, 11_697_506_985_769_503_194);
+
+fn assert_damage_is_rejected(whole: &[u8], step: usize) {
+    for at in (0..whole.len()).step_by(step) {
+        assert!(read_snapshot(&whole[..at]).is_err(), "cut at {at}");
+        let mut flipped = whole.to_vec();
+        flipped[at] ^= 1 << (at % 8);
+        assert!(read_snapshot(&flipped[..]).is_err(), "flipped at {at}");
+    }
+}
+
+#[test]
+fn cut_or_flipped_snapshot_is_rejected() {
+    // The history shares values of both sizes. Nearly all of the larger snapshot is their
+    // bytes.
+    let whole = encode(&state_with_users(300));
+    assert_damage_is_rejected(&whole, 1);
+    assert_damage_is_rejected(&encode(&state_with_users(10_000)), 997);
+    let longer = [&whole[..], &[0]].concat();
+    assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("bytes follow"));
+    let other = [&[FORMAT + 1], &whole[1..]].concat();
+    assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("use the version that wrote it"));
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_cut_or_flipped_large_snapshot_is_rejected() {
+    assert_damage_is_rejected(&encode(&state_with_users(10_000)), 7);
+}
+
+#[test]
+fn copy_does_not_change_under_later_writes() {
+    let mut state = state(10_000);
+    let copy = state.clone();
+    let before = encode(&state);
+    state.apply_one(Command::Put { key: b"large", value: b"2" });
+    assert_eq!(encode(&copy), before);
+    assert_ne!(encode(&state), before);
+}
+
+#[test]
+fn unordered_results_or_deletions_are_rejected() {
+    let mut state = state(1);
+    state.stored_results.keep(b"later ID", 0, Bytes::new(), 0);
+    let mut data = encode(&state);
+    let at = data.windows(8).position(|bytes| bytes == b"later ID").unwrap();
+    data[at] = b'a';
+    assert!(read_snapshot(&data[..]).unwrap_err().to_string().contains("stored results are not in order"));
+    state.deletions.insert(Span { first: b"b", last: b"a", revision: 1 });
+    assert!(read_snapshot(&encode(&state)[..]).unwrap_err().to_string().contains("deletions are not in order"));
+}
+
+/// Another hash would look like a corrupt state during an upgrade.
+#[test]
+fn state_hash_keeps_its_format() {
+    let restored = read_snapshot(&encode(&state(10_000))[..]).unwrap();
+    for state in [state(10_000), restored] {
+        assert_eq!(Store::from(state).state_hash(), 9_639_621_043_777_166_306);
+    }
+}
+
+#[test]
+fn state_that_fails_its_hash_gives_no_snapshot() {
+    let mut state = state(1);
+    let mut data = Vec::new();
+    state.content_hash ^= 1;
+    assert_eq!(write_snapshot(&state, &mut data).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    assert!(read_snapshot(&data[..]).is_err());
+}
+
+#[test]
+fn abort_frees_the_copy_while_its_writer_waits() {
+    let state = state(1 << 20);
+    let copy = SnapshotCopy::new(state.clone());
+    let written = copy.write(&mut WriteFn(|bytes| {
+        assert!(state.has_copies(), "the writer stops after this block");
+        copy.abort("memory is short");
+        assert!(!state.has_copies());
+        Ok(bytes.len())
+    }));
+    assert_eq!(written.unwrap_err().to_string(), "memory is short");
+}
