@@ -21,7 +21,7 @@ use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
 
 use crate::seen::SeenRequests;
-use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
+use crate::state_machine::{Entry, Error, StateMachine, apply_entry, check_consumed, restore_state};
 
 /// A slice ends with the entry at which it reaches this many writes.
 const SLICE_WRITES: Threshold = Threshold { normal: 512, tiny: 2 };
@@ -177,11 +177,11 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Checks that a received snapshot can be restored, and discards the result. This must happen
-    /// before raft accepts the snapshot, because a later failure would stop the member.
+    /// Checks that a received snapshot can be restored. This must happen before raft accepts the
+    /// snapshot, because a later failure would stop the member.
     pub(super) fn check_snapshot(index: u64, data: &mut dyn Read) -> Result<(), String> {
         SeenRequests::read(data).map_err(|error| error.to_string())?;
-        restore_state::<S>(index, data).map(drop).map_err(|error| error.to_string())
+        S::check_snapshot(index, data).and_then(|()| check_consumed(data)).map_err(|error| error.to_string())
     }
 
     /// Applies commits, none of which may be a [`Commit::Restore`].

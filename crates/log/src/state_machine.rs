@@ -73,6 +73,18 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// snapshot, or refuses to start from its own.
     fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error>;
 
+    /// Checks a received snapshot, before the member commits itself to it.
+    ///
+    /// By default, this restores a second state beside the current one, and discards it. A large
+    /// state should decode the data without keeping it.
+    ///
+    /// # Errors
+    ///
+    /// Fail whenever [`restore`](Self::restore) would. A later failure stops the member.
+    fn check_snapshot(index: u64, data: &mut dyn Read) -> Result<(), Error> {
+        Self::restore(index, data).map(drop)
+    }
+
     /// Returns a hash of the state. Members compare it, and one that differs from a quorum stops.
     ///
     /// It is called after each entry, so update it with each change instead of computing it here.
@@ -202,10 +214,16 @@ pub fn apply_entry<S: StateMachine>(
 /// Restores a state and checks that it consumed all snapshot data.
 pub(crate) fn restore_state<S: StateMachine>(index: u64, data: &mut dyn Read) -> Result<S, Error> {
     let state = S::restore(index, data)?;
+    check_consumed(data)?;
+    Ok(state)
+}
+
+/// Fails if the state machine has left snapshot data unread.
+pub(crate) fn check_consumed(data: &mut dyn Read) -> Result<(), Error> {
     if data.read(&mut [0])? > 0 {
         return Err("the state machine did not read the snapshot to its end".into());
     }
-    Ok(state)
+    Ok(())
 }
 
 /// Takes a snapshot in memory and restores it at `index`, so that your tests can compare the result

@@ -5,7 +5,7 @@ use arbitrary::{Result, Unstructured};
 use raftkv_log::{Entry, LogPosition};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Results, State, read_snapshot, write_snapshot};
+use super::{Results, State, check_snapshot, read_snapshot, write_snapshot};
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
     ROOT, Script,
@@ -115,6 +115,7 @@ fn corrupt_snapshot_data(u: &mut Unstructured<'_>) -> Result<()> {
     assert!(with == 0 || read_snapshot(&bytes[..]).is_err(), "a corrupt snapshot is accepted");
     let checksum = xxh3_64(&bytes[..body]).to_le_bytes();
     bytes[body..].copy_from_slice(&checksum);
+    assert_eq!(check_snapshot(&bytes[..]).is_ok(), read_snapshot(&bytes[..]).is_ok());
     if let Ok(read) = read_snapshot(&bytes[..]) {
         assert_eq!(read_snapshot(&encode(&read)[..]).expect("a new snapshot is valid"), read);
     }

@@ -165,9 +165,10 @@ impl Journal {
         self.start = position;
     }
 
-    /// Checks a journal from a snapshot: its blocks must fill the space between its positions.
-    pub(super) fn is_valid(&self) -> bool {
-        let bytes = (self.sealed.iter().map(Bytes::len).sum::<usize>() + self.open.len()) as u64;
+    /// Checks a journal from a snapshot: its blocks, which have `block_bytes`, must fill the space
+    /// between its positions.
+    pub(super) fn is_valid(&self, block_bytes: usize) -> bool {
+        let bytes = block_bytes as u64;
         self.end.offset.checked_sub(self.start.offset) == Some(bytes)
             && (!self.is_recording() || bytes <= self.bytes_max)
     }
@@ -189,6 +190,10 @@ mod tests {
         Vec::from_iter(journal.blocks()).concat()
     }
 
+    fn is_valid(journal: &Journal) -> bool {
+        journal.is_valid(content(journal).len())
+    }
+
     /// A release may be repeated, or arrive after a later one.
     #[test]
     fn releases_in_any_order_keep_the_later_records() {
@@ -202,11 +207,11 @@ mod tests {
                 journal.release(*second);
                 journal.release(JournalPosition { offset: whole.end.offset + 1, ..*first });
                 let start = first.offset.max(second.offset) as usize;
-                assert!(journal.is_valid() && content(&journal) == content(&whole)[start..], "{first:?} {second:?}");
+                assert!(is_valid(&journal) && content(&journal) == content(&whole)[start..], "{first:?} {second:?}");
             }
         }
-        assert!(!Journal { start: ends[0], ..whole.clone() }.is_valid());
-        assert!(!Journal { bytes_max: 1, ..whole }.is_valid());
+        assert!(!is_valid(&Journal { start: ends[0], ..whole.clone() }));
+        assert!(!is_valid(&Journal { bytes_max: 1, ..whole }));
     }
 
     #[test]
@@ -228,7 +233,7 @@ mod tests {
         for (records, is_recording) in [(1, true), (2, true), (2, false)] {
             append(&mut journal, 0);
             assert_eq!((journal.size_bytes(), journal.is_recording()), (records * record_bytes, is_recording));
-            assert!(journal.is_valid());
+            assert!(is_valid(&journal));
         }
     }
 }

@@ -59,7 +59,9 @@ pub use self::commands::expiry::EXPIRED_MAX;
 pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
 pub(crate) use self::copies::snapshot::SnapshotCopy;
-pub use self::copies::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
+pub use self::copies::snapshot::{
+    InvalidSnapshot, check_snapshot, read_corrupt, read_revision, read_snapshot, write_snapshot,
+};
 pub use self::cost::{Cost, WorkLimit};
 use self::deletions::Deletions;
 use self::history::History;

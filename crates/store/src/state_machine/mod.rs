@@ -18,7 +18,7 @@ pub use self::copies::SnapshotCopies;
 use self::lists::Lists;
 pub(crate) use self::lists::{ListAborted, ListCursor};
 use crate::command::{Command, Envelope, FORMAT};
-use crate::state::{Defragmentation, Results, State, read_snapshot};
+use crate::state::{Defragmentation, Results, State, check_snapshot, read_snapshot};
 
 /// A member's store: the replicated [`State`], and local data that no command reads.
 #[derive(Debug, Clone)]
@@ -157,11 +157,18 @@ impl StateMachine for Store {
 
     fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error> {
         let state = read_snapshot(data)?;
-        if state.applied() != index {
-            return Err(format!("the snapshot holds the state at {}", state.applied()).into());
-        }
+        check_index(state.applied(), index)?;
         Ok(state.into())
     }
+
+    fn check_snapshot(index: u64, data: &mut dyn Read) -> Result<(), Error> {
+        check_index(check_snapshot(data)?, index)
+    }
+}
+
+/// Checks that the state in a snapshot belongs to the snapshot's log index.
+fn check_index(applied: u64, index: u64) -> Result<(), Error> {
+    if applied == index { Ok(()) } else { Err(format!("the snapshot holds the state at {applied}").into()) }
 }
 
 #[cfg(test)]

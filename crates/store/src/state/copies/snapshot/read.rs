@@ -1,6 +1,7 @@
 //! Decodes a snapshot.
 //!
 //! The reader bounds every length before using it, and verifies the checksum and the content hash.
+//! The same code checks a received snapshot, and then keeps none of the data.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
@@ -38,7 +39,21 @@ pub enum InvalidSnapshot {
     Read(#[from] io::Error),
 }
 
-/// Reads the output of [`write_snapshot`] to its end.
+/// What the decoder does with the parts that grow with the store, once it has verified them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Load,
+    Discard,
+}
+
+/// Fails exactly if [`read_snapshot`] does, without building the state. Returns its applied index.
+pub fn check_snapshot(data: impl Read) -> Result<u64, InvalidSnapshot> {
+    let mut state = State::bootstrapped(0);
+    read_into(&mut state, data, Mode::Discard)?;
+    Ok(state.applied)
+}
+
+/// Reads the output of [`write_snapshot`](super::write_snapshot) to its end.
 pub fn read_snapshot(data: impl Read) -> Result<State, InvalidSnapshot> {
     match read_corrupt(data) {
         (state, None) => Ok(state),
@@ -49,7 +64,7 @@ pub fn read_snapshot(data: impl Read) -> Result<State, InvalidSnapshot> {
 /// Reads a snapshot to its end or to the first corruption. The keys before that are complete.
 pub fn read_corrupt(data: impl Read) -> (State, Option<InvalidSnapshot>) {
     let mut state = State::bootstrapped(0);
-    let corruption = read_into(&mut state, data).err();
+    let corruption = read_into(&mut state, data, Mode::Load).err();
     (state, corruption)
 }
 
@@ -66,7 +81,7 @@ fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), Invalid
     }
 }
 
-fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> {
+fn read_into(state: &mut State, data: impl Read, mode: Mode) -> Result<(), InvalidSnapshot> {
     let mut input = HashedReader::new(data);
     (state.applied, state.revision) = read_start(&mut input)?;
     [state.compacted, state.next_compaction, state.clock_millis, state.history_bytes_max] = input.numbers()?;
@@ -74,7 +89,7 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     state.log_hash = input.number()?;
     ensure(state.compacted <= state.revision, "its revisions are not in order")?;
     state.auth = read_auth(&mut input)?;
-    read_keys(&mut input, state)?;
+    let used_leases = read_keys(&mut input, state, mode)?;
 
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
     [state.time_term, state.history_start_millis] = input.numbers()?;
@@ -82,11 +97,11 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     let [has_alarm, alarm_member] = input.numbers()?;
     state.alarm = (has_alarm != 0).then_some(alarm_member);
     state.backup_record = input.text()?.into();
-    state.journal = read_journal(&mut input)?;
+    state.journal = read_journal(&mut input, mode)?;
     read_deletions(&mut input, state)?;
-    read_history(&mut input, state)?;
-    read_leases(&mut input, state)?;
-    state.stored_results = read_stored_results(&mut input)?;
+    read_history(&mut input, state, mode)?;
+    read_leases(&mut input, state, &used_leases, mode)?;
+    state.stored_results = read_stored_results(&mut input, mode)?;
 
     input.end()?;
     ensure(state.content_hash == content_hash, "its content hash does not match")
@@ -117,10 +132,11 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
     Ok(auth)
 }
 
-/// Reads the keys, and sums up their hashes and sizes.
-fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+/// Reads the keys, and sums up their hashes and sizes. Returns the IDs of their leases, in order.
+fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode) -> Result<Vec<u64>, InvalidSnapshot> {
     let mut last: Option<Key> = None;
     let mut pair = Vec::new();
+    let mut used_leases = Vec::new();
     // Counts may be corrupt, so they are never used to preallocate.
     for _ in 0..input.number()? {
         let key_len = input.len()?;
@@ -140,20 +156,32 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
         state.content_hash = state.content_hash.wrapping_add(hash(&key, value, revisions));
         state.live_bytes += (key.len() + value.len()) as u64;
         state.key_bytes += key.len() as u64;
-        state.keys.insert(key.clone(), Value::new(value, revisions));
+        if lease != 0 {
+            used_leases.push(lease);
+        }
+        if mode == Mode::Load {
+            state.keys.insert(key.clone(), Value::new(value, revisions));
+        }
         last = Some(key);
     }
-    Ok(())
+    used_leases.sort_unstable();
+    used_leases.dedup();
+    Ok(used_leases)
 }
 
-fn read_journal(input: &mut HashedReader<impl Read>) -> Result<Journal, InvalidSnapshot> {
+fn read_journal(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Journal, InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its journal is invalid");
     let mut journal: Journal = command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
+    let mut sealed_bytes = 0;
     for _ in 0..input.number()? {
-        Arc::make_mut(&mut journal.sealed).push_back(input.bytes()?);
+        let block = input.bytes()?;
+        sealed_bytes += block.len();
+        if mode == Mode::Load {
+            Arc::make_mut(&mut journal.sealed).push_back(block);
+        }
     }
     journal.open = Arc::new(input.bytes()?.into());
-    if journal.is_valid() { Ok(journal) } else { Err(CORRUPT) }
+    if journal.is_valid(sealed_bytes + journal.open.len()) { Ok(journal) } else { Err(CORRUPT) }
 }
 
 fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
@@ -170,12 +198,19 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
 const CORRUPT_HISTORY: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
 
 /// Reads the history, and rebuilds the index of deleted keys from it.
-fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode) -> Result<(), InvalidSnapshot> {
     for _ in 0..input.number()? {
-        let chunk = read_chunk(input)?;
+        let chunk = read_chunk(input, mode)?;
         if !state.history.push(chunk, state.revision) {
             return Err(CORRUPT_HISTORY);
         }
+        if mode == Mode::Discard {
+            // The newest chunk stays, because the next one must follow it.
+            state.history.drop_oldest(|_| true);
+        }
+    }
+    if mode == Mode::Discard {
+        return Ok(());
     }
     for change in state.history.since(0, 0) {
         state.deleted.remove(change.key);
@@ -186,7 +221,7 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
     Ok(())
 }
 
-fn read_chunk(input: &mut HashedReader<impl Read>) -> Result<Chunk, InvalidSnapshot> {
+fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, InvalidSnapshot> {
     let mut chunk = Chunk::default();
     chunk.first = input.number()?;
     let [changes, large] = input.numbers()?;
@@ -195,10 +230,12 @@ fn read_chunk(input: &mut HashedReader<impl Read>) -> Result<Chunk, InvalidSnaps
         let offset = u32::from_le_bytes(input.array()?);
         chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
     }
+    // After a large deletion, one chunk has all values of the store.
+    let placeholder = Value::new(&[], Revisions::first(1));
     for _ in 0..large {
         let packed = input.bytes()?;
         let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT_HISTORY)?;
-        chunk.large.push(Value::new(value, revisions));
+        chunk.large.push(if mode == Mode::Load { Value::new(value, revisions) } else { placeholder.clone() });
     }
     chunk.bytes = input.bytes()?.into();
     for _ in 0..input.number()? {
@@ -210,9 +247,15 @@ fn read_chunk(input: &mut HashedReader<impl Read>) -> Result<Chunk, InvalidSnaps
 }
 
 /// Reads the leases, and attaches their keys.
-fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+fn read_leases(
+    input: &mut HashedReader<impl Read>,
+    state: &mut State,
+    used_leases: &[u64],
+    mode: Mode,
+) -> Result<(), InvalidSnapshot> {
     let leases = &mut state.leases;
     let mut last = 0;
+    let mut missing = used_leases;
     leases.generated_ids = input.number()?;
     for _ in 0..input.number()? {
         let term = input.number()?;
@@ -226,20 +269,25 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
         last = id;
         let term = input.number()?;
         let grace_millis = u32::from_le_bytes(input.array()?);
-        leases.add(id, Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis });
-        leases.set_owner(id, &input.text()?);
+        let lease = Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis };
+        let owner = input.text()?;
+        missing = missing.strip_prefix(&[id]).unwrap_or(missing);
+        if mode == Mode::Load {
+            leases.add(id, lease);
+            leases.set_owner(id, &owner);
+        }
     }
+    ensure(missing.is_empty(), "the lease of a key is missing")?;
     for (key, entry) in state.keys.iter() {
         let lease = entry.revisions().lease;
         if lease != 0 {
-            ensure(leases.get(lease).is_some(), "the lease of a key is missing")?;
             leases.attach(lease, key);
         }
     }
     Ok(())
 }
 
-fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResults, InvalidSnapshot> {
+fn read_stored_results(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<StoredResults, InvalidSnapshot> {
     let mut stored_results = StoredResults::default();
     let mut last: Option<Bytes> = None;
     for _ in 0..input.number()? {
@@ -247,7 +295,9 @@ fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResu
         let [command, deadline_millis] = input.numbers()?;
         let result = input.bytes()?;
         ensure(last.as_ref().is_none_or(|last| id > *last), "its stored results are not in order")?;
-        stored_results.add(&id, StoredResult { command, result, deadline_millis });
+        if mode == Mode::Load {
+            stored_results.add(&id, StoredResult { command, result, deadline_millis });
+        }
         last = Some(id);
     }
     Ok(stored_results)
@@ -318,8 +368,9 @@ impl<R: Read> HashedReader<R> {
             let start = bytes.len();
             let step = (len - start).min(STEP_BYTES.get());
             if bytes.capacity() < start + step {
-                // Double the buffer, but not beyond `len`.
-                bytes.reserve_exact(step.max(start.min(len - start)));
+                // Growing needs memory for both buffers, so the last time comes early.
+                let is_near_end = len <= 16 * (start + step);
+                bytes.reserve_exact(if is_near_end { len - start } else { start.max(step) });
             }
             bytes.resize(start + step, 0);
             self.fill(&mut bytes[start..])?;

@@ -103,6 +103,24 @@ fn long_cut_or_flipped_large_snapshot_is_rejected() {
     assert_damage_is_rejected(&encode(&state_with_users(10_000)), 7);
 }
 
+/// A bug in the sender can produce invalid content with a valid checksum.
+#[test]
+fn check_rejects_exactly_what_loading_rejects() {
+    let whole = encode(&state_with_users(300));
+    let mut errors = Vec::new();
+    for at in 0..whole.len() - 8 {
+        let mut data = whole[..whole.len() - 8].to_vec();
+        data[at] ^= 2;
+        data.extend(xxhash_rust::xxh3::xxh3_64(&data).to_le_bytes());
+        let loaded = read_snapshot(&data[..]).map(|state| state.applied()).map_err(|error| error.to_string());
+        assert_eq!(check_snapshot(&data[..]).map_err(|error| error.to_string()), loaded, "flipped at {at}");
+        errors.extend(loaded.err());
+    }
+    for part in ["lease of a key is missing", "journal", "history", "content hash"] {
+        assert!(errors.iter().any(|error| error.contains(part)), "{part}");
+    }
+}
+
 #[test]
 fn copy_does_not_change_under_later_writes() {
     let mut state = state(10_000);
