@@ -27,9 +27,9 @@ const WRITES_PER_ENTRY: usize = 25;
 /// Applies `commands` in entries of `WRITES_PER_ENTRY` writes.
 fn apply_all(state: &mut Store, commands: &[Bytes]) {
     for commands in commands.chunks(WRITES_PER_ENTRY) {
-        let writes = (state.revision()..).map(request).zip(commands.iter().cloned());
+        let writes = (state.summary().revision..).map(request).zip(commands.iter().cloned());
         for writes in Writes::pack(Default::default(), &writes.collect::<Vec<_>>()) {
-            let entry = Entry::new(state.applied() + 1, TERM, &writes);
+            let entry = Entry::new(state.summary().applied + 1, TERM, &writes);
             let envelopes = entry.decode::<Store>().expect("the commands are valid");
             apply_entry(state, &entry, envelopes, |results| drop(black_box(results)));
         }
@@ -44,7 +44,7 @@ fn commands(count: u64) -> Vec<Bytes> {
 fn filled_state() -> Store {
     let mut state = Store::initial(BOOTSTRAP.index);
     apply_all(&mut state, &commands(KEYS));
-    assert_eq!(state.len() as u64, KEYS, "every key is written once");
+    assert_eq!(state.summary().keys as u64, KEYS, "every key is written once");
     state
 }
 
@@ -63,7 +63,7 @@ struct SnapshotFixture {
 impl SnapshotFixture {
     fn new() -> Self {
         let state = filled_state();
-        let meta = Meta { index: state.applied(), term: TERM, voters: vec![1], ..Meta::default() };
+        let meta = Meta { index: state.summary().applied, term: TERM, voters: vec![1], ..Meta::default() };
         let snapshots =
             Snapshots::open(Arc::new(PlainDisk::default()), "/data".as_ref()).expect("the disk has no faults");
         SnapshotFixture { state, meta, snapshots }
@@ -72,7 +72,7 @@ impl SnapshotFixture {
     /// Writes the snapshot file, and replaces an earlier one.
     fn write(&self) {
         self.snapshots
-            .write(&self.meta, |out| store::write_snapshot(&self.state, out))
+            .write(&self.meta, |out| store::write_snapshot(self.state.expect_loaded(), out))
             .expect("the disk has no faults");
     }
 }

@@ -138,6 +138,8 @@ impl<S: StateMachine> Applier<S> {
             let mut commits = batch.drain(..).peekable();
             while let Some(next) = commits.next() {
                 if let Commit::Restore { index, cluster_id, mut data } = next {
+                    let unloading = applier.view.state_mut().unload();
+                    unloading.await;
                     let restoring = applier.clone();
                     blocking::run(move || restoring.restore(index, &mut data)).await?;
                     if let Some(cluster_id) = cluster_id {
@@ -160,7 +162,7 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Replaces the state with a snapshot. Readers see the old state until the whole snapshot is
+    /// Replaces the state with a snapshot. Readers see the new state only after the whole snapshot is
     /// read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
         let failed = |source| ApplyStopped::Restore { index, source };

@@ -1,6 +1,7 @@
 //! What a service supplies: a state, and how commands change it.
 
 use std::io::Read;
+use std::pin::Pin;
 
 use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{Space, WriteSnapshot, Writes};
@@ -146,6 +147,17 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// [`Timestamp::advance_to`], so that the cluster's time continues from there after a restart.
     fn last_entry_time(&self) -> Timestamp {
         Timestamp::default()
+    }
+
+    /// Frees this state before the member restores a snapshot from the leader, so that it never
+    /// holds two states. By default, the state stays until the new one replaces it.
+    ///
+    /// This call blocks reads, so leave slow work to the returned future, which the member awaits.
+    /// No command runs on an unloaded state, but [`Handle::read`](crate::Handle::read) and
+    /// [`Handle::read_stale`](crate::Handle::read_stale) still see it. They must be able to tell it
+    /// from an empty one.
+    fn unload(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async {})
     }
 
     /// Runs before this restored state replaces the `old` one. Use it to carry over what a snapshot

@@ -28,4 +28,4 @@ mod state_machine;
 pub mod testing;
 
 pub use self::service::*;
-pub use self::state_machine::{SnapshotCopies, Store};
+pub use self::state_machine::{Loading, SnapshotCopies, Store};

@@ -102,9 +102,9 @@ impl Member {
 }
 
 impl Service {
-    /// Returns a copy of the local state.
-    pub fn state(&self) -> State {
-        self.log.read_stale(|store| store.state.clone())
+    /// Returns a copy of the local state, unless the member is loading a snapshot.
+    pub fn state(&self) -> Option<State> {
+        self.log.read_stale(|store| store.loaded().ok().cloned())
     }
 }
 

@@ -32,7 +32,7 @@ fn schedule_check(world: &mut World, mut checked: BTreeMap<u64, u64>) {
             count_reached("probe: the files after a deletion");
             checked.insert(id, world.hosts[&id].disk.deletions());
             let acknowledged = world.oracle.acknowledged_index();
-            let applied = world.process_mut(id).view.state().applied().min(acknowledged);
+            let applied = world.process_mut(id).view.state().summary().applied.min(acknowledged);
             let stored = stored_index(world, id);
             world.oracle.expect(stored >= applied, || {
                 format!("host {id} has applied the acknowledged entry {applied}, but its files end at {stored}")

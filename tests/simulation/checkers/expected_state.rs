@@ -94,7 +94,7 @@ impl ExpectedState {
     }
 
     pub fn history_bytes_max(&self) -> u64 {
-        self.store.history_bytes_max()
+        self.store.expect_loaded().history_bytes_max()
     }
 
     /// Returns whether a member's history may start at this revision. A snapshot already lacks the
@@ -111,7 +111,7 @@ impl ExpectedState {
     /// Copies the store's oldest revision to the model. No run fills a history of the normal size.
     fn copy_compacted(&mut self) {
         if HISTORY_BYTES_MIN.is_tiny() {
-            self.model.compacted = self.model.compacted.max(self.store.compacted());
+            self.model.compacted = self.model.compacted.max(self.store.summary().compacted);
         }
     }
 

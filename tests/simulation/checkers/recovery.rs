@@ -202,7 +202,9 @@ fn check_limits(world: &World) -> Result<(), String> {
     let (Some(quota), Some(history)) = (limit(QUOTA_BYTES), limit(HISTORY_BYTES)) else { return Ok(()) };
     count_reached("probe: the limits in effect");
     for process in running.iter().filter_map(|id| world.hosts[id].process.as_ref()) {
-        if process.service.quota_bytes() != quota || process.view.state().lacks_history_limit(history) {
+        if process.service.quota_bytes() != quota
+            || process.view.state().loaded().ok().is_none_or(|state| state.lacks_history_limit(history))
+        {
             return Err(format!("host {} lacks the quota {quota} or the history limit {history}", process.member));
         }
     }

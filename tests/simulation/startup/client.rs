@@ -29,7 +29,8 @@ pub async fn send_requests(world: Shared, host: u64, handle: Handle<Store>) {
 /// Shows a linearizable read to the oracle.
 pub async fn check_read(world: &Shared, host: u64, handle: &Handle<Store>) -> Result<(), Rejection> {
     let count = lock(world).oracle.permanent_keys.len();
-    handle.read(|store| lock(world).oracle.read_permanent_keys(host, count, store)).await
+    let check = |state: &_| lock(world).oracle.read_permanent_keys(host, count, state);
+    handle.read(|store| store.loaded().map(check)).await?.map_err(|_| Rejection::Behind)
 }
 
 /// Keeps the directory's view of the cluster up to date.

@@ -203,7 +203,7 @@ async fn recover(world: &Shared, host: u64, other: u64) {
         let identity = world.identity(host).expect("a voter has an identity");
         let salvaged = world.data_dir(host).salvage::<Store>().expect("a voter has a state");
         let mut acknowledged = std::mem::take(&mut world.oracle.permanent_keys);
-        acknowledged.retain(|key| salvaged.state.get(key.as_bytes()).is_some());
+        acknowledged.retain(|key| salvaged.state.expect_loaded().get(key.as_bytes()).is_some());
         let survivor = world.hosts[&other].disk.clone();
         let directory = std::mem::take(&mut world.host(other).directory);
         world.wipe_all();
@@ -213,7 +213,7 @@ async fn recover(world: &Shared, host: u64, other: u64) {
         world
             .new_cluster(host, &disk, |new_cluster| new_cluster.recover(&identity, &salvaged))
             .expect("the recovery succeeds");
-        world.adopt_cluster(host, &salvaged.state, acknowledged);
+        world.adopt_cluster(host, salvaged.state.expect_loaded(), acknowledged);
         world.start(other);
     }
     wait_until_moved_aside(world, other).await;
@@ -395,7 +395,7 @@ impl World {
             let view = applier.view();
             let store = view.state();
             new_cluster.bootstrap::<Store>(own, &meta, &store, Vec::new())?;
-            Ok(State::clone(&store))
+            Ok(store.expect_loaded().clone())
         })
     }
 

@@ -375,19 +375,20 @@ fn check_replay(backup: &State, state: &State, model: &StoreModel, times: &BTree
 /// Applies the steps to the store and to the model, and compares them after each one.
 fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
     raftkv_base::rare_paths::set_threshold_seed(threshold_seed);
-    let (mut state, mut model) = (Store::initial(1), StoreModel::default());
+    let (mut store, mut model) = (Store::initial(1), StoreModel::default());
     let (mut term, mut time) = (1, Timestamp::default());
     let (mut times, mut backup) = (BTreeMap::new(), None);
     // The model does not know how many changes fit into a short history.
     let first = [Step::Settings { history_bytes_max: u64::MAX }];
     for (counter, step) in (1..).zip(first.iter().chain(steps)) {
         step.advance(&mut term, &mut time);
-        let Some(envelope) = envelope(step, &state) else {
+        let state = store.expect_loaded();
+        let Some(envelope) = envelope(step, state) else {
             let mut snapshot = Vec::new();
-            write_snapshot(&state, &mut snapshot).unwrap();
+            write_snapshot(state, &mut snapshot).unwrap();
             let restored = read_snapshot(&snapshot[..]).unwrap();
-            assert_eq!(restored, state.state);
-            state = restored.into();
+            assert_eq!(restored, *state);
+            store = restored.into();
             continue;
         };
         let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
@@ -396,25 +397,28 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
         for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
             let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
             let writes = Writes::pack(Stamp { time, is_transferred }, &[write]).remove(0);
-            let entry = Entry::new(state.applied() + 1, term, &writes);
-            apply_entry(&mut state, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
+            let entry = Entry::new(store.summary().applied + 1, term, &writes);
+            apply_entry(&mut store, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
             model.begin_entry(&entry);
             results.iter_mut().for_each(models::store::clear_expiries);
             assert_eq!(results, model.apply(&envelope, results.len()));
-            check(&state, &model);
-            check_totals(&state, &model);
+            let state = store.expect_loaded();
+            check(state, &model);
+            check_totals(state, &model);
             if !results.is_empty() || envelope.commands.is_empty() {
                 break;
             }
         }
         times.extend((before + 1..=model.revision).map(|revision| (revision, model.time.unix_millis)));
+        let state = store.expect_loaded();
         if matches!(step, Step::Backup) && state.journal().is_recording() {
             backup = Some(state.for_backup());
         }
     }
-    check_history(&state, &model, &times, 0);
-    check_history(&state, &model, &times, model.compacted.midpoint(model.revision));
-    backup.inspect(|backup| check_replay(backup, &state, &model, &times));
+    let state = store.expect_loaded();
+    check_history(state, &model, &times, 0);
+    check_history(state, &model, &times, model.compacted.midpoint(model.revision));
+    backup.inspect(|backup| check_replay(backup, state, &model, &times));
 }
 
 fn check_cases(cases: u32) {

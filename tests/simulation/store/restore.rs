@@ -156,21 +156,24 @@ fn apply(actions: &[(Action, &str)]) -> Vec<Applied> {
         }
         // Most entries have a time of their own, so that a restore can select each.
         time = time.after(counter % 3);
-        let Some(envelope) = envelope(action, &store) else {
-            store = reload(&store).into();
+        let Some(envelope) = envelope(action, store.expect_loaded()) else {
+            store = reload(store.expect_loaded()).into();
             continue;
         };
         let identity = Some(Identity { user, proof: Proof::Certificate, has_open_access: true });
         let envelope = Envelope { identity, is_long: true, ..envelope };
-        let kinds = Vec::from_iter(envelope.commands.iter().map(|command| kind(command, &store)));
+        let kinds = Vec::from_iter(envelope.commands.iter().map(|command| kind(command, store.expect_loaded())));
         let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
         let writes = Writes::pack(Stamp { time, is_transferred: false }, &[write]).remove(0);
-        let entry = Entry::new(store.applied() + 1, term, &writes);
+        let entry = Entry::new(store.summary().applied + 1, term, &writes);
         let mut results = Results::new();
         apply_entry(&mut store, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
-        if store.journal().is_recording() {
+        if store.summary().journal.is_recording {
             let succeeded = kinds.into_iter().zip(results).filter(|(_, result)| result.result.is_ok());
-            applied.push(Applied { state: store.state.clone(), kinds: succeeded.map(|(kind, _)| kind).collect() });
+            applied.push(Applied {
+                state: store.expect_loaded().clone(),
+                kinds: succeeded.map(|(kind, _)| kind).collect(),
+            });
         }
     }
     applied

@@ -37,7 +37,8 @@ pub fn start(world: &Shared, until: Millis) {
 
 impl Archive {
     async fn upload(&mut self, world: &Shared, service: &Service, rng: &mut Rng) {
-        let (term, state) = (service.leadership().term, service.state());
+        let term = service.leadership().term;
+        let Some(state) = service.state() else { return };
         let (journal, id) = (state.journal(), |position: JournalPosition| (position.log_hash, position.offset));
         let change = match self.states.get(&id(journal.start())) {
             _ if journal.size_bytes() == 0 && !journal.is_recording() => {

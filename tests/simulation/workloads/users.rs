@@ -136,7 +136,8 @@ impl Client {
                 password = lock(&self.world).oracle.model().auth.password(USER).cloned();
             }
             // Skip a member that does not know the user. Its dummy hash would take real time.
-            if let Some(password) = password.clone().filter(|_| service.state().auth().user(USER).is_some())
+            if let Some(password) =
+                password.clone().filter(|_| service.state().is_some_and(|state| state.auth().user(USER).is_some()))
                 && let Ok(Some((user, token_index))) =
                     timeout(CLIENT_TIMEOUT, self.log_in(&service, &password, &last)).await
             {

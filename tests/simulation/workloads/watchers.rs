@@ -114,7 +114,7 @@ impl CheckedWatcher {
                 self.checked = next;
             }
             Err(ApplyError::Compacted { .. }) => {
-                let oldest = self.service.state().compacted();
+                let oldest = self.service.stats().compacted;
                 oracle.expect(next.revision < oldest, || format!("a watch at {next:?} is canceled within the history"));
             }
             Err(_) => {}

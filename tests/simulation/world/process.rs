@@ -321,7 +321,7 @@ impl World {
         if self.hosts[&id].directory.defect != Some(Defect::Tampered)
             && let Some(oracle) = self.oracle_for(id)
         {
-            oracle.applied(id, &view.state());
+            oracle.applied(id, view.state().expect_loaded());
         }
     }
 

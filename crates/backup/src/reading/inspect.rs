@@ -68,14 +68,14 @@ fn directory(path: &Path) -> Result<Findings, Error> {
     if let Some(gap) = gap {
         lines.push(format!("snapshots: {gap}"));
     }
-    lines.push(format!("recoverable: {}", describe(salvaged.position(), &salvaged.state)));
+    lines.push(format!("recoverable: {}", describe(salvaged.position(), salvaged.state.expect_loaded())));
     let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
     if is_corrupt {
         let advice = "if the other members have a quorum, the member sets these files aside and rejoins when it \
                       restarts; if not, keep them: see raftkv recover --help";
         lines.push(advice.to_owned());
     }
-    Ok(Findings { lines, state: Some(salvaged.state.state), is_corrupt })
+    Ok(Findings { lines, state: Some(salvaged.state.expect_loaded().clone()), is_corrupt })
 }
 
 /// Describes the log and the snapshots of a data directory. Returns whether they are intact.

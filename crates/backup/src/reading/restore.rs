@@ -180,11 +180,12 @@ pub fn restore(
     first: FirstRevision,
 ) -> Result<String, Error> {
     let prepare = |store: &mut Store| {
-        replay(&mut store.state)?;
-        begin_new_cluster(store, first)
+        let state = store.expect_loaded_mut();
+        replay(state)?;
+        begin_new_cluster(state, first)
     };
     match offline::restore(backup, crate::ETCDCTL_TRAILER, data_dir, own, prepare) {
-        Ok(state) => Ok(summarize(&state)),
+        Ok(store) => Ok(summarize(store.expect_loaded())),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
         // If the backup is at fault, report that without advice about data directories.
         Err(error) => {
@@ -196,22 +197,22 @@ pub fn restore(
 
 /// Like [`restore`], for the state from a snapshot of etcd. [`FirstRevision::Keep`] also keeps the
 /// snapshot's history.
-pub fn restore_etcd(state: State, data_dir: &Path, own: Member, first: FirstRevision) -> Result<String, Error> {
-    let mut store = Store::from(state);
+pub fn restore_etcd(mut state: State, data_dir: &Path, own: Member, first: FirstRevision) -> Result<String, Error> {
     match first {
         FirstRevision::FromClock => {
-            let bump = default_bump(&store, Duration::ZERO)?.max(ETCD_BUMP_MIN);
-            begin_new_cluster(&mut store, FirstRevision::BumpBy(bump))?;
+            let bump = default_bump(&state, Duration::ZERO)?.max(ETCD_BUMP_MIN);
+            begin_new_cluster(&mut state, FirstRevision::BumpBy(bump))?;
         }
-        FirstRevision::BumpBy(_) => begin_new_cluster(&mut store, first)?,
+        FirstRevision::BumpBy(_) => begin_new_cluster(&mut state, first)?,
         FirstRevision::Keep => {
-            if store.revision() > BUMPED_REVISION_MAX {
-                return Err(Error::RevisionTooHigh(store.revision()));
+            if state.revision() > BUMPED_REVISION_MAX {
+                return Err(Error::RevisionTooHigh(state.revision()));
             }
         }
     }
+    let store = Store::from(state);
     offline::create(&store, data_dir, own)?;
-    Ok(summarize(&store))
+    Ok(summarize(store.expect_loaded()))
 }
 
 /// Returns the `--bump-revision` that takes etcd past all revisions of the exported cluster.
@@ -225,7 +226,7 @@ fn default_bump(state: &State, margin: Duration) -> Result<u64, Error> {
     Ok(first_revision(state, FirstRevision::FromClock, switched)? - state.revision())
 }
 
-fn begin_new_cluster(Store { state, .. }: &mut Store, first: FirstRevision) -> Result<(), Error> {
+fn begin_new_cluster(state: &mut State, first: FirstRevision) -> Result<(), Error> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let revision = first_revision(state, first, now)?;
     state.begin_new_cluster(revision, now.as_millis() as u64);
@@ -363,9 +364,9 @@ impl Survivor {
 
     /// Bootstraps a new cluster in the directory. Returns a summary and the path of the old files.
     pub fn recover(mut self, first: FirstRevision) -> Result<(String, PathBuf), Error> {
-        begin_new_cluster(&mut self.salvaged.state, first)?;
+        begin_new_cluster(self.salvaged.state.expect_loaded_mut(), first)?;
         let old = self.directory.recover(&self.salvaged)?;
-        Ok((summarize(&self.salvaged.state), old))
+        Ok((summarize(self.salvaged.state.expect_loaded()), old))
     }
 }
 

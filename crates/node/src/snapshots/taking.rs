@@ -70,6 +70,8 @@ pub(super) struct Attempt {
     /// The log growth that the snapshot covers.
     growth: Growth,
     started_at: u64,
+    /// Whether a snapshot from the leader has made this one unnecessary.
+    is_overtaken: bool,
 }
 
 /// The snapshot and log state at startup.
@@ -168,7 +170,7 @@ impl Taker {
 
         self.may_free_space = false;
         self.retry_at = None;
-        self.running = Some(Attempt { growth: self.log_growth(core), started_at: now });
+        self.running = Some(Attempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
         // Files older than the previous snapshot are purged before the write, to make room. During a
         // repair that snapshot may be corrupt, so index 0 keeps all files until the new one is durable.
         let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
@@ -225,6 +227,11 @@ impl Taker {
     /// Schedules the retry of a snapshot that could not be written.
     pub(super) fn on_failure(&mut self, error: &wal::Error, wal: &DurableLog, now: u64) {
         let attempt = self.running.take().expect("a snapshot was being taken");
+        // The service may abort the snapshot, to free its old state.
+        if attempt.is_overtaken {
+            info!(%error, "gave up a snapshot that is no longer needed");
+            return;
+        }
         count_reached("snapshot: writing it fails");
         if self.error.is_none() {
             warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
@@ -244,6 +251,9 @@ impl Taker {
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;
+        if let Some(attempt) = &mut self.running {
+            attempt.is_overtaken = true;
+        }
     }
 
     /// Drops the entries up to `position` from the WAL, if it still has any of them.

@@ -80,15 +80,15 @@ pub fn stats(api: &Api) -> Fields {
 /// Returns the databases that have keys and that the caller may read.
 ///
 /// Every user sees database 0. A user that may not read all keys gets `public` for it: the totals
-/// that the member's status shows anyway.
+/// that the member's status shows anyway. So does every user while the member loads a snapshot.
 pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
     let mut fields = Vec::new();
     for (name, prefix) in DATABASES.into_iter().zip(PREFIXES) {
         let range = KeyRange::Prefix(prefix.as_bytes().into());
         let KeyCount { keys, with_lease } = match kv.count_stale(&range).map_err(Error::from) {
             Ok(count) => count.value,
-            Err(Error::Apply(ApplyError::Denied(_))) if prefix.is_empty() => public,
-            Err(Error::Apply(ApplyError::Denied(_))) => continue,
+            Err(Error::Apply(ApplyError::Denied(_)) | Error::NotApplied(_)) if prefix.is_empty() => public,
+            Err(Error::Apply(ApplyError::Denied(_)) | Error::NotApplied(_)) => continue,
             Err(error) => return Err(error),
         };
         if keys > 0 {

@@ -287,7 +287,8 @@ impl Session<'_> {
 
     /// Names the first and the last of the `count` keys of a revision, unless it is compacted.
     fn describe_changed_keys(&self, revision: u64, count: u64) -> Option<String> {
-        self.service.log.read_stale(|state| {
+        self.service.log.read_stale(|store| {
+            let state = store.loaded().ok()?;
             let change = |skip| state.changes(revision, skip).next().filter(|change| change.revision == revision);
             Some(describe_bounds(change(0)?.key, change(count as usize - 1)?.key))
         })

@@ -15,7 +15,7 @@ use super::{Error, Service};
 use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
-use crate::state::{HISTORY_BYTES_MIN, Journal};
+use crate::state::{HISTORY_BYTES_MIN, Journal, JournalExtent};
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///
@@ -69,12 +69,17 @@ impl BackupSource {
 
     /// Returns by how much the history exceeds its minimum. Snapshots contain it, unlike backups.
     pub fn long_history_bytes(&self) -> u64 {
-        self.0.log.read_stale(|store| store.history_memory_bytes()).saturating_sub(HISTORY_BYTES_MIN.get())
+        self.0.log.read_stale(|store| store.summary().history_memory_bytes).saturating_sub(HISTORY_BYTES_MIN.get())
     }
 
-    /// Returns the changes that are waiting for the archive.
-    pub fn journal(&self) -> Journal {
-        self.0.log.read_stale(|store| store.journal().clone())
+    /// Describes the changes that are waiting for the archive.
+    pub fn journal(&self) -> JournalExtent {
+        self.0.log.read_stale(|store| store.summary().journal)
+    }
+
+    /// Returns those changes. Fails while this member loads a snapshot.
+    pub fn read_journal(&self) -> Result<Journal, Error> {
+        self.0.log.read_stale(|store| Ok(store.loaded()?.journal().clone()))
     }
 
     /// Returns the limit with which to start the journal. It may grow as large as the history.
@@ -86,7 +91,7 @@ impl BackupSource {
     /// which it has started, but a smaller voter may have joined since.
     pub fn is_journal_too_large(&self) -> bool {
         let is_agreed = self.read_settings(|settings| settings.agreed(HISTORY_BYTES)).is_some();
-        is_agreed && self.journal().size_bytes() > self.journal_bytes_max()
+        is_agreed && self.journal().size_bytes > self.journal_bytes_max()
     }
 
     /// Reads the settings of the current voters.

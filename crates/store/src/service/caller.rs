@@ -10,7 +10,8 @@ use std::sync::Arc;
 use raftkv_memory_budget::Account;
 
 use crate::command::{Identity, Proof, TokenHash, is_valid_name};
-use crate::state::{Denial, Requirement, State};
+use crate::state::{Auth, Denial, Leases, Requirement, State};
+use crate::state_machine::{Loading, Store};
 
 /// The client of a request, as a front end has identified it.
 #[derive(Debug, Clone)]
@@ -57,14 +58,28 @@ impl Caller {
         Identity { user, proof, has_open_access: self.has_open_access }
     }
 
-    /// Checks that the client may do something in `state`. A token counts only while it exists.
+    /// Checks that the client may do something in `state`.
     pub(super) fn authorize(&self, state: &State, requirement: Requirement<'_>) -> Result<(), Denial> {
+        self.authorize_with(state.auth(), state.leases(), requirement)
+    }
+
+    /// Like [`Caller::authorize`], but it also works while a snapshot loads. The leases are unknown
+    /// then. That is safe, because each read or command is checked again on the state that it uses.
+    pub(super) fn authorize_at(&self, store: &Store, requirement: Requirement<'_>) -> Result<(), Denial> {
+        match store.loaded() {
+            Ok(state) => self.authorize(state, requirement),
+            Err(Loading) => self.authorize_with(store.auth(), &Leases::default(), requirement),
+        }
+    }
+
+    /// A token counts only while it exists.
+    fn authorize_with(&self, auth: &Auth, leases: &Leases, requirement: Requirement<'_>) -> Result<(), Denial> {
         let mut identity = self.identity();
         let token = self.login.as_ref().and_then(|login| login.token.as_ref());
-        if token.is_some_and(|token| state.auth().tokens().get(token).is_none()) {
+        if token.is_some_and(|token| auth.tokens().get(token).is_none()) {
             identity.proof = Proof::Invalid;
         }
-        state.authorize(identity, requirement)
+        auth.authorize(leases, identity, requirement)
     }
 
     /// Returns the user that the client has proven to be.

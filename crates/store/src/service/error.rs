@@ -9,6 +9,7 @@ use raftkv_memory_budget::OverBudget;
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
 use crate::state::{ApplyError, OldestMoment};
+use crate::state_machine::Loading;
 
 /// Why a read or a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -80,6 +81,12 @@ pub enum Outcome {
 impl From<OverBudget> for Error {
     fn from(OverBudget { max }: OverBudget) -> Self {
         Error::OverBudget { max }
+    }
+}
+
+impl From<Loading> for Error {
+    fn from(Loading: Loading) -> Self {
+        Error::NotApplied(Rejection::Behind)
     }
 }
 

@@ -71,7 +71,7 @@ pub use crate::command::{
     OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 use crate::settings::{QUOTA_BYTES, SettingStatus};
-use crate::state::State;
+use crate::state::Summary;
 pub use crate::state::{
     ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,
     OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
@@ -135,14 +135,14 @@ pub struct Hashes {
 }
 
 impl Hashes {
-    /// Returns the hashes of `state`, or `None` if the caller lacks the role `root`.
-    fn for_caller(caller: &Caller, state: &State) -> Option<Self> {
-        if caller.authorize(state, Requirement::Root).is_err() {
+    /// Returns the hashes of the store, or `None` if the caller lacks the role `root`.
+    fn for_caller(caller: &Caller, store: &Store) -> Option<Self> {
+        if caller.authorize_at(store, Requirement::Root).is_err() {
             return None;
         }
         Some(Hashes {
-            state_hash: format!("{:016x}", state.content_hash()),
-            log_hash: format!("{:016x}", state.log_hash()),
+            state_hash: format!("{:016x}", store.summary().content_hash),
+            log_hash: format!("{:016x}", store.summary().log_hash),
         })
     }
 }
@@ -247,7 +247,7 @@ impl Service {
 
     /// Returns the store's time. See [`Handle::now`] for its precision.
     pub fn now(&self) -> Timestamp {
-        self.log.read_stale(|store| store.time_at(self.log.now()))
+        self.log.read_stale(|store| store.summary().time_at(self.log.now()))
     }
 
     /// Returns the ID of this member.
@@ -262,7 +262,7 @@ impl Service {
 
     /// Returns the store's approximate size in memory, in bytes.
     pub fn size_bytes(&self) -> u64 {
-        self.log.read_stale(|store| store.size_bytes())
+        self.log.read_stale(|store| store.summary().size_bytes)
     }
 
     /// Returns the member that the `NOSPACE` alarm names, or `None` if there is no alarm.
@@ -270,7 +270,7 @@ impl Service {
     /// An alarm that an operator has raised comes first. Otherwise, a full store names the voter
     /// whose memory caps the quota, or this member if there is no such voter.
     pub fn alarm(&self) -> Option<u64> {
-        let (alarm, size_bytes) = self.log.read_stale(|store| (store.alarm(), store.size_bytes()));
+        let (alarm, size_bytes) = self.log.read_stale(|store| (store.summary().alarm, store.summary().size_bytes));
         if alarm.is_none() && quota::is_full(size_bytes, self.quota_bytes()) {
             return Some(self.quota_capped_by().unwrap_or(self.id));
         }
@@ -293,8 +293,8 @@ impl Service {
     }
 
     /// Returns how much the history can grow before it drops a change after `revision`.
-    pub fn history_room_bytes(&self, revision: u64) -> u64 {
-        self.log.read_stale(|store| store.history_room_bytes(revision))
+    pub fn history_room_bytes(&self, revision: u64) -> std::result::Result<u64, Error> {
+        self.log.read_stale(|store| Ok(store.loaded()?.history_room_bytes(revision)))
     }
 
     /// Returns the size of the largest accepted value, in bytes.
@@ -329,7 +329,7 @@ impl Service {
 
     /// Returns the position up to which this member has applied the log.
     pub fn position(&self) -> Header {
-        self.log.read_stale(|state| self.header(state))
+        self.log.read_stale(|store| self.header(store))
     }
 
     /// Waits until this member has applied a revision. After the store has stopped, it waits
@@ -343,8 +343,9 @@ impl Service {
         }
     }
 
-    fn header(&self, state: &State) -> Header {
-        Header { index: state.applied(), term: self.leadership().term, revision: state.revision() }
+    fn header(&self, store: &Store) -> Header {
+        let Summary { applied, revision, .. } = store.summary();
+        Header { index: applied, term: self.leadership().term, revision }
     }
 
     /// Returns the status of this member, without hashes. It needs no quorum.
@@ -363,36 +364,30 @@ impl Service {
         let quota_bytes = self.quota_bytes();
         let is_full = self.is_full();
         let settings = self.log.read_settings(SettingStatus::list);
-        Ok(self.log.read_stale(|state| ServiceStatus {
+        let (summary, hashes) =
+            self.log.read_stale(|store| (store.summary(), caller.and_then(|caller| Hashes::for_caller(caller, store))));
+        Ok(ServiceStatus {
             is_full,
-            quota_room_bytes: quota_bytes.saturating_sub(state.size_bytes()),
+            quota_room_bytes: quota_bytes.saturating_sub(summary.size_bytes),
             memory: self.memory(),
             node,
             settings,
-            applied: state.applied(),
-            hashes: caller.and_then(|caller| Hashes::for_caller(caller, state)),
-            revision: state.revision(),
-            compacted: state.compacted(),
-            keys: state.len(),
-            leases: state.leases().len(),
-        }))
+            applied: summary.applied,
+            hashes,
+            revision: summary.revision,
+            compacted: summary.compacted,
+            keys: summary.keys,
+            leases: summary.leases,
+        })
     }
 
     /// Returns statistics of the local store, for metrics.
     pub fn stats(&self) -> StoreStats {
-        // Count before locking the state. Another thread may hold the watchers' lock while it waits
-        // for the state.
+        let Summary { applied, keys, revision, compacted, size_bytes, leases, .. } =
+            self.log.read_stale(Store::summary);
         let watchers = self.watchers.count();
-        self.log.read_stale(|state| StoreStats {
-            applied: state.applied(),
-            keys: state.len(),
-            revision: state.revision(),
-            compacted: state.compacted(),
-            size_bytes: state.size_bytes(),
-            leases: state.leases().len(),
-            watchers,
-            canceled_watchers: self.watchers.canceled(),
-        })
+        let canceled_watchers = self.watchers.canceled();
+        StoreStats { applied, keys, revision, compacted, size_bytes, leases, watchers, canceled_watchers }
     }
 
     /// Returns how often each kind of audit event has had each outcome on this member.

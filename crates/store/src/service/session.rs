@@ -17,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};
 use crate::state::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
+use crate::state_machine::Store;
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest
 /// value.
@@ -124,10 +125,10 @@ impl<'a> Session<'a> {
     /// Like [`Session::authorize`], on the local state. On success, it also assigns the connection
     /// to the caller's user.
     pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
-        self.service.log.read_stale(|state| {
-            self.caller.authorize(state, requirement)?;
+        self.service.log.read_stale(|store| {
+            self.caller.authorize_at(store, requirement)?;
             // While authentication is off, names are unverified, so all clients count as one user.
-            self.account().set_user(if state.auth().is_enabled() { self.caller.identity().user } else { "" });
+            self.account().set_user(if store.auth().is_enabled() { self.caller.identity().user } else { "" });
             Ok(())
         })
     }
@@ -139,11 +140,16 @@ impl<'a> Session<'a> {
 
     /// Runs a lookup on the local store. Writes wait until it returns.
     pub(super) fn read_local<T>(&self, read: impl FnOnce(Guarded<'_>) -> Result<T, ApplyError>) -> super::Result<T> {
-        let read = self.service.log.read_stale(|state| {
-            let header = self.service.header(state);
-            Revisioned { header, value: read(Guarded { state, session: *self }) }
-        });
-        read.split()
+        self.read_store(|store| Ok(read(Guarded { state: store.loaded()?, session: *self })?))
+    }
+
+    /// Runs `read` under the store's lock, and adds the store's position to its result. It checks no
+    /// permission.
+    pub(super) fn read_store<T>(&self, read: impl FnOnce(&Store) -> Result<T, Error>) -> super::Result<T> {
+        self.service
+            .log
+            .read_stale(|store| Revisioned { header: self.service.header(store), value: read(store) })
+            .split()
     }
 
     /// Runs a read of any size on the local store.
@@ -206,10 +212,9 @@ impl<'a> Session<'a> {
         count_reached("service: a long read uses a copy of the state");
         let permit = self.service.long_reads.acquire(self.account()).await;
         let turn = self.service.defragmentation.clone().read_owned().await;
-        let state = self.service.log.read_stale(|store| store.state.clone());
+        let copy = self.read_store(|store| Ok(store.loaded()?.clone()))?;
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
-        let work_limit = WorkLimit::new(Cost { keys: state.full_read_keys(), bytes });
-        let copy = Revisioned { header: self.service.header(&state), value: state };
+        let work_limit = WorkLimit::new(Cost { keys: copy.value.full_read_keys(), bytes });
         let service = self.service.clone();
         let caller = self.caller.clone();
         blocking::run(move || {

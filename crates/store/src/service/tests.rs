@@ -1,5 +1,7 @@
 //! The operations of a session, as a front end calls them.
 
+mod loading;
+
 use std::time::Duration;
 
 use bytes::Bytes;

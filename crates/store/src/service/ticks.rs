@@ -22,8 +22,8 @@ pub async fn run(log: &Handle<Store>, term: u64) {
     loop {
         let due_millis = *next_tick.borrow_and_update();
         let (now_millis, is_new_term) = log.read_stale(|store| {
-            let now_millis = store.time_at(log.now()).clock_millis;
-            (now_millis, store.time_term() < term)
+            let now_millis = store.summary().time_at(log.now()).clock_millis;
+            (now_millis, store.summary().time_term < term)
         });
         let wait = match due_millis {
             None => POLL_INTERVAL,
@@ -42,15 +42,20 @@ pub async fn run(log: &Handle<Store>, term: u64) {
     }
 }
 
+/// Returns the history limit of the store, unless it is loading a snapshot.
+fn history_limit(log: &Handle<Store>) -> Option<u64> {
+    log.read_stale(|store| Some(store.loaded().ok()?.history_bytes_max()))
+}
+
 /// Returns the history limit from the voters' settings, or `None` if the store needs no change.
 fn new_history_limit(log: &Handle<Store>) -> Option<u64> {
-    let current = log.read_stale(|store| store.history_bytes_max());
+    let current = history_limit(log)?;
     // A lower limit drops changes for good, so it waits until all voters' values are known.
     let limit = log.read_settings(|settings| match settings.value(HISTORY_BYTES) {
         Some(higher) if higher > current => Some(higher),
         _ => settings.agreed(HISTORY_BYTES),
     })?;
-    log.read_stale(|store| store.lacks_history_limit(limit)).then_some(limit)
+    log.read_stale(|store| store.loaded().is_ok_and(|state| state.lacks_history_limit(limit))).then_some(limit)
 }
 
 async fn limit_history(log: &Handle<Store>) {
@@ -60,7 +65,7 @@ async fn limit_history(log: &Handle<Store>) {
         return sleep(POLL_INTERVAL).await;
     }
     if let Some(history_bytes_max) = new_history_limit(log) {
-        let from_bytes = log.read_stale(|store| store.history_bytes_max());
+        let from_bytes = history_limit(log);
         info!(from_bytes, to_bytes = history_bytes_max, "changing the limit of the history");
         propose(log, Command::Settings { history_bytes_max }.into()).await;
     }

@@ -16,7 +16,7 @@
 //! stores its changes in *chunks* of consecutive revisions.
 
 use std::ops::ControlFlow::{self, Continue};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use super::State;
 use super::history::Side;
@@ -27,6 +27,11 @@ impl State {
     /// Returns whether a snapshot, a backup, a long read or a script holds a copy of this state.
     pub fn has_copies(&self) -> bool {
         Arc::strong_count(&self.copies) > 1
+    }
+
+    /// Frees this state. The result has a strong count for as long as a copy of it exists.
+    pub(crate) fn free(self) -> Weak<()> {
+        Arc::downgrade(&self.copies)
     }
 
     /// Continues a pass for about as long as it takes to copy `step_bytes`. Returns whether the

@@ -66,7 +66,27 @@ pub struct Journal {
     pub(super) open: Arc<Vec<u8>>,
 }
 
+/// Where a journal starts and ends, without its records.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the methods of `Journal` describe the fields")]
+pub struct JournalExtent {
+    pub is_recording: bool,
+    pub start: JournalPosition,
+    pub end: JournalPosition,
+    pub size_bytes: u64,
+}
+
 impl Journal {
+    /// Describes the journal.
+    pub fn extent(&self) -> JournalExtent {
+        JournalExtent {
+            is_recording: self.is_recording(),
+            start: self.start,
+            end: self.end,
+            size_bytes: self.size_bytes(),
+        }
+    }
+
     /// Returns whether new changes are appended. If not, the store may be ahead of
     /// [`Journal::end`].
     pub fn is_recording(&self) -> bool {

@@ -20,6 +20,7 @@
 //! cost.rs        limits the work          auth/              users and roles
 //! observer.rs    side effects             journal.rs         unarchived changes
 //! defragment.rs  frees pages              stored_results.rs  idempotency
+//! summary.rs     position and size
 //! ```
 
 mod auth;
@@ -39,6 +40,7 @@ mod observer;
 mod queries;
 mod result;
 mod stored_results;
+mod summary;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/tampering.rs"]
 mod tampering;
@@ -67,9 +69,10 @@ use self::deletions::Deletions;
 use self::history::History;
 pub use self::history::{Author, Change, Origin, Version};
 pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};
-pub use self::journal::Journal;
+pub use self::journal::{Journal, JournalExtent};
 pub use self::leases::Lease;
-use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Leases};
+pub(crate) use self::leases::Leases;
+use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES};
 use self::map::key::Key;
 pub use self::map::relocation::Defragmentation;
 use self::map::tree::{Count, Max, Tree};
@@ -84,6 +87,7 @@ pub use self::result::{
 };
 pub use self::stored_results::KEPT_MILLIS;
 use self::stored_results::StoredResults;
+pub use self::summary::Summary;
 use crate::command;
 use crate::command::{Command, Identity, LeaseOption, Op};
 

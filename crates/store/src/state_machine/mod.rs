@@ -2,29 +2,35 @@
 
 mod backlog;
 mod claims;
+mod content;
 mod copies;
 mod lists;
 
 use std::io::Read;
-use std::ops::Deref;
+use std::mem;
+use std::pin::Pin;
 use std::sync::Arc;
 
+use raftkv_base::blocking;
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, Timestamp, WriteSnapshot};
 use tokio::sync::watch;
 
 use self::backlog::Backlog;
 pub(crate) use self::claims::Claims;
+use self::content::Content;
+pub use self::content::Loading;
 pub use self::copies::SnapshotCopies;
 use self::lists::Lists;
 pub(crate) use self::lists::{ListAborted, ListCursor};
 use crate::command::{Command, Envelope, FORMAT};
-use crate::state::{Defragmentation, Results, State, check_snapshot, read_snapshot};
+use crate::state::{Auth, Defragmentation, Results, State, Summary, check_snapshot, read_snapshot};
+
+const LOADED: &str = "only the readers of a running member see a store that is loading";
 
 /// A member's store: the replicated [`State`], and local data that no command reads.
 #[derive(Debug, Clone)]
 pub struct Store {
-    /// Equal on all members that have applied the same entries.
-    pub state: State,
+    content: Content,
     /// Changes that have left the history, but that a local watcher still needs.
     pub(crate) backlog: Arc<Backlog>,
     /// The long lists in progress.
@@ -42,7 +48,7 @@ impl From<State> for Store {
     fn from(state: State) -> Self {
         let next_tick = watch::Sender::new(state.next_tick_millis());
         Store {
-            state,
+            content: Content::Loaded(state),
             backlog: Arc::default(),
             lists: Arc::default(),
             copies: Arc::default(),
@@ -52,19 +58,64 @@ impl From<State> for Store {
     }
 }
 
-impl Deref for Store {
-    type Target = State;
-
-    fn deref(&self) -> &State {
-        &self.state
-    }
-}
-
 impl Store {
+    /// Returns the state, which is equal on all members that have applied the same entries.
+    pub fn loaded(&self) -> Result<&State, Loading> {
+        match &self.content {
+            Content::Loaded(state) => Ok(state),
+            Content::Loading { .. } => Err(Loading),
+        }
+    }
+
+    /// Like [`Store::loaded`], to change the state.
+    pub fn loaded_mut(&mut self) -> Result<&mut State, Loading> {
+        self.content.loaded_mut()
+    }
+
+    /// Returns the state of a store that cannot be loading, such as one in an offline tool.
+    pub fn expect_loaded(&self) -> &State {
+        self.loaded().expect(LOADED)
+    }
+
+    /// Like [`Store::expect_loaded`], to change the state.
+    pub fn expect_loaded_mut(&mut self) -> &mut State {
+        self.loaded_mut().expect(LOADED)
+    }
+
+    /// Returns the position and the size of the last complete state.
+    #[inline]
+    pub fn summary(&self) -> Summary {
+        match &self.content {
+            Content::Loaded(state) => state.summary(),
+            Content::Loading { summary, .. } => *summary,
+        }
+    }
+
+    /// Returns the users, roles and tokens of the last complete state.
+    pub fn auth(&self) -> &Auth {
+        match &self.content {
+            Content::Loaded(state) => state.auth(),
+            Content::Loading { auth, .. } => auth,
+        }
+    }
+
+    /// Returns the record of scheduled backups in the last complete state.
+    pub fn backup_record(&self) -> &str {
+        match &self.content {
+            Content::Loaded(state) => state.backup_record(),
+            Content::Loading { backup_record, .. } => backup_record,
+        }
+    }
+
+    /// Returns the state for the applier, and the observer of its history.
+    fn for_apply(&mut self) -> (&mut State, (&Backlog, &Lists)) {
+        (self.content.loaded_mut().expect(LOADED), (&*self.backlog, &*self.lists))
+    }
+
     /// Frees the memory that deletions have left fragmented, in one step. A running member uses
     /// [`Service::defragment`](crate::Service::defragment) instead.
     pub fn defragment_at_once(&mut self) {
-        self.state.defragment(&mut Defragmentation::default(), usize::MAX);
+        self.expect_loaded_mut().defragment(&mut Defragmentation::default(), usize::MAX);
     }
 }
 
@@ -94,15 +145,17 @@ impl StateMachine for Store {
     /// Returns a copy for a slow entry, which the log then applies on another thread.
     fn copy_for(&self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) -> Option<Self> {
         let log_time = entry.time()?;
-        if self.state.is_slow(log_time, envelopes) { Some(self.clone()) } else { None }
+        if self.expect_loaded().is_slow(log_time, envelopes) { Some(self.clone()) } else { None }
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {
-        self.state.before_entry(entry, envelopes, &(&*self.backlog, &*self.lists));
+        let (state, observer) = self.for_apply();
+        state.before_entry(entry, envelopes, &observer);
     }
 
     fn apply(&mut self, position: LogPosition, envelope: Envelope<'_>) -> Results {
-        let results = self.state.apply(position, &envelope, &(&*self.backlog, &*self.lists));
+        let (state, observer) = self.for_apply();
+        let results = state.apply(position, &envelope, &observer);
         if let [Command::Script(first), ..] = &envelope.commands[..] {
             self.claims.on_applied(first.claim, &envelope.commands, &results);
         }
@@ -110,43 +163,57 @@ impl StateMachine for Store {
     }
 
     fn after_entry(&mut self) {
-        self.state.after_entry(&(&*self.backlog, &*self.lists));
-        let next = self.state.next_tick_millis();
+        let (state, observer) = self.for_apply();
+        state.after_entry(&observer);
+        let next = state.next_tick_millis();
         self.next_tick.send_if_modified(|known| {
-            let previous = std::mem::replace(known, next);
+            let previous = mem::replace(known, next);
             next.is_some_and(|next| previous.is_none_or(|previous| next < previous))
         });
     }
 
     /// The hash of the log covers the commands, and so the users and leases that they have created.
     fn state_hash(&self) -> u64 {
-        self.content_hash() ^ self.log_hash().wrapping_add(self.revision())
+        let state = self.expect_loaded();
+        state.content_hash() ^ state.log_hash().wrapping_add(state.revision())
     }
 
     fn size_bytes(&self) -> u64 {
-        self.state.size_bytes()
+        self.expect_loaded().size_bytes()
     }
 
     fn history_bytes(&self) -> u64 {
-        self.state.history_memory_bytes()
+        self.expect_loaded().history_memory_bytes()
     }
 
     fn last_entry_time(&self) -> Timestamp {
-        self.state.log_time()
+        self.expect_loaded().log_time()
+    }
+
+    fn unload(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        let state = self.expect_loaded().clone();
+        self.content = Content::loading(&state);
+        let backlog = mem::take(&mut self.backlog);
+        let lists = self.lists.clone();
+        let copies = self.copies.clone();
+        Box::pin(async move {
+            blocking::drop_later(backlog);
+            lists.abort_all();
+            content::free(state, copies).await;
+        })
     }
 
     /// Carries over what the service's tasks share with the `old` store when a snapshot replaces
     /// it.
     fn on_replace(&mut self, old: &Self) {
-        old.next_tick.send_replace(self.state.next_tick_millis());
-        old.lists.abort_all();
+        old.next_tick.send_replace(self.expect_loaded().next_tick_millis());
         self.copies = old.copies.clone();
         self.claims = old.claims.clone();
         self.next_tick = old.next_tick.clone();
     }
 
     fn snapshot(&self) -> WriteSnapshot {
-        let copy = self.copies.add(self.state.clone());
+        let copy = self.copies.add(self.expect_loaded().clone());
         Box::new(move |out| {
             // `after_entry` may have left large chunks above the limit. No watcher reads this copy,
             // so the observer is `()`.

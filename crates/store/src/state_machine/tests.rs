@@ -36,7 +36,7 @@ async fn write_is_visible_before_its_response() {
         ])
         .unwrap();
     assert_eq!(read.await.unwrap(), Ok(()));
-    assert_eq!(view.state().get(b"k").unwrap().value, "v");
+    assert_eq!(view.state().expect_loaded().get(b"k").unwrap().value, "v");
     assert_eq!(response.await.unwrap(), Ok(Applied { index: 2, term: 1, output: written(2) }));
     drop(sender);
     task.await.unwrap().unwrap();
@@ -50,7 +50,7 @@ async fn long_backlog_is_applied_without_gap() {
     sender.publish((2..5000).map(|index| put(index, &index.to_be_bytes(), b"v")).collect()).unwrap();
     drop(sender);
     store.run(receiver).await.unwrap();
-    assert_eq!((view.state().applied(), view.state().len()), (4999, 4998));
+    assert_eq!((view.state().summary().applied, view.state().expect_loaded().len()), (4999, 4998));
 }
 
 /// One of the clients does not wait for its result.
@@ -97,7 +97,7 @@ async fn snapshot_has_state_at_its_log_position() {
     snapshot.await.unwrap()(&mut data).unwrap();
     let copy = Applier::new(Store::initial(1));
     copy.restore(2, &mut &data[..]).unwrap();
-    assert_eq!(copy.view().state().get(b"a").unwrap().value, "1");
+    assert_eq!(copy.view().state().expect_loaded().get(b"a").unwrap().value, "1");
 
     let copy = Applier::new(Store::initial(1));
     let (copy_view, (sender, receiver)) = (copy.view(), commit_channel());
@@ -108,7 +108,7 @@ async fn snapshot_has_state_at_its_log_position() {
     drop(sender);
     copy.run(receiver).await.unwrap();
     assert_eq!(read.await.unwrap(), Ok(()));
-    assert_eq!(copy_view.state().state, view.state().state);
+    assert_eq!(copy_view.state().expect_loaded(), view.state().expect_loaded());
 }
 
 /// A file that ends too early changes nothing.
@@ -138,7 +138,7 @@ async fn state_is_restored_from_snapshot_file() {
         let outcome = copy.run(receiver).await.map_err(|error| error.to_string());
         if whole {
             assert!(changes.changed().await.is_ok(), "watchers are notified of the new state");
-            assert_eq!((outcome, &copy_view.state().state), (Ok(()), &view.state().state));
+            assert_eq!((outcome, copy_view.state().expect_loaded()), (Ok(()), view.state().expect_loaded()));
             let path = std::path::Path::new("/data/snap/0000000000000001-0000000000000002.snap");
             let mut bytes = disk.content(path).unwrap();
             // The end block.
@@ -146,7 +146,7 @@ async fn state_is_restored_from_snapshot_file() {
             disk.set_content(path, bytes);
         } else {
             assert!(outcome.unwrap_err().contains("is corrupt at byte"));
-            assert_eq!(copy_view.state().applied(), 1);
+            assert_eq!(copy_view.state().summary().applied, 1);
         }
     }
 }
@@ -163,6 +163,6 @@ async fn invalid_snapshot_stops_store() {
         sender.publish(vec![Commit::Restore { index, cluster_id: None, data }]).unwrap();
         let error = store.run(receiver).await.unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
-        assert_eq!(view.state().applied(), 1, "the old state stays");
+        assert!(view.state().loaded().is_err(), "no reader sees a part of the snapshot");
     }
 }

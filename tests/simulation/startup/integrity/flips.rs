@@ -68,7 +68,9 @@ impl Scenario {
         let is_repaired = |world: &World| {
             let expected = world.oracle.model().newest.get(KEY.as_bytes());
             let mut processes = world.hosts.values().filter_map(|host| host.process.as_ref());
-            processes.all(|process| process.view.state().get(KEY.as_bytes()).as_ref() == expected) && world.is_sound()
+            processes.all(|process| {
+                process.view.state().loaded().is_ok_and(|state| state.get(KEY.as_bytes()).as_ref() == expected)
+            }) && world.is_sound()
         };
         self.reach("repaired", REPAIRED_MILLIS_MAX, is_repaired).await;
     }
@@ -95,9 +97,9 @@ impl Scenario {
         let mut world = lock(&self.world);
         world.set_defect(host, Defect::Tampered);
         world.process_mut(host).view.tamper(|store| {
-            store.state.flip_bit(KEY.as_bytes(), host as usize);
+            store.expect_loaded_mut().flip_bit(KEY.as_bytes(), host as usize);
             if is_consistent {
-                store.state.rehash();
+                store.expect_loaded_mut().rehash();
             }
         });
     }
@@ -165,7 +167,7 @@ impl Scenario {
         self.reach("detected", TRANSFER_MILLIS_MAX, |_| verifications.get() > before).await;
         lock(&self.world).net.snapshots_corrupt = false;
         let view = lock(&self.world).process_mut(follower).view.clone();
-        self.reach("repaired", REPAIRED_MILLIS_MAX, |_| view.state().applied() >= last).await;
+        self.reach("repaired", REPAIRED_MILLIS_MAX, |_| view.state().summary().applied >= last).await;
     }
 
     /// A leader's flipped bit does not reach a follower that needs a snapshot.

@@ -159,7 +159,7 @@ impl Scenario {
         sleep(Duration::from_secs(2)).await;
         for host in hosts {
             let salvaged = lock(&self.world).data_dir(*host).salvage::<Store>().expect("the files are readable");
-            let has = |key: &str| salvaged.state.get(key.as_bytes()).is_some();
+            let has = |key: &str| salvaged.state.expect_loaded().get(key.as_bytes()).is_some();
             self.expect(has(LOST_KEY), &format!("host {host} has lost its data"));
             self.expect(!has(KEPT_KEY), &format!("host {host} has entries of both logs"));
             lock(&self.world).move_aside(*host);

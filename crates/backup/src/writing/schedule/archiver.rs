@@ -92,7 +92,7 @@ impl<'a> Archiver<'a> {
     }
 
     fn needs_upload(&self, due: Instant) -> bool {
-        let bytes = self.leader.scheduler.source.journal().size_bytes();
+        let bytes = self.leader.scheduler.source.journal().size_bytes;
         bytes >= FILE_BYTES || (bytes > 0 && Instant::now() >= due)
     }
 
@@ -107,7 +107,7 @@ impl<'a> Archiver<'a> {
         let target = scheduler.target().await?;
         let guard = self.lock_uploads().await;
         self.writer.claim(target).await?;
-        let journal = scheduler.source.journal();
+        let journal = self.leader.read_journal()?;
         let record = self.leader.record.lock().clone();
         // A missing file is a loss only if the last backup is still the same. A backup that has
         // completed meanwhile may have made the file expire.
@@ -135,8 +135,8 @@ impl<'a> Archiver<'a> {
         let Scheduler { source, log, .. } = self.leader.scheduler;
         let mut poller = Poller::new();
         loop {
-            poller.until(|| source.journal().size_bytes() >= FILE_BYTES).await;
-            let start = source.journal().start();
+            poller.until(|| source.journal().size_bytes >= FILE_BYTES).await;
+            let start = source.journal().start;
             // Give the upload one interval, unless it fails earlier. A successful upload moves the
             // start of the journal.
             let deadline = Instant::now() + INTERVAL;
@@ -147,7 +147,7 @@ impl<'a> Archiver<'a> {
             let log = log.clone();
             let state_bytes = self.leader.scheduler.snapshot_bytes();
             let room = blocking::run(move || Room::measure(log.data_dir(), &log, state_bytes)).await;
-            let has_progressed = source.journal().start() != start;
+            let has_progressed = source.journal().start != start;
             if has_progressed {
                 continue;
             }
@@ -189,7 +189,8 @@ impl<'a> Archiver<'a> {
 /// Uploads the journal of a member that stops, without releasing it. Followers do so too, because
 /// they cannot know whether a leader will outlive them.
 pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
-    let journal = scheduler.source.journal();
+    // A member that loads a snapshot has no change that the leader lacks.
+    let Ok(journal) = scheduler.source.read_journal() else { return Ok(()) };
     if journal.size_bytes() == 0 {
         return Ok(());
     }

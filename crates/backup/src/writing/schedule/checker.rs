@@ -94,8 +94,7 @@ impl Checker<'_> {
         let head = leader.head();
         let journal = source.journal();
         // The journal holds the unarchived changes, so the archive must reach its start.
-        let archived = if journal.is_recording() { Some(Hash::of(journal.start())) } else { None };
-        drop(journal);
+        let archived = if journal.is_recording { Some(Hash::of(journal.start)) } else { None };
         let time = leader.now();
         // Start with all timelines that are no longer written. `select` removes those that have a
         // file.

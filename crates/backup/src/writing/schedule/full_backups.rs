@@ -75,7 +75,7 @@ impl FullBackups<'_> {
             }
             // Back off after a gap as after a failure. If the target cannot keep up with the
             // writes, one gap follows the other, and each would start a full backup at once.
-            if outcome.is_err() || has_gap || !source.journal().is_recording() {
+            if outcome.is_err() || has_gap || !source.journal().is_recording {
                 retry_at = Instant::now() + backoff.next_delay();
             } else {
                 backoff.reset();
@@ -97,7 +97,7 @@ impl FullBackups<'_> {
 
     /// Opens a gap if the journal has stopped recording.
     fn note_stopped_journal(&self) {
-        if !self.leader.scheduler.source.journal().is_recording() {
+        if !self.leader.scheduler.source.journal().is_recording {
             self.leader.open_gap(&LeaderError::JournalStopped.to_string());
         }
     }
@@ -107,7 +107,7 @@ impl FullBackups<'_> {
         let leader = self.leader;
         let target = leader.scheduler.target().await?;
         self.writer.claim(target).await?;
-        let archived = Hash::of(leader.scheduler.source.journal().start());
+        let archived = Hash::of(leader.scheduler.source.journal().start);
         let record = leader.record.lock().clone();
         let since = if record.last.is_some() { leader.scheduler.newest_since(&record) } else { Time(0) };
         let listing = Scan { since, ..leader.scan(target) }.list_split(&[archived], Some).await?;
@@ -163,7 +163,7 @@ impl FullBackups<'_> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
         let journal = source.journal();
-        let has_gap = !journal.is_recording() || leader.record.lock().has_open_gap();
+        let has_gap = !journal.is_recording || leader.record.lock().has_open_gap();
         let Some(last) = leader.record.lock().last.clone() else { return Ok(None) };
         if has_gap || file.needs_key_to_verify() || last.recipients != schedule.recipients.fingerprint() {
             return Ok(None);
@@ -173,7 +173,7 @@ impl FullBackups<'_> {
         if !is_due(schedule.interval, file.name.time, now) {
             return Ok(Some(last));
         }
-        if file.name.hash() != Some(Hash::of(journal.end())) {
+        if file.name.hash() != Some(Hash::of(journal.end)) {
             return Ok(None);
         }
         // The store is unchanged, so this backup also serves for the new interval. It must still be
@@ -188,7 +188,7 @@ impl FullBackups<'_> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
         let about_bytes = source.size_bytes();
-        let bytes = about_bytes + source.journal().size_bytes();
+        let bytes = about_bytes + source.journal().size_bytes;
         leader.scheduler.check_room(target, Space { bytes, files: BACKUP_FILES }).await?;
 
         let head = leader.head();
@@ -243,9 +243,9 @@ impl FullBackups<'_> {
         let ends_gap = leader.record.lock().has_open_gap();
         // A new chain has new hashes, so no file of another history can continue it. After a loss,
         // the chain goes on, because the operator may put the files back.
-        let starts_chain = !source.journal().is_recording() || leader.record.lock().has_diverged;
+        let starts_chain = !source.journal().is_recording || leader.record.lock().has_diverged;
         if starts_chain {
-            self.archiver.upload(&guard, target, &source.journal()).await?;
+            self.archiver.upload(&guard, target, &leader.read_journal()?).await?;
             leader.record.lock().archive = None;
             leader.replicate(JournalChange::Reset { bytes_max: source.journal_bytes_max() }).await?;
             leader.record.lock().has_diverged = false;

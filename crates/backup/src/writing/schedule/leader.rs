@@ -6,7 +6,7 @@
 
 use parking_lot::Mutex;
 use raftkv_log::ClusterId;
-use raftkv_store::backup::JournalChange;
+use raftkv_store::backup::{Journal, JournalChange};
 use raftkv_store::moment::Time;
 use tracing::{debug, warn};
 
@@ -81,7 +81,7 @@ impl<'a> Leader<'a> {
     pub fn head(&self) -> Head {
         // Changes are released from the journal once they are archived, so the archive reaches its
         // start.
-        let released_index = self.scheduler.source.journal().start().index;
+        let released_index = self.scheduler.source.journal().start.index;
         let record = self.record.lock();
         let index_of =
             |success: &Option<Success>| success.as_ref().and_then(Success::name).map_or(0, |name| name.index);
@@ -171,6 +171,11 @@ impl<'a> Leader<'a> {
     /// Adds the target's location to an error.
     pub fn backup_error(&self, why: impl Into<LeaderError>) -> Error {
         Error::Leader { location: self.scheduler.schedule.location.to_string(), source: why.into() }
+    }
+
+    /// Returns the changes that are waiting for the archive.
+    pub fn read_journal(&self) -> Result<Journal, Error> {
+        self.scheduler.source.read_journal().map_err(|error| self.backup_error(error))
     }
 }
 

@@ -146,7 +146,7 @@ impl Schedule {
             interval_seconds: self.interval.as_secs(),
             retention_seconds: policy.retention.as_secs(),
             encrypted: !self.recipients.is_empty(),
-            unarchived_bytes: source.journal().size_bytes(),
+            unarchived_bytes: source.journal().size_bytes,
             log_lacks_space: false,
             spans: record.spans(),
             // The status omits the record's internal fields.
@@ -176,7 +176,7 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
         sleep(JOURNAL_CHECK_INTERVAL).await;
 
         let journal = source.journal();
-        let is_off = !journal.is_recording() && journal.size_bytes() == 0;
+        let is_off = !journal.is_recording && journal.size_bytes == 0;
         // The read barrier makes the settings current.
         if is_off || source.leads(term).await != Ok(true) {
             continue;
@@ -240,7 +240,7 @@ impl Scheduler {
             let mut record = self.read_record();
             // A stopped journal means a gap. A leader without a schedule does not record it, so add
             // it to this copy.
-            if !self.source.journal().is_recording() {
+            if !self.source.journal().is_recording {
                 record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
             }
             let status = self.schedule.status(&self.source, record);
@@ -290,8 +290,8 @@ impl Scheduler {
             earliest = earliest.min(name.time);
         }
         let journal = self.source.journal();
-        if journal.size_bytes() > 0 {
-            earliest = earliest.min(Time(journal.end().unix_millis));
+        if journal.size_bytes > 0 {
+            earliest = earliest.min(Time(journal.end.unix_millis));
         }
         start_of_hour(earliest)
     }
@@ -336,7 +336,7 @@ impl Scheduler {
     /// Estimates the size of a snapshot, which also contains the journal. The journal counts as at
     /// least the size that triggers an early upload.
     fn snapshot_bytes(&self) -> u64 {
-        let journal_bytes = self.source.journal().size_bytes().max(archiver::FILE_BYTES);
+        let journal_bytes = self.source.journal().size_bytes.max(archiver::FILE_BYTES);
         self.source.size_bytes() + self.source.long_history_bytes() + journal_bytes
     }
 

@@ -121,7 +121,7 @@ impl<'a> Writer<'a> {
         let timelines = Timelines::read(target, leader.cluster_id).await?;
         let id = leader.timeline_id();
         let is_taken = timelines.is_taken(id, &leader.record.lock().tokens);
-        let offset = leader.scheduler.source.journal().end().offset;
+        let offset = leader.scheduler.source.journal().end.offset;
         // A comparison and a new token are due at the start of the term, and when the token is old
         // and the store has changed since.
         let is_due = state.compared.is_none_or(|last| last.time.elapsed() >= TOKEN_LIFETIME && last.offset != offset);
@@ -155,14 +155,14 @@ impl<'a> Writer<'a> {
     async fn is_archive_ahead(&self, target: &Target) -> Result<bool, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
-        let start = source.journal().start();
+        let start = source.journal().start;
         let head = leader.head();
         let scan = Scan { since: Time(start.unix_millis), ..leader.scan(target) };
         let listing =
             scan.list_split(&[Hash::of(start)], |file| file.name.is_scheduled_on(head.id).then_some(file)).await?;
         // Now this member has applied all that any member of its cluster can have uploaded.
         leader.confirm().await?;
-        Ok(listing.is_ahead_of(Hash::of(source.journal().start()), source.revision(), head.backup_index))
+        Ok(listing.is_ahead_of(Hash::of(source.journal().start), source.revision(), head.backup_index))
     }
 
     /// Leaves the timeline to the other history. A full backup then starts the new one.
@@ -182,7 +182,7 @@ impl<'a> Writer<'a> {
     /// simulation can repeat a run.
     fn nonce(&self) -> u32 {
         let source = &self.leader.scheduler.source;
-        let seed = [source.now().0, source.clock_millis(), source.member(), source.journal().end().log_hash];
+        let seed = [source.now().0, source.clock_millis(), source.member(), source.journal().end.log_hash];
         xxh3_64(seed.map(u64::to_le_bytes).as_flattened()) as u32
     }
 

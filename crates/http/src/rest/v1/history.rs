@@ -91,7 +91,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let response = Page {
         revision: header.revision,
         oldest: OldestMoment { revision: oldest.revision, time: Time(oldest.unix_millis).into() },
-        room_bytes: request.api.service.history_room_bytes(after),
+        room_bytes: request.api.service.history_room_bytes(after).map_err(ApiError::read_failed)?,
         value_bytes_max: request.api.service.value_bytes_max(),
         changes: page.changes.iter().map(Change::new).collect(),
         cursor: page.next.map(|HistoryCursor { revision, skip }| cursor::encode([after, revision, skip as u64], &[])),

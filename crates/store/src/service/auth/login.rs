@@ -94,7 +94,7 @@ impl Logins {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             let (tokens, now_millis) =
-                log.read_stale(|state| (state.auth().tokens().clone(), state.time().clock_millis));
+                log.read_stale(|store| (store.auth().tokens().clone(), store.summary().time.clock_millis));
             let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
             let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX.get()));
             if due.is_empty() {

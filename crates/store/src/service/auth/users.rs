@@ -90,7 +90,7 @@ impl Service {
         if !self.may_bootstrap_auth.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.log.read_stale(|store| store.is_new()) {
+        if self.log.read_stale(|store| store.summary().is_new) {
             let command = Command::Auth(AuthChange::Bootstrap.into()).encode().expect("the command is small");
             // If the store rejects the command, another member has been first. If its outcome is
             // unknown, the client's own request is still not applied.

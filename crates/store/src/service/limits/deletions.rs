@@ -23,7 +23,8 @@ impl Service {
         let usable_bytes = memory.limit_bytes - memory.limit_bytes / HEADROOM_DIVISOR;
         let room_bytes = usable_bytes.saturating_sub(self.data_memory().total_bytes());
 
-        self.log.read_stale(|state| {
+        self.log.read_stale(|store| {
+            let state = store.loaded()?;
             let fitting_keys = room_bytes / state.deletion_bytes_per_key();
             if deleted_keys(state, command) <= fitting_keys.max(KEYS_MIN) {
                 return Ok(());

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::RwLockWriteGuard;
 
 use crate::service::Service;
-use crate::state::Defragmentation;
-use crate::state_machine::SnapshotCopies;
+use crate::state::{Defragmentation, State};
+use crate::state_machine::{Loading, SnapshotCopies};
 
 /// The *headroom* is a tenth of the memory limit. With less than that free, memory is *nearly
 /// exhausted*.
@@ -92,12 +92,14 @@ impl MemoryStatus {
 impl Service {
     /// Estimates the memory of this member's data.
     pub fn data_memory(&self) -> DataMemory {
-        self.log.read_stale(|store| DataMemory {
-            store_bytes: store.size_bytes() + store.stored_results_bytes(),
-            history_bytes: store.history_memory_bytes(),
-            log_bytes: Memory(&self.log).log_bytes() + store.journal().size_bytes(),
-            has_copies: store.has_copies(),
-        })
+        let (summary, has_copies) =
+            self.log.read_stale(|store| (store.summary(), store.loaded().is_ok_and(State::has_copies)));
+        DataMemory {
+            store_bytes: summary.size_bytes + summary.stored_results_bytes,
+            history_bytes: summary.history_memory_bytes,
+            log_bytes: Memory(&self.log).log_bytes() + summary.journal.size_bytes,
+            has_copies,
+        }
     }
 
     /// Publishes a measurement.
@@ -126,6 +128,9 @@ impl Service {
 
     /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.
     pub fn defragment(&self, pass: &mut Defragmentation) -> bool {
-        Memory(&self.log).reorganize(|store| store.state.defragment(pass, STEP_BYTES))
+        Memory(&self.log).reorganize(|store| match store.loaded_mut() {
+            Ok(state) => state.defragment(pass, STEP_BYTES),
+            Err(Loading) => true,
+        })
     }
 }

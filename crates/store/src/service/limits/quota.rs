@@ -85,7 +85,7 @@ impl Quota {
         let bytes = added_bytes(command);
         let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let reservation = Reservation::Bytes { reserved_bytes: &self.reserved_bytes, bytes };
-        let total_bytes = log.read_stale(|store| store.size_bytes()) + reserved_bytes;
+        let total_bytes = log.read_stale(|store| store.summary().size_bytes) + reserved_bytes;
         if total_bytes <= self.cached_bytes_max.load(Ordering::Relaxed) {
             return Ok(reservation);
         }
@@ -105,13 +105,13 @@ impl Quota {
         let mut was_full = false;
         loop {
             ticks.tick().await;
-            let bytes = log.read_stale(|store| store.size_bytes());
+            let bytes = log.read_stale(|store| store.summary().size_bytes);
             let quota = quota_bytes(log);
             self.cached_bytes_max.store(quota, Ordering::Relaxed);
             self.has_margin.store(bytes + MARGIN_BYTES <= quota, Ordering::Relaxed);
 
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
-            let has_too_many_results = log.read_stale(|store| store.stored_results_bytes()) > results_bytes_max;
+            let has_too_many_results = log.read_stale(|store| store.summary().stored_results_bytes) > results_bytes_max;
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
 
             // Hysteresis: a store that hovers around its quota must not cause a log line each time.

@@ -63,9 +63,15 @@ impl Service {
         let permit = permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed");
         self.caught_up().await?;
         let (header, journal, about_bytes, content) = self.log.read_stale(|store| {
-            let content = store.for_backup();
-            (self.header(store), store.journal().clone(), content.snapshot_bytes(), store.copies.add(content))
-        });
+            let state = store.loaded()?;
+            let content = state.for_backup();
+            Ok::<_, Error>((
+                self.header(store),
+                state.journal().clone(),
+                content.snapshot_bytes(),
+                store.copies.add(content),
+            ))
+        })?;
         let copy = self.log.backup().await.map_err(Error::NotApplied)?;
         let copy = copy.with_state(header.index, Box::new(move |out| content.write(out)));
         let backup = Backup { copy, about_bytes, permit, download: None };

@@ -24,11 +24,8 @@ impl Session<'_> {
         self.wait_for(consistency).await?;
         let mut changes = self.service.log.watch_state();
         loop {
-            let opened = self.service.log.read_stale(|store| Revisioned {
-                header: self.service.header(store),
-                value: self.open_list(store, &query),
-            });
-            if let Revisioned { header, value: Some(value) } = opened.split()? {
+            let opened = self.read_store(|store| self.open_list(store, &query))?;
+            if let Revisioned { header, value: Some(value) } = opened {
                 return Ok(Revisioned { header, value });
             }
             changes.changed().await.map_err(|_| self.reject(Error::NotApplied(Rejection::Stopping)))?;
@@ -37,7 +34,7 @@ impl Session<'_> {
 
     /// Returns `None` if the list must wait for the entry that is being applied.
     fn open_list(&self, store: &Store, query: &Query<'static>) -> std::result::Result<Option<Parts>, Error> {
-        let state = &store.state;
+        let state = store.loaded()?;
         self.authorize_in(state, Requirement::Read(&query.keys))?;
         let revision = query.revision.unwrap_or(state.revision());
         state.check_revision(revision)?;

@@ -55,7 +55,7 @@ impl Service {
     }
 
     fn quota_problem(&self) -> Option<Problem> {
-        let (alarm, size_bytes) = self.log.read_stale(|store| (store.alarm(), store.size_bytes()));
+        let (alarm, size_bytes) = self.log.read_stale(|store| (store.summary().alarm, store.summary().size_bytes));
         if let Some(member) = alarm {
             let cause = "an operator has raised the NOSPACE alarm, so the store rejects new values";
             return Some(Problem::new(ProblemKind::StoreFull, Some(member), cause, "run `etcdctl alarm disarm`"));

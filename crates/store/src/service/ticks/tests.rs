@@ -17,7 +17,7 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> Self {
-        let members = TestCluster::start_comparing(3, |store: &Store| store.state.clone());
+        let members = TestCluster::start_comparing(3, |store: &Store| store.expect_loaded().clone());
         let mut cluster = Cluster { members, tickers: JoinSet::new() };
         (1..=3).for_each(|id| cluster.start_ticks(id));
         cluster.members.leader().await;
@@ -62,7 +62,7 @@ impl Cluster {
         loop {
             let log = self.leader().await;
             let mut changes = log.watch_state();
-            let expired = changes.wait_for(|()| log.read_stale(|store| store.leases().is_empty()));
+            let expired = changes.wait_for(|()| log.read_stale(|store| store.expect_loaded().leases().is_empty()));
             if timeout(interval, expired).await.is_ok() {
                 return began.elapsed().as_millis();
             }
@@ -142,10 +142,10 @@ async fn idle_cluster_writes_only_for_a_deadline() {
     let mut cluster = Cluster::start().await;
     cluster.write(Envelope { idempotency_key: Some(b"once"), ..Command::Put { key: b"a", value: b"1" }.into() }).await;
     let log = cluster.leader().await;
-    let applied = || log.read_stale(|store| store.applied());
+    let applied = || log.read_stale(|store| store.summary().applied);
     sleep(100 * SECOND).await;
     let idle = applied();
-    assert!(idle < 25 && log.read_stale(|store| store.next_tick_millis()).is_none(), "{idle} entries");
+    assert!(idle < 25 && log.read_stale(|store| store.expect_loaded().next_tick_millis()).is_none(), "{idle} entries");
     sleep(100 * SECOND).await;
     assert_eq!(applied(), idle);
 }
@@ -158,5 +158,8 @@ async fn leader_limits_long_history() {
     }
     sleep(SECOND).await;
     let log = cluster.leader().await;
-    assert_eq!([HISTORY_BYTES_MAX, 1].map(|max| log.read_stale(|store| store.lacks_history_limit(max))), [false, true]);
+    assert_eq!(
+        [HISTORY_BYTES_MAX, 1].map(|max| log.read_stale(|store| store.expect_loaded().lacks_history_limit(max))),
+        [false, true]
+    );
 }

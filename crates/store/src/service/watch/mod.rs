@@ -38,7 +38,7 @@ use tokio::time::sleep;
 use self::pacer::Pacer;
 use super::{Caller, KeyRange};
 use crate::command::{TokenHash, size_bytes};
-use crate::state::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
+use crate::state::{ApplyError, Change, Cost, KeyValue, Requirement, Summary, WorkLimit};
 use crate::state_machine::Store;
 
 /// Maximum number of changes to read while holding the store lock.
@@ -322,15 +322,15 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
 
     let mut changes = Vec::new();
     let mut next = from;
-    let (scan, oldest, auth_version) = log.read_stale(|state| {
-        let scan = scan(state, &mut next, |change, _| {
+    let (scan, oldest, auth_version) = log.read_stale(|store| {
+        let scan = scan(store, &mut next, |change, _| {
             let fits = changes.len() < CHANGES_MAX.get();
             if fits {
                 changes.push((change.key.to_vec(), change.revision));
             }
             fits
         });
-        (scan, state.compacted(), state.auth().version())
+        (scan, store.summary().compacted, store.auth().version())
     });
     let mut interests = watchers.interests.lock();
     let has_auth_changed = interests.auth_version != auth_version;
@@ -346,7 +346,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     }
     interests.wake(&changes);
     interests.position = next;
-    scan != Scan::CaughtUp
+    !matches!(scan, Scan::CaughtUp | Scan::Loading)
 }
 
 /// Where a scan of the changes has ended.
@@ -357,11 +357,14 @@ enum Scan {
     WithinRevision,
     /// The next change is neither in the history nor in the backlog.
     Gap,
+    /// The member is loading a snapshot, so the scan has not begun.
+    Loading,
 }
 
 /// Calls `take` for each change from `next` on, until `take` returns false. Its second argument is
 /// the change's number within its revision. `next` moves past the accepted changes.
-fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
+fn scan(store: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
+    let Ok(state) = store.loaded() else { return Scan::Loading };
     let from = *next;
     let mut run = |changes: &mut dyn Iterator<Item = Change<'_>>, last_revision: u64| {
         for change in changes {
@@ -377,17 +380,18 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
     if from.revision >= state.compacted() {
         return run(&mut state.changes(from.revision, from.offset), state.revision());
     }
-    let Some(chunk) = state.backlog.find(from.revision) else { return Scan::Gap };
+    let Some(chunk) = store.backlog.find(from.revision) else { return Scan::Gap };
     count_reached("watch: changes are read from the backlog");
     run(&mut chunk.since(from.revision, from.offset), chunk.last())
 }
 
 /// Skips changes of other keys without reading them. Returns the position of the next change of
 /// `keys`, or an earlier one if that is far away.
-fn next_match(state: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> WatchPosition {
+fn next_match(store: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> WatchPosition {
+    let Ok(state) = store.loaded() else { return next };
     let is_in_history = next.revision >= state.compacted();
     // The search covers either the rest of the history, or one chunk of the backlog.
-    let backlog_chunk = if is_in_history { None } else { state.backlog.find(next.revision) };
+    let backlog_chunk = if is_in_history { None } else { store.backlog.find(next.revision) };
     let history_chunks = state.chunks_from(next.revision).take_while(|_| is_in_history);
 
     let work_limit = WorkLimit::new(Cost { keys: CHANGES_MAX.get(), bytes: 0 });
@@ -414,8 +418,8 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
     let mut checked_revision = 0;
     loop {
         sleep(RELEASE_INTERVAL).await;
-        let (backlog, oldest, newest) =
-            log.read_stale(|state| (state.backlog.clone(), state.compacted(), state.revision()));
+        let (backlog, summary) = log.read_stale(|store| (store.backlog.clone(), store.summary()));
+        let Summary { compacted: oldest, revision: newest, .. } = summary;
         if checked_revision == newest && backlog.bytes() == 0 {
             continue;
         }
@@ -468,6 +472,8 @@ pub struct Watcher {
     next: WatchPosition,
     /// The last read reached the newest change.
     is_caught_up: bool,
+    /// The last read found the member loading a snapshot.
+    was_loading: bool,
     /// The watcher starts below an *explicit* compaction: one that a client has asked for, unlike
     /// those that the history's limit causes.
     starts_compacted: bool,
@@ -504,8 +510,8 @@ impl Watcher {
         account.mark_as_watcher();
         // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
-        let (newest, explicitly_compacted, backlog) =
-            log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog.clone()));
+        let (backlog, summary) = log.read_stale(|store| (store.backlog.clone(), store.summary()));
+        let Summary { revision: newest, explicitly_compacted, .. } = summary;
 
         let revision = AtomicU64::new(0);
         let waker = AtomicWaker::new();
@@ -529,15 +535,32 @@ impl Watcher {
             signal,
             next,
             is_caught_up: false,
+            was_loading: false,
             starts_compacted,
             gap: None,
             _charge,
         }
     }
 
-    /// Lets other clients go first if watchers have kept the thread busy. Call it before each read.
-    pub fn wait_for_turn(&self) -> impl Future<Output = ()> {
-        self.watchers.pacer.wait()
+    /// Lets other clients go first if watchers have kept the thread busy, and waits while the member
+    /// loads a snapshot. Call it before each read.
+    pub async fn wait_for_turn(&self) {
+        self.watchers.pacer.wait().await;
+        self.until_loaded().await;
+    }
+
+    /// Waits for the snapshot that has kept the last read from advancing, if any.
+    async fn until_loaded(&self) {
+        if !self.was_loading {
+            return;
+        }
+        let mut changes = self.log.watch_state();
+        while self.log.read_stale(|store| store.loaded().is_err()) {
+            if changes.changed().await.is_err() {
+                // The snapshot has failed to load, and the member stops.
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
     /// Returns the next events. There are none if no scanned change matches the watched keys.
@@ -557,9 +580,9 @@ impl Watcher {
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut read = 0;
-        let (scan, revision) = self.log.read_stale(|state| {
-            self.caller.authorize(state, Requirement::Read(&self.keys))?;
-            let mut scan = scan(state, &mut self.next, |change, number| {
+        let (scan, revision) = self.log.read_stale(|store| {
+            self.caller.authorize_at(store, Requirement::Read(&self.keys))?;
+            let mut scan = scan(store, &mut self.next, |change, number| {
                 if read >= CHANGES_MAX.get() || bytes >= EVENTS_BYTES_MAX.get() || change.revision > last {
                     return false;
                 }
@@ -573,14 +596,14 @@ impl Watcher {
             });
             if events.is_empty() && read == CHANGES_MAX.get() && scan != Scan::CaughtUp {
                 count_reached("watch: the index skips changes of other keys");
-                let next = next_match(state, &self.keys, self.next);
+                let next = next_match(store, &self.keys, self.next);
                 // The revision in which the scan has stopped has no further events.
                 if next.revision > self.next.revision {
                     scan = Scan::BetweenRevisions;
                 }
                 self.next = next;
             }
-            Ok::<_, ApplyError>((scan, state.revision()))
+            Ok::<_, ApplyError>((scan, store.summary().revision))
         })?;
 
         let examined = if scan == Scan::Gap { CHANGES_MAX.get() } else { read };
@@ -588,17 +611,20 @@ impl Watcher {
         if scan == Scan::Gap {
             self.cross_gap()?;
         }
+        self.was_loading = scan == Scan::Loading;
         self.set_caught_up(scan == Scan::CaughtUp);
-        Ok(Events { events, revision, continues: scan == Scan::WithinRevision })
+        let continues = scan == Scan::WithinRevision || (scan == Scan::Loading && self.next.offset > 0);
+        Ok(Events { events, revision, continues })
     }
 
     /// Checks the next part of the watched range for changes in the gap. Skips the gap once the
     /// whole range is checked.
     fn cross_gap(&mut self) -> Result<(), ApplyError> {
         // On a copy, because a key may have thousands of versions to search.
-        let state = self.log.read_stale(Store::clone);
+        let store = self.log.read_stale(Store::clone);
+        let Ok(state) = store.loaded() else { return Ok(()) };
         let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });
-        state.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
+        store.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
         match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX.get()) {
             Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
             Ok(None) => {
@@ -620,7 +646,7 @@ impl Watcher {
     fn check_start(&self) -> Result<(), ApplyError> {
         if self.starts_compacted {
             let revision = self.next.revision;
-            let oldest = self.log.read_stale(|store| store.compacted());
+            let oldest = self.log.read_stale(|store| store.summary().compacted);
             return Err(ApplyError::Compacted { revision, oldest });
         }
         Ok(())
@@ -637,8 +663,8 @@ impl Watcher {
     /// The events in between take `bytes`.
     pub fn follow(&mut self, next: WatchPosition, bytes: usize) -> Result<(), ApplyError> {
         self.check_start()?;
-        let newest = self.log.read_stale(|state| {
-            self.caller.authorize(state, Requirement::Read(&self.keys)).map(|()| state.revision())
+        let newest = self.log.read_stale(|store| {
+            self.caller.authorize_at(store, Requirement::Read(&self.keys)).map(|()| store.summary().revision)
         })?;
         self.next = next;
         self.gap = None;
@@ -657,6 +683,7 @@ impl Watcher {
     /// This method is cancel safe.
     pub async fn changed(&mut self) {
         poll_fn(|cx| self.poll_changed(cx)).await;
+        self.until_loaded().await;
     }
 
     /// Like [`Watcher::changed`], for a task that serves many watchers.
@@ -685,7 +712,7 @@ impl Watcher {
     pub fn seen(&mut self) -> u64 {
         let next = self.position().revision;
         // A watcher may start in the future.
-        (next - 1).min(self.log.read_stale(|store| store.revision()))
+        (next - 1).min(self.log.read_stale(|store| store.summary().revision))
     }
 
     /// Returns the position of the next change to read.

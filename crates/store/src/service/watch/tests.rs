@@ -42,7 +42,7 @@ impl Fixture {
 
     /// Returns a watcher that has seen all changes.
     fn watch(&self, keys: KeyRange<'static>) -> Watcher {
-        let next = WatchPosition::start_of(self.log.read_stale(|store| store.revision()) + 1);
+        let next = WatchPosition::start_of(self.log.read_stale(|store| store.summary().revision) + 1);
         let mut watcher = self.watch_from(keys, next);
         assert_eq!(watcher.read().unwrap().events, []);
         watcher
@@ -50,8 +50,8 @@ impl Fixture {
 
     /// Applies the next entry, and returns the store's revision.
     fn append<'a>(&self, envelope: impl Into<Envelope<'a>>) -> u64 {
-        self.apply(self.log.read_stale(|store| store.applied()) + 1, envelope);
-        self.log.read_stale(|store| store.revision())
+        self.apply(self.log.read_stale(|store| store.summary().applied) + 1, envelope);
+        self.log.read_stale(|store| store.summary().revision)
     }
 
     fn delete(&self, keys: KeyRange<'_>) {
@@ -61,8 +61,8 @@ impl Fixture {
 
     /// Writes another key until the history has dropped all earlier changes.
     fn flood(&self) {
-        let (value, revision) = (vec![7; 1 << 20], self.log.read_stale(|store| store.revision()));
-        while self.log.read_stale(|store| store.compacted()) <= revision + 1 {
+        let (value, revision) = (vec![7; 1 << 20], self.log.read_stale(|store| store.summary().revision));
+        while self.log.read_stale(|store| store.summary().compacted) <= revision + 1 {
             self.append(Command::Put { key: b"busy", value: &value });
         }
     }
@@ -173,7 +173,7 @@ async fn connected_watchers_get_a_deletion_larger_than_the_history() {
     let mut watchers = ["a", "c"].map(|prefix| store.watch(KeyRange::Prefix(text(prefix))));
     store.delete(KeyRange::Prefix(text("a")));
     let revision = [b"b", b"c"].map(|key| store.append(Command::Put { key, value: b"v" }))[0];
-    assert_eq!(store.log.read_stale(|store| store.compacted()), revision);
+    assert_eq!(store.log.read_stale(|store| store.summary().compacted), revision);
     sleep(2 * RELEASE_INTERVAL).await;
     assert!(watchers[0].signal.account.bytes() > 40 << 20, "the backlog counts toward the slowest watcher");
     assert_eq!(watchers.each_mut().map(count_events), [Ok(40), Ok(1)]);

@@ -39,6 +39,14 @@ const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
 const GRACE_MILLIS: u64 = 5000;
 
+/// Returns the store's time for the `next` entry, if its clock showed `clock_millis` at the `last`.
+pub fn time_at(clock_millis: u64, last: Timestamp, next: Timestamp, has_leases: bool) -> Timestamp {
+    let next = last.advance_to(next);
+    let gap = next.clock_millis - last.clock_millis;
+    let counted = if has_leases { gap.min(GAP_MILLIS_MAX) } else { gap };
+    Timestamp { clock_millis: clock_millis + counted, ..next }
+}
+
 impl State {
     /// Returns the store's time as of the last entry.
     pub fn time(&self) -> Timestamp {
@@ -53,10 +61,7 @@ impl State {
 
     /// Returns the store's time for an entry with this time of the cluster.
     pub fn time_at(&self, log_time: Timestamp) -> Timestamp {
-        let log_time = self.log_time.advance_to(log_time);
-        let gap = log_time.clock_millis - self.log_time.clock_millis;
-        let counted = if self.leases.is_empty() { gap } else { gap.min(GAP_MILLIS_MAX) };
-        Timestamp { clock_millis: self.clock_millis + counted, ..log_time }
+        time_at(self.clock_millis, self.log_time, log_time, !self.leases.is_empty())
     }
 
     /// Converts a cluster time from before the last entry to the store's time. A script's TTLs

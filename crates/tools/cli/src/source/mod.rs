@@ -289,7 +289,7 @@ fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
     if let Some(error) = salvaged.corruption.first() {
         return Err(CommandError::File(format!("{error}. For the readable keys, run: raftkv inspect --keys {name}")));
     }
-    Ok(salvaged.state.state)
+    Ok(salvaged.state.expect_loaded().clone())
 }
 
 // The flags of the commands that read either the cluster or backups.

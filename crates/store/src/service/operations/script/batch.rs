@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::context::{Effects, RunLimits, TxnContext};
 use crate::service::{Caller, Service};
+use crate::state::State;
 
 /// A batch starts no further script after this time, or above this size.
 const TIME_MAX: Duration = Duration::from_millis(20);
@@ -29,12 +30,16 @@ pub(super) struct Submission {
     pub scripts: Range<usize>,
 }
 
-/// Runs the scripts of several connections. This blocks the thread.
+/// Runs the scripts of several connections on a copy of the state. This blocks the thread.
 ///
 /// Returns one list of effects per submission, until the batch is full. A list ends early at a
 /// script that needs higher limits, or when the batch is full.
-pub(super) fn run(service: &Service, submissions: &[Submission], limits: RunLimits) -> Vec<Vec<Effects>> {
-    let mut state = service.log.read_stale(|state| state.without_history());
+pub(super) fn run(
+    service: &Service,
+    mut state: State,
+    submissions: &[Submission],
+    limits: RunLimits,
+) -> Vec<Vec<Effects>> {
     // Higher revisions in `state` will be the uncommitted writes of this batch.
     let base_revision = state.revision();
     let started = Instant::now();

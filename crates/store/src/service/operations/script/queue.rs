@@ -21,6 +21,8 @@ use super::context::{Effects, RunLimits};
 use crate::command::{Claim, Command, Compare, OPS_MAX, Script, hash};
 use crate::service::operations::writes::ENCODED_BYTES_MAX;
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
+use crate::state::State;
+use crate::state_machine::Loading;
 
 /// The limits with which every script starts.
 const FAST: RunLimits = RunLimits {
@@ -169,12 +171,16 @@ impl Queue {
         let threads = self.service.scheduler.threads(self.id.lane);
         // After a timeout, `next_caller` fails the jobs that have waited too long.
         let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Uncommitted::default() };
+        let Ok(state) = self.service.log.read_stale(|store| store.loaded().map(State::without_history)) else {
+            self.jobs[0].fail(Loading.into());
+            return Uncommitted::default();
+        };
         let service = self.service.clone();
         let started = Instant::now();
         let run = blocking::run(move || {
             // A stuck thread keeps its permit and its memory.
             let _held = (thread, memory);
-            batch::run(&service, &submissions, limits)
+            batch::run(&service, state, &submissions, limits)
         });
         let Some(batch) = self.unless_stuck(run).await else { return Uncommitted::default() };
 

@@ -19,7 +19,7 @@ fn restore(file: &Path, directory: &str, flags: &str) -> Result<State> {
     let line = format!("restore {} --data-dir {} {flags}", file.display(), data_dir.display());
     let matches = Restore::augment_args(clap::Command::new("restore")).try_get_matches_from(line.split_whitespace());
     Restore::from_arg_matches(&matches.unwrap()).unwrap().run()?;
-    Ok(raftkv_log::offline::salvage::<Store>(&data_dir).unwrap().state.state)
+    Ok(raftkv_log::offline::salvage::<Store>(&data_dir).unwrap().state.expect_loaded().clone())
 }
 
 #[test]

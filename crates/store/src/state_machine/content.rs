@@ -1,0 +1,71 @@
+//! What a store holds: its state, or very little while a snapshot replaces that state.
+//!
+//! A member has memory for only one state. So it frees the old one before it loads a snapshot from
+//! the leader. Meanwhile it has no [`State`] at all, so no reader can mistake it for an empty one.
+//! It keeps its users, which makes logins and permissions work as on any member that is behind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_base::blocking;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::copies::SnapshotCopies;
+use crate::state::{Auth, State, Summary};
+
+/// How long a snapshot waits for the long reads and scripts on the old state. They have limits of
+/// their own, but a script can get stuck.
+const READERS_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+#[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "a member has one, and it is nearly always loaded")]
+pub enum Content {
+    Loaded(State),
+    /// The fields are those of the old state.
+    Loading {
+        summary: Summary,
+        auth: Auth,
+        backup_record: String,
+    },
+}
+
+impl Content {
+    pub fn loaded_mut(&mut self) -> Result<&mut State, Loading> {
+        match self {
+            Content::Loaded(state) => Ok(state),
+            Content::Loading { .. } => Err(Loading),
+        }
+    }
+
+    /// Returns what remains of `state` while a snapshot loads.
+    pub fn loading(state: &State) -> Self {
+        let backup_record = state.backup_record().to_owned();
+        Content::Loading { summary: state.summary(), auth: state.auth().clone(), backup_record }
+    }
+}
+
+/// The member has no state, because it is loading a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Loading;
+
+/// Frees a state, aborts its snapshots and backups, and waits until its last reader has finished.
+pub async fn free(state: State, copies: Arc<SnapshotCopies>) {
+    let readers = blocking::run(move || {
+        while !copies.is_empty() {
+            copies.abort_oldest("this member has fallen behind, and loads a snapshot from the leader");
+        }
+        state.free()
+    })
+    .await;
+
+    let deadline = Instant::now() + READERS_TIMEOUT;
+    while readers.strong_count() > 0 {
+        if Instant::now() >= deadline {
+            warn!("a script or a long read still holds the old state; loading the snapshot beside it");
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
