@@ -4,7 +4,10 @@
 
 - `mix` turns it into groups of hostile clients. `requests`, `sessions` and `http2` produce their
   bytes, and `load` sends them.
-- `workload` turns it into the steps of an ordinary `application`.
+- `workload` turns it into the steps of an ordinary `application`. They write a `dataset`, read
+  `lists` in the `background`, and take the members through their `lifecycle`.
 
 Meanwhile, `honest` checks a user's requests, and `limit` measures each `member`.
+
+`sizing` uses the same parts to check the documented sizing table.
 """

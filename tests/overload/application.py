@@ -1,36 +1,25 @@
-"""Performs the steps of a workload as the honest user.
-
-The application stays below the quota, so a rejected write or a lost connection is a failure. It
-retries only requests that time out, which a slow machine can cause.
-"""
+"""Performs the steps of a workload as the honest user."""
 
 import contextlib
-import itertools
 import re
 import selectors
-import signal
 import threading
 import time
 
 from support.members import Failed
 
-from . import sessions
-from .honest import PAUSE_SECONDS, Http, Redis, Unavailable, Watch, redis_error
+from . import sessions, workload
+from .background import wait_for
+from .dataset import OVERWRITE_ROOM_BYTES, Dataset
+from .honest import Redis, Watch, redis_error
+from .lifecycle import Lifecycle
+from .limit import MIB
+from .lists import listing
 from .member import DEADLINE_SECONDS, connect
 from .mix import Group, Pace, Request
 from .requests import redis_command
-from .workload import Drift, FrozenWatchers, LaggingFollower, MassDeletion, Pipelines
 
-# The history takes up to another quarter of the quota.
-FULL_SHARE = 0.68
-# Upper bounds of what the quota counts besides a key and its value. A TTL also copies the key.
-KEY_OVERHEAD_BYTES = 100
-TTL_OVERHEAD_BYTES = 240
-
-# Tiny values fill only a part of the store, which keeps a seed short.
-FILL_KEYS_MAX = 100_000
-BATCH_KEYS_MAX = 1000
-BATCH_BYTES = 500_000
+FULL_SHARE = 0.97
 FILLER_BYTES = 50_000
 
 # More than the 4 MiB to which Linux grows a send buffer.
@@ -40,72 +29,72 @@ READ_BYTES = 256 << 10
 
 
 class Application(threading.Thread):
-    def __init__(self, steps, members, token):
+    def __init__(self, run, token):
         super().__init__(daemon=True)
-        self.steps = steps
-        self.members = members
-        self.endpoint = members[0].endpoint
+        self.steps = run.plan.steps
+        self.members = run.members
+        self.counts = run.counts
+        leader = run.members[0]
+        self.endpoint = leader.endpoint
         self.token = token
-        self.full_bytes = int(FULL_SHARE * members[0].metric("raftkv_store_quota_bytes"))
-        self.stored_bytes = 0
-        self.key_numbers = itertools.count()
-        self.redis = None
-        self.step_seconds = []
-        self.retries = 0
+        quota_bytes = leader.metric("raftkv_store_quota_bytes")
+        full_bytes = int(min(FULL_SHARE * quota_bytes, quota_bytes - OVERWRITE_ROOM_BYTES))
+        self.dataset = Dataset(leader, token, full_bytes)
+        self.lifecycle = Lifecycle(run, self.dataset)
+        self.finished = []
         self.error = None
 
     def run(self):
         methods = {
-            Drift: self.drift,
-            MassDeletion: self.delete_all,
-            FrozenWatchers: self.freeze_watchers,
-            Pipelines: self.send_pipelines,
-            LaggingFollower: self.suspend_follower,
+            workload.Drift: self.drift,
+            workload.Lists: self.list_during_drift,
+            workload.MassDeletion: self.delete_all,
+            workload.FrozenWatchers: self.freeze_watchers,
+            workload.Pipelines: self.send_pipelines,
+            workload.Restart: self.lifecycle.restart,
+            workload.CatchUp: self.lifecycle.catch_up,
+            workload.Snapshot: self.lifecycle.snapshot,
+            workload.Backup: self.lifecycle.back_up,
         }
         try:
+            self.lifecycle.prepare_target()
             for step in self.steps:
                 began = time.monotonic()
-                with self.open(Redis) as self.redis:
-                    methods[type(step)](step)
-                self.step_seconds.append(time.monotonic() - began)
+                methods[type(step)](step)
+                peak = max(member.take_step_peak_bytes() for member in self.members) / MIB
+                self.finished.append(f"{time.monotonic() - began:.0f} s and {peak:.0f} MiB")
         except Exception as error:
             self.error = error
 
     def check(self):
         if self.error:
             reason = self.error if isinstance(self.error, Failed) else repr(self.error)
-            raise Failed(f"step {len(self.step_seconds) + 1}: {reason}")
+            raise Failed(f"step {len(self.finished) + 1}: {reason}")
 
     def __str__(self):
-        times = ", ".join(f"{seconds:.0f} s" for seconds in self.step_seconds)
-        return f"finished steps: {times or 'none'}; {self.retries} retries"
+        steps = ", ".join(self.finished) or "none"
+        return f"finished steps: {steps}; {self.dataset.retries} retries"
 
     def drift(self, step):
-        self.clear()
+        self.dataset.clear()
         for value_bytes in step.value_sizes:
-            keys, entry_bytes = self.fill(value_bytes, step.key_bytes, step.has_ttl)
-            del keys[:: step.keep_every]
-            if step.has_ttl:
-                self.expire(keys)
-            else:
-                for batch in batches(keys, step.key_bytes):
-                    self.retry(self.redis.request, b"DEL", *batch)
-            self.stored_bytes -= len(keys) * entry_bytes
+            keys = self.dataset.fill(value_bytes, step.key_bytes, step.has_ttl)
+            self.dataset.delete(keys.without_every(step.keep_every))
+        self.dataset.check_count(self.members[0])
 
-    def expire(self, keys):
-        remaining = self.members[0].metric("raftkv_store_keys") - len(keys)
-        for batch in batches(keys, len(keys[0])):
-            self.retry(self.redis.pipeline, [(b"PEXPIRE", key, b"200") for key in batch])
-        wait_for(lambda: self.members[0].metric("raftkv_store_keys") <= remaining, "the expiry")
+    def list_during_drift(self, step):
+        # The previous step may have left more keys than the readers' budget allows for.
+        self.dataset.clear()
+        with listing(self.dataset, self.counts):
+            self.drift(step.drift)
 
     def delete_all(self, step):
-        self.clear()
-        self.fill(step.value_bytes)
-        self.clear()
-        self.fill(FILLER_BYTES)
+        self.lifecycle.fill(step.value_bytes)
+        self.dataset.clear()
+        self.dataset.fill(FILLER_BYTES)
 
     def freeze_watchers(self, step):
-        self.fill(FILLER_BYTES)
+        self.dataset.fill(FILLER_BYTES)
         group = Group(step.protocol, 1, 1, Request.WATCH, (), Pace.NEVER_READS, bool(self.token), 0)
         new_session = sessions.prepare(group, self.token)
         tls = self.endpoint.tls_context()
@@ -113,7 +102,7 @@ class Application(threading.Thread):
             tls.set_alpn_protocols(["h2"])
         key = "honest/feed"
         with contextlib.ExitStack() as stack:
-            healthy = stack.enter_context(self.open(Watch, key))
+            healthy = stack.enter_context(self.dataset.open(Watch, key))
             for _ in range(step.connections):
                 frozen = stack.enter_context(connect(self.endpoint.http_port, tls))
                 session = new_session()
@@ -122,22 +111,24 @@ class Application(threading.Thread):
             wait_for(lambda: member.metric("raftkv_watchers") > step.connections, "the watchers")
             for number in range(EVENTS_BYTES // step.value_bytes):
                 value = str(number).encode().ljust(step.value_bytes, b"v")
-                self.retry(healthy.put, key, value)
+                self.dataset.retry(healthy.put, key, value)
                 if healthy.get(key) != value:
                     raise Failed(f"the healthy watcher missed event {number}")
+        # Later steps need the room.
+        self.put(key.encode(), b"")
 
     def send_pipelines(self, step):
-        self.fill(FILLER_BYTES)
+        self.dataset.fill(FILLER_BYTES)
         # With a short key, the whole pipeline arrives in one read.
         key, value = b"k", b"v" * step.value_bytes
-        self.retry(self.redis.request, b"SET", key, value)
+        self.put(key, value)
         replies = b"$%d\r\n%s\r\n" % (len(value), value) * step.reads + b"+OK\r\n"
         if step.uses_mget:
             pipeline = redis_command(b"MGET", *[key] * step.reads)
             replies = b"*%d\r\n" % step.reads + replies
         else:
             pipeline = redis_command(b"GET", key) * step.reads
-        pipeline += redis_command(b"SET", b"data/written", b"1")
+        pipeline += redis_command(b"SET", b"honest/written", b"1")
 
         def send(sockets):
             for received in exchange(sockets, pipeline):
@@ -146,70 +137,16 @@ class Application(threading.Thread):
                     raise redis_error("a pipeline", error[0] if error else received[:80])
 
         with contextlib.ExitStack() as stack:
-            connections = [stack.enter_context(self.open(Redis)) for _ in range(step.connections)]
+            sockets = []
+            for _ in range(step.connections):
+                sockets.append(stack.enter_context(self.dataset.open(Redis)).socket)
             for _ in range(PIPELINE_ROUNDS):
-                self.retry(send, [connection.socket for connection in connections])
+                self.dataset.retry(send, sockets)
+        self.put(key, b"")
 
-    def suspend_follower(self, _step):
-        self.fill(FILLER_BYTES)
-        leader, follower = self.members[0], self.members[-1]
-        self.wait_until_caught_up(follower)
-        received_bytes = follower.metric("raftkv_peer_snapshot_received_bytes_total")
-        began = time.time()
-        # How much log the leader keeps depends on the timing of its snapshots.
-        for refills in (1, 4):
-            follower.process.send_signal(signal.SIGSTOP)
-            for _ in range(refills):
-                self.clear()
-                self.fill(FILLER_BYTES)
-            follower.process.send_signal(signal.SIGCONT)
-            self.wait_until_caught_up(follower)
-            if follower.metric("raftkv_peer_snapshot_received_bytes_total") > received_bytes:
-                break
-        else:
-            raise Failed("the follower caught up without a snapshot")
-        last_backup = "raftkv_backup_last_success_timestamp_seconds"
-        wait_for(lambda: leader.metric(last_backup) > began, "a backup")
-
-    def wait_until_caught_up(self, follower):
-        index = self.members[0].metric("raftkv_raft_applied_index")
-        wait_for(lambda: follower.metric("raftkv_raft_applied_index") >= index, "the follower")
-
-    def fill(self, value_bytes, key_bytes=24, has_ttl=False):
-        """Adds keys until the store is full. Returns them, and the bytes that each one takes."""
-        entry_bytes = key_bytes + value_bytes + KEY_OVERHEAD_BYTES
-        entry_bytes += key_bytes + TTL_OVERHEAD_BYTES if has_ttl else 0
-        count = min((self.full_bytes - self.stored_bytes) // entry_bytes, FILL_KEYS_MAX)
-        numbers = itertools.islice(self.key_numbers, count)
-        keys = [(b"data/%09d" % number).ljust(key_bytes, b"k") for number in numbers]
-        value = b"v" * value_bytes
-        for batch in batches(keys, entry_bytes):
-            if has_ttl:
-                commands = [(b"SET", key, value, b"EX", b"3600") for key in batch]
-            else:
-                commands = [[b"MSET"] + [word for key in batch for word in (key, value)]]
-            self.retry(self.redis.pipeline, commands)
-        self.stored_bytes += count * entry_bytes
-        return keys, entry_bytes
-
-    def clear(self):
-        with self.open(Http) as http:
-            self.retry(http.request, "DELETE", "/v1/kv?prefix=data/").read()
-        self.stored_bytes = 0
-
-    def open(self, protocol, *arguments):
-        return contextlib.closing(self.retry(protocol, self.endpoint, self.token, *arguments))
-
-    def retry(self, request, *arguments):
-        deadline = time.monotonic() + DEADLINE_SECONDS
-        while True:
-            try:
-                return request(*arguments)
-            except Unavailable:
-                if time.monotonic() > deadline:
-                    raise
-            self.retries += 1
-            time.sleep(PAUSE_SECONDS)
+    def put(self, key, value):
+        with self.dataset.open(Redis) as redis:
+            self.dataset.retry(redis.request, b"SET", key, value)
 
 
 def exchange(sockets, pipeline):
@@ -235,16 +172,3 @@ def exchange(sockets, pipeline):
                     del received[-len(pong) :]
                     selector.unregister(connection)
     return replies
-
-
-def batches(keys, entry_bytes):
-    size = min(BATCH_BYTES // entry_bytes, BATCH_KEYS_MAX)
-    return [keys[start : start + size] for start in range(0, len(keys), size)]
-
-
-def wait_for(condition, subject):
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not condition():
-        if time.monotonic() > deadline:
-            raise Failed(f"gave up waiting for {subject} after {DEADLINE_SECONDS} s")
-        time.sleep(PAUSE_SECONDS)

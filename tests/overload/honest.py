@@ -1,5 +1,6 @@
 """The honest user, which writes values, reads them back, and times its requests."""
 
+import contextlib
 import json
 import os
 import threading
@@ -24,6 +25,13 @@ class Unavailable(Exception):
     """The member was too busy to finish a request within its request timeout."""
 
 
+class Compacted(Failed):
+    """The history no longer has the requested revision."""
+
+
+HTTP_ERRORS = {410: Compacted, 503: Unavailable, 504: Unavailable}
+
+
 def redis_error(request, reply):
     error = Unavailable if reply.startswith((b"-TRYAGAIN", b"-UNKNOWN")) else Failed
     return error(f"{request} returned {bytes(reply)}")
@@ -32,15 +40,15 @@ def redis_error(request, reply):
 class Http:
     NAME = "HTTP"
 
-    def __init__(self, endpoint, token):
-        self.connection = connect_http(endpoint.http_port, endpoint.tls_context())
+    def __init__(self, endpoint, token, tls=None):
+        self.connection = connect_http(endpoint.http_port, tls or endpoint.tls_context())
         self.headers = {"authorization": f"Bearer {token}"} if token else {}
 
-    def request(self, method, path, body=None):
-        self.connection.request(method, path, body, self.headers)
+    def request(self, method, path, body=None, **headers):
+        self.connection.request(method, path, body, {**self.headers, **headers})
         response = self.connection.getresponse()
         if response.status >= 300:
-            error = Unavailable if response.status in (503, 504) else Failed
+            error = HTTP_ERRORS.get(response.status, Failed)
             raise error(f"{method} {path} returned {response.status} {response.read()}")
         return response
 
@@ -124,6 +132,14 @@ class Redis:
     def put(self, key, value):
         self.request(b"SET", key.encode(), value)
 
+    def put_all(self, keys, value):
+        """Sends an MSET for keys of one length. It encodes millions of keys per second."""
+        before, after = b"$%d\r\n" % len(keys[0]), b"\r\n$%d\r\n%s\r\n" % (len(value), value)
+        head = b"*%d\r\n$4\r\nMSET\r\n" % (1 + 2 * len(keys))
+        self.socket.sendall(b"".join([head, before, (after + before).join(keys), after]))
+        if error := self.read_reply(b"MSET"):
+            raise error
+
     def get(self, key):
         return self.request(b"GET", key.encode())
 
@@ -143,6 +159,7 @@ class Client(threading.Thread):
         self.connection = None
         self.may_reconnect = may_reconnect
         self.stopping = threading.Event()
+        self.round_lock = threading.Lock()
         self.rounds = 0
         self.retries = 0
         self.slowest_seconds = 0
@@ -151,7 +168,8 @@ class Client(threading.Thread):
     def run(self):
         try:
             while not self.stopping.is_set():
-                self.run_round()
+                with self.round_lock:
+                    self.run_round()
                 self.rounds += 1
                 self.stopping.wait(PAUSE_SECONDS)
         except Exception as error:
@@ -163,6 +181,13 @@ class Client(threading.Thread):
         if self.error:
             reason = self.error if isinstance(self.error, Failed) else repr(self.error)
             raise Failed(f"{self.name}: {reason}")
+
+    @contextlib.contextmanager
+    def disconnected(self):
+        """Pauses the client between two rounds, so that its member can restart."""
+        with self.round_lock:
+            self.disconnect()
+            yield
 
     def run_round(self):
         size_bytes = LARGE_BYTES if self.kind == Kind.LARGE else 100

@@ -15,8 +15,14 @@ from pathlib import Path
 from support.members import memory_fields
 
 MIB = 1 << 20
-LIMIT_BYTES = 256 * MIB
 CGROUPS = Path("/sys/fs/cgroup")
+
+
+def parse_size(text):
+    """Returns the bytes of a size such as `256MiB` or `1.3 GiB`."""
+    if not (match := re.fullmatch(r"([\d.]+) ?([MG])iB", text)):
+        raise ValueError(f"{text} is not a size in MiB or GiB")
+    return int(float(match[1]) * {"M": MIB, "G": 1024 * MIB}[match[2]])
 
 
 def select_limit():
@@ -38,7 +44,8 @@ def select_limit():
 
 
 class Cgroup:
-    def __init__(self, parent):
+    def __init__(self, parent, size_bytes):
+        self.size_bytes = size_bytes
         self.path = Path(tempfile.mkdtemp(prefix="raftkv-overload-", dir=parent))
 
     def wrap(self, command):
@@ -63,9 +70,9 @@ class CgroupV2(Cgroup):
     DESCRIPTION = "cgroup v2"
     NEEDS_WATCHDOG = False
 
-    def __init__(self, parent):
-        super().__init__(parent)
-        self.write("memory.max", LIMIT_BYTES)
+    def __init__(self, parent, size_bytes):
+        super().__init__(parent, size_bytes)
+        self.write("memory.max", self.size_bytes)
         if (self.path / "memory.swap.max").exists():
             self.write("memory.swap.max", 0)
 
@@ -82,9 +89,9 @@ class CgroupV1(Cgroup):
     DESCRIPTION = "cgroup v1, and a watchdog that adds the sockets"
     NEEDS_WATCHDOG = True
 
-    def __init__(self, parent):
-        super().__init__(parent)
-        self.write("memory.limit_in_bytes", LIMIT_BYTES)
+    def __init__(self, parent, size_bytes):
+        super().__init__(parent, size_bytes)
+        self.write("memory.limit_in_bytes", self.size_bytes)
         self.write("memory.swappiness", 0)
         # Sockets have a separate counter, which runs only after it has been given a limit.
         self.write("memory.kmem.tcp.limit_in_bytes", 1 << 40)
@@ -105,11 +112,12 @@ class NoCgroup:
     # Listing thousands of sockets is too expensive for every sample.
     LISTING_SECONDS = 0.25
 
-    def __init__(self):
+    def __init__(self, size_bytes):
+        self.size_bytes = size_bytes
         self.next_listing = 0
 
     def wrap(self, command):
-        return [*command, f"--memory-bytes={LIMIT_BYTES}"]
+        return [*command, f"--memory-bytes={self.size_bytes}"]
 
     def used_bytes(self, pid, ports):
         socket_bytes = 0

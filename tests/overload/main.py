@@ -1,4 +1,4 @@
-"""Tests that members stay within 256 MiB under generated loads, and keep serving an honest user.
+"""Tests that members stay within their memory under generated loads, and serve an honest user.
 
 Seeds that end in 3, 4, 8 or 9 run an ordinary but awkward application against one or three members.
 The others run a mix of hostile clients against one. Each member runs in a cgroup if this user may
@@ -12,20 +12,22 @@ import resource
 import signal
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
-from . import mix, workload
-from .limit import LIMIT_BYTES, MIB, select_limit
+from . import mix, sizing, workload
+from .limit import MIB, parse_size, select_limit
 from .member import Setup
 from .run import HostileRun, OrdinaryRun
 
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
 OPEN_FILES_MIN = 4096
+DEFAULT_MEMORY_BYTES = 256 * MIB
 
 # Together, these cover every protocol, kind of security and step. They have few busy connections
 # and few keys, because a debug build would take minutes otherwise.
-SHORT_SEEDS = (540, 667, 670, 1625, 1976, 199, 554, 2228)
+SHORT_SEEDS = (540, 667, 670, 1625, 1976, 684, 12103, 45844)
 
 EPILOG = """\
 examples:
@@ -38,6 +40,9 @@ examples:
 
   Replay one mix for longer. A seed fixes the clients, but not their timing:
     scripts/overload 1007 --seconds 30
+
+  Check one row of the sizing table:
+    scripts/overload --binary target/release/raftkv --sizing --memory 1GiB
 
   Run under cgroup v2, on a machine that lacks it:
     scripts/guest scripts/overload --binary target/release/raftkv --seeds 5
@@ -57,6 +62,14 @@ def parse_options():
     seeds.add_argument("seed", nargs="?", type=int, help="replay this seed")
     seeds.add_argument("--seeds", type=int, metavar="N", help="run N consecutive seeds")
     seeds.add_argument("--minutes", type=float, help="start consecutive seeds for this long")
+    seeds.add_argument(
+        "--sizing",
+        action="store_true",
+        help="check the sizing table in docs/operations.md up to 2 GiB, or the row of --memory",
+    )
+    parser.add_argument(
+        "--memory", type=parse_size, metavar="SIZE", help="each member's limit [default: 256MiB]"
+    )
     parser.add_argument(
         "--first", type=int, metavar="SEED", help="where --seeds and --minutes start [default: 1]"
     )
@@ -108,10 +121,13 @@ def select_seeds(options):
 
 
 def check_short_seeds():
-    missing = {*mix.Security, *mix.Protocol, *workload.STEPS}
+    missing = {*mix.Security, *mix.Protocol, *workload.STEPS, *workload.Target}
+    # `Lists` includes a drift.
+    missing.remove(workload.Drift)
     for seed in SHORT_SEEDS:
         if kind_of(seed) == "ordinary":
-            missing -= {type(step) for step in workload.generate(seed).steps}
+            ordinary = workload.generate(seed)
+            missing -= {ordinary.target, *map(type, ordinary.steps)}
         else:
             hostile = mix.generate(seed)
             missing -= {hostile.security, *(group.protocol for group in hostile.groups)}
@@ -119,10 +135,17 @@ def check_short_seeds():
         sys.exit(f"SHORT_SEEDS do not cover {missing}; select others with --list --seeds 100")
 
 
-def prepare_run(seed, options):
-    if kind_of(seed) == "ordinary":
-        return OrdinaryRun(workload.generate(seed))
-    return HostileRun(mix.generate(seed), options.seconds)
+def prepare_runs(options):
+    if options.sizing:
+        cases = sizing.read_cases(ROOT / "docs/operations.md", options.memory)
+        yield from map(sizing.SizingRun, cases)
+        return
+    memory_bytes = options.memory or DEFAULT_MEMORY_BYTES
+    for seed in select_seeds(options):
+        if kind_of(seed) == "ordinary":
+            yield OrdinaryRun(workload.generate(seed), memory_bytes)
+        else:
+            yield HostileRun(mix.generate(seed), memory_bytes, options.seconds)
 
 
 def raise_open_files_limit():
@@ -136,7 +159,7 @@ def execute(run, setup):
     print(run.plan, flush=True)
     began = time.monotonic()
     run.execute(setup)
-    logs = [setup.log_path(run.plan.seed, member.id) for member in run.members]
+    logs = [setup.log_path(run.name, member.id) for member in run.members]
     for line in run.report():
         print(f"  {line}")
     if run.failure:
@@ -150,25 +173,35 @@ def execute(run, setup):
 
 def main():
     options = parse_options()
-    runs = (prepare_run(seed, options) for seed in select_seeds(options))
+    runs = prepare_runs(options)
     if options.list:
         print(*(run.plan for run in runs), sep="\n")
         return 0
     raise_open_files_limit()
+    # By default, a busy thread would delay each system call of the others by 5 ms.
+    sys.setswitchinterval(0.0005)
     # An exception stops the member and the load, which the default action would leave running.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
 
     description, new_limit = select_limit()
-    print(f"each member has {LIMIT_BYTES // MIB} MiB, enforced by {description}\n")
+    size = f"{(options.memory or DEFAULT_MEMORY_BYTES) // MIB} MiB"
+    if options.sizing:
+        size = "the memory of its row"
+    print(f"each member has {size}, enforced by {description}\n")
     setup = Setup(options.binary, new_limit, TARGET / "overload")
     setup.log_directory.mkdir(parents=True, exist_ok=True)
 
     runs = [execute(run, setup) for run in runs]
+    counts = Counter()
+    for run in runs:
+        counts.update(run.counts)
+    for subject, count in sorted(counts.items()):
+        print(f"{subject}: {count:,}")
     worst = min(runs, key=lambda run: run.margin_bytes)
     print(f"smallest margin: {worst.margin_bytes / MIB:.0f} MiB, in {worst.plan}")
     failed = [run for run in runs if run.failure]
-    print(f"{len(runs) - len(failed)} of {len(runs)} seeds passed")
+    print(f"{len(runs) - len(failed)} of {len(runs)} runs passed")
     for run in failed:
-        flags = f"--seconds {options.seconds:g} --binary {options.binary}"
-        print(f"FAILED: {run.failure}\n  replay: scripts/overload {run.plan.seed} {flags}")
+        flags = f"--memory {run.memory_bytes // MIB}MiB --binary {options.binary}"
+        print(f"FAILED: {run.failure}\n  replay: scripts/overload {run.arguments} {flags}")
     return 1 if failed else 0

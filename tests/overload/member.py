@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import signal
 import socket
 import ssl
 import subprocess
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from support.members import CONNECTION_ERRORS, HOST, Failed, Member, free_ports
 
-from .limit import LIMIT_BYTES, MIB
+from .limit import MIB
 from .mix import Security
 from .requests import LARGE_BYTES, LARGE_VALUE
 
@@ -63,23 +64,19 @@ class Setup:
     new_limit: Callable
     log_directory: Path
 
-    def log_path(self, seed, member_id):
-        return self.log_directory / f"{seed}-{member_id}.log"
+    def log_path(self, run_name, member_id):
+        return self.log_directory / f"{run_name}-{member_id}.log"
 
 
-def start_members(setup, seed, count, security, directory):
+def start_members(setup, run):
     """Yields the members of a new cluster as it starts them. The first leads."""
-    binary = setup.binary
+    binary, count, directory = setup.binary, run.member_count, run.directory
     free = free_ports(3 * count)
     ports = [free[start::count] for start in range(count)]
     urls = ",".join(f"http://{HOST}:{peer_port}" for _, _, peer_port in ports)
-    flags = [f"--cluster={urls}", "--wal-segment-bytes=16MiB"]
-    if count > 1:
-        flags += [f"--backup-to={directory}/backups", "--backup-interval=5s", "--backup-retention=5s"]
-        # An election on a busy machine could end the watches.
-        flags += ["--election-ticks=50", "--snapshot-log-bytes=16MiB"]
+    flags = [f"--cluster={urls}", *run.flags()]
     ca = ""
-    if security == Security.TLS:
+    if run.plan.security == Security.TLS:
         secret = directory / "secret"
         secret.touch(mode=0o600)
         secret.write_bytes(subprocess.check_output([binary, "secret", "new"]))
@@ -97,9 +94,10 @@ def start_members(setup, seed, count, security, directory):
         root_tls = endpoint.tls_context()
         if root_tls:
             root_tls.load_cert_chain(directory / "root.crt", directory / "root.key")
-        log = setup.log_path(seed, member_id)
+        log = setup.log_path(run.name, member_id)
         log.unlink(missing_ok=True)
-        member = LimitedMember(member_id, command, log, setup.new_limit(), endpoint, root_tls)
+        limit = setup.new_limit(run.memory_bytes)
+        member = LimitedMember(member_id, command, log, limit, endpoint, root_tls)
         member.start()
         yield member
 
@@ -113,38 +111,76 @@ class LimitedMember(Member):
         self.limit = limit
         self.endpoint = endpoint
         self.tls = root_tls
+        self.root_token = None
         self.peak_bytes = 0
         self.socket_bytes_at_peak = 0
+        self.step_peak_bytes = 0
         self.failure = None
-        self.watchdog = threading.Thread(target=self.watch, daemon=True)
+        self.may_exit = False
+        self.watchdog = None
+        # A step may try to restart the member while a failed run removes it.
+        self.start_lock = threading.Lock()
+        self.is_removed = False
 
     def start(self):
-        super().start()
-        self.watchdog.start()
+        with self.start_lock:
+            if self.is_removed:
+                raise Failed(f"{self.name} cannot start after the end of its run")
+            super().start()
+            self.may_exit = False
+            self.watchdog = threading.Thread(target=self.watch, daemon=True)
+            self.watchdog.start()
 
     def watch(self):
         """Records the peak, and why the member ended."""
+        try:
+            while not self.has_exited():
+                self.sample()
+                if self.limit.NEEDS_WATCHDOG and self.peak_bytes > self.limit.size_bytes:
+                    self.failure = "exceeded its memory limit, and the watchdog killed it"
+                    self.process.kill()
+                    return
+                time.sleep(SAMPLE_SECONDS)
+            if not self.may_exit:
+                self.failure = f"exited with status {self.process.returncode}"
+        except Exception as error:
+            self.failure = f"could not be measured: {error!r}"
+
+    def sample(self):
         ports = (self.endpoint.http_port, self.endpoint.redis_port)
-        while not self.has_exited():
-            process_bytes, socket_bytes = self.limit.used_bytes(self.process.pid, ports)
-            if process_bytes + socket_bytes > self.peak_bytes:
-                self.peak_bytes = process_bytes + socket_bytes
-                self.socket_bytes_at_peak = socket_bytes
-            if self.limit.NEEDS_WATCHDOG and self.peak_bytes > LIMIT_BYTES:
-                self.failure = f"exceeded {LIMIT_BYTES // MIB} MiB, and the watchdog killed it"
-                self.process.kill()
-                return
-            time.sleep(SAMPLE_SECONDS)
-        self.failure = f"exited with status {self.process.returncode}"
+        process_bytes, socket_bytes = self.limit.used_bytes(self.process.pid, ports)
+        used_bytes = process_bytes + socket_bytes
+        self.step_peak_bytes = max(self.step_peak_bytes, used_bytes)
+        if used_bytes > self.peak_bytes:
+            self.peak_bytes = used_bytes
+            self.socket_bytes_at_peak = socket_bytes
+
+    def take_step_peak_bytes(self):
+        """Returns the peak since the previous call."""
+        peak_bytes, self.step_peak_bytes = self.step_peak_bytes, 0
+        return peak_bytes
 
     def check(self):
         if self.limit.has_killed():
-            self.peak_bytes = max(self.peak_bytes, LIMIT_BYTES)
+            self.peak_bytes = max(self.peak_bytes, self.limit.size_bytes)
             raise Failed(f"{self.name} ran out of memory, and the kernel killed it")
-        if self.failure or not self.watchdog.is_alive():
-            raise Failed(f"{self.name} {self.failure or 'could not be measured'}")
+        if self.failure:
+            raise Failed(f"{self.name} {self.failure}")
+
+    def shut_down(self, signal_number):
+        """Ends the process, and keeps its limit for a restart."""
+        self.may_exit = True
+        self.process.send_signal(signal_number)
+        self.watchdog.join(DEADLINE_SECONDS)
+        self.check()
+        if (status := self.process.returncode) is None:
+            raise Failed(f"{self.name} did not shut down in {DEADLINE_SECONDS} s")
+        if status and signal_number != signal.SIGKILL:
+            raise Failed(f"{self.name} shut down with status {status}")
 
     def stop(self):
+        with self.start_lock:
+            self.is_removed = True
         # The watchdog reads /proc/PID, so it must end before the process is reaped.
         self.process.kill()
         self.watchdog.join()

@@ -3,16 +3,19 @@
 import contextlib
 import tempfile
 import time
+from collections import Counter
 from pathlib import Path
 
 from support.members import Failed
 
 from .application import Application
+from .background import cpu_hog
 from .honest import Client, Http, Kind, Redis, Watch
-from .limit import LIMIT_BYTES, MIB
+from .limit import MIB
 from .load import Load
 from .member import DEADLINE_SECONDS, POLL_SECONDS, start_members
 from .mix import Security
+from .workload import Target
 
 # Each honest client must finish this many rounds after the load has had half its time to build up.
 ROUNDS_MIN = 3
@@ -22,15 +25,22 @@ PHASE_SECONDS_MAX = 2 * DEADLINE_SECONDS
 
 
 class Run:
-    """The members and the honest clients of one seed. `plan` is its mix or its workload."""
+    """The members and the honest clients of one `plan`: a mix, a workload or a sizing case."""
 
-    def __init__(self, plan, member_count):
+    def __init__(self, plan, name, memory_bytes, member_count):
         self.plan = plan
+        self.name = name
+        # The command-line arguments that replay the run.
+        self.arguments = name
+        self.memory_bytes = memory_bytes
         self.member_count = member_count
         self.has_users = plan.security != Security.OFF
         self.members = []
         self.clients = []
         self.loads = []
+        self.binary = None
+        self.directory = None
+        self.counts = Counter()
         self.metrics = None
         self.failure = None
 
@@ -38,13 +48,22 @@ class Run:
         with contextlib.ExitStack() as cleanup:
             directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="overload-")))
             cleanup.callback(self.stop)
-            seed, security = self.plan.seed, self.plan.security
-            for member in start_members(setup, seed, self.member_count, security, directory):
+            self.binary, self.directory = setup.binary, directory
+            for member in start_members(setup, self):
                 self.members.append(member)
             try:
                 self.check_property()
             except Failed as failure:
                 self.failure = failure
+
+    def flags(self):
+        return ["--wal-segment-bytes=16MiB"]
+
+    def create_backup_target(self):
+        """Returns the flag for a target behind the link `mount`, which can break atomically."""
+        (self.directory / "volume").mkdir()
+        (self.directory / "mount").symlink_to("volume")
+        return f"--backup-to={self.directory}/mount/backups"
 
     def stop(self):
         for client in self.clients:
@@ -57,7 +76,7 @@ class Run:
     def check_property(self):
         for member in self.members:
             member.call("GET", "/readyz")
-            if (found := member.metric("raftkv_memory_limit_bytes")) != LIMIT_BYTES:
+            if (found := member.metric("raftkv_memory_limit_bytes")) != self.memory_bytes:
                 raise Failed(f"member {member.id} assumes a limit of {found:,.0f} bytes")
         self.run_clients()
         self.wait_for_rounds(2, "after the load")
@@ -97,7 +116,7 @@ class Run:
 
     @property
     def margin_bytes(self):
-        return LIMIT_BYTES - max(member.peak_bytes for member in self.members)
+        return self.memory_bytes - max(member.peak_bytes for member in self.members)
 
     def report(self):
         """Returns the measurements, as lines."""
@@ -107,6 +126,7 @@ class Run:
                 slowest.append(f"{kind.value} {max(times):.2f} s")
         retries = sum(client.retries for client in self.clients)
         lines = sorted(str(load) for load in self.loads)
+        lines += [f"{subject}: {count:,}" for subject, count in self.counts.items()]
         lines += map(str, self.members)
         lines.append(f"margin: {self.margin_bytes / MIB:.0f} MiB")
         if slowest:
@@ -117,8 +137,9 @@ class Run:
 
 
 class HostileRun(Run):
-    def __init__(self, mix, seconds):
-        super().__init__(mix, member_count=1)
+    def __init__(self, mix, memory_bytes, seconds):
+        super().__init__(mix, str(mix.seed), memory_bytes, member_count=1)
+        self.arguments += f" --seconds {seconds:g}"
         self.seconds = seconds
 
     def stop(self):
@@ -164,23 +185,35 @@ class HostileRun(Run):
 
 
 class OrdinaryRun(Run):
-    def __init__(self, workload):
-        super().__init__(workload, workload.members)
+    def __init__(self, workload, memory_bytes):
+        super().__init__(workload, str(workload.seed), memory_bytes, workload.members)
+
+    def flags(self):
+        flags = super().flags()
+        if self.plan.target != Target.NONE:
+            flags += [self.create_backup_target(), "--backup-interval=5s", "--backup-retention=5s"]
+        if self.member_count > 1:
+            # An election on a busy machine could end the watches.
+            flags += ["--election-ticks=50", "--snapshot-log-bytes=16MiB"]
+        return flags
 
     def run_clients(self):
         leader = self.members[0]
         self.wait_for(lambda: leader.metric("raftkv_raft_is_leader"), "member 1 did not lead")
         token = leader.add_users()[0] if self.has_users else None
+        if self.has_users and not leader.tls:
+            leader.root_token = leader.log_in("root")
         self.start_clients(leader, Kind.SMALL, [Watch, Redis], token)
-        # In a cluster, this is the follower that is never suspended.
+        # In a cluster, this is the follower that never lags.
         self.start_clients(self.members[len(self.members) // 2], Kind.SMALL, [Http], token)
         self.wait_for_rounds(1, "before the load")
 
-        application = Application(self.plan.steps, self.members, token)
+        application = Application(self, token)
         self.loads.append(application)
-        application.start()
-        # Each of its requests and waits has a deadline.
-        while application.is_alive():
-            self.monitor_until(time.monotonic() + POLL_SECONDS)
+        with cpu_hog() if self.plan.has_cpu_hog else contextlib.nullcontext():
+            application.start()
+            # Each of its requests and waits has a deadline.
+            while application.is_alive():
+                self.monitor_until(time.monotonic() + POLL_SECONDS)
         self.check()
         application.check()

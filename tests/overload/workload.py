@@ -4,9 +4,35 @@ A change to the choices gives each seed another workload. Select new `SHORT_SEED
 """
 
 import random
-from dataclasses import dataclass
+import signal
+from dataclasses import dataclass, replace
+from enum import Enum
 
 from .mix import Protocol, Security
+
+VALUE_SIZES = (8, 500, 4096, 4096, 100_000, 1 << 20)
+
+# The smallest value size of a drift, and the factor between its sizes. Each size falls into another
+# size class of the allocator.
+DRIFTS = ((8, 2.5), (300, 1.6), (1000, 1.45), (4000, 1.35), (27_000, 1.5))
+
+
+class Target(Enum):
+    NONE = "no scheduled backups"
+    HEALTHY = "scheduled backups"
+    UNREACHABLE = "unreachable backup target"
+
+
+class Outage(Enum):
+    SHUTDOWN = signal.SIGTERM
+    CRASH = signal.SIGKILL
+    SUSPENSION = signal.SIGSTOP
+
+
+class Download(Enum):
+    FAST = "fast"
+    SLOW = "slow"
+    STALLED = "stalled"
 
 
 @dataclass(frozen=True)
@@ -24,6 +50,16 @@ class Drift:
             f"drift: keys of {self.key_bytes} bytes, values of {sizes}; "
             f"all but 1 in {self.keep_every} {'expire' if self.has_ttl else 'are deleted'}"
         )
+
+
+@dataclass(frozen=True)
+class Lists:
+    """Readers list the keys in every way during a drift."""
+
+    drift: Drift
+
+    def __str__(self):
+        return f"lists beside {self.drift}"
 
 
 @dataclass(frozen=True)
@@ -69,14 +105,49 @@ class Pipelines:
 
 
 @dataclass(frozen=True)
-class LaggingFollower:
-    """A follower with a full store is suspended until it needs a snapshot."""
+class Restart:
+    """The leader restarts with a full store."""
+
+    value_bytes: int
+    outage: Outage
 
     def __str__(self):
-        return "a follower installs a snapshot, and the leader finishes a backup"
+        return f"restart after {self.outage.value.name}: values of {self.value_bytes} bytes"
 
 
-STEPS = (Drift, MassDeletion, FrozenWatchers, Pipelines, LaggingFollower)
+@dataclass(frozen=True)
+class CatchUp:
+    """A follower with a full store is away until it needs a snapshot, while overwrites continue."""
+
+    value_bytes: int
+    outage: Outage
+
+    def __str__(self):
+        return f"catch-up after {self.outage.value.name}: values of {self.value_bytes} bytes"
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The leader takes a snapshot during overwrites."""
+
+    value_bytes: int
+
+    def __str__(self):
+        return f"snapshot: values of {self.value_bytes} bytes"
+
+
+@dataclass(frozen=True)
+class Backup:
+    """During overwrites, a healthy target gets a scheduled backup, and a client downloads one."""
+
+    value_bytes: int
+    download: Download
+
+    def __str__(self):
+        return f"backup with a {self.download.value} download: values of {self.value_bytes} bytes"
+
+
+STEPS = (Drift, Lists, MassDeletion, FrozenWatchers, Pipelines, Restart, CatchUp, Snapshot, Backup)
 
 
 @dataclass(frozen=True)
@@ -84,11 +155,16 @@ class Workload:
     seed: int
     security: Security
     members: int
+    target: Target
+    has_cpu_hog: bool
     steps: tuple
 
     def __str__(self):
-        members = "one member" if self.members == 1 else f"{self.members} members with backups"
-        lines = [f"seed {self.seed}: {self.security.value}, ordinary clients, {members}"]
+        members = "one member" if self.members == 1 else f"{self.members} members"
+        traits = [self.security.value, "ordinary clients", members, self.target.value]
+        if self.has_cpu_hog:
+            traits.append("CPU hog")
+        lines = [f"seed {self.seed}: {', '.join(traits)}"]
         lines += [f"  - {step}" for step in self.steps]
         return "\n".join(lines)
 
@@ -97,26 +173,45 @@ def generate(seed):
     rng = random.Random(seed)
     security = rng.choice(list(Security))
     members = rng.choice([1, 1, 3])
+    target = rng.choice([Target.NONE, *[Target.HEALTHY, Target.UNREACHABLE] * 2])
+    has_cpu_hog = rng.random() < 0.3
+    client_steps = generate_client_steps(rng)
+    member_steps = [
+        Restart(rng.choice(VALUE_SIZES), rng.choice([Outage.SHUTDOWN, Outage.CRASH])),
+        Snapshot(rng.choice(VALUE_SIZES)),
+        Backup(rng.choice(VALUE_SIZES), rng.choice(list(Download))),
+    ]
+    if members == 1:
+        count = rng.choice([1, 1, 1, 2])
+        steps = rng.sample(client_steps, count) + rng.sample(member_steps, 3 - count)
+    else:
+        # Each step takes longer in a cluster.
+        catch_up = CatchUp(rng.choice(VALUE_SIZES), rng.choice(list(Outage)))
+        steps = [rng.choice(client_steps + member_steps), catch_up]
+    rng.shuffle(steps)
+    return Workload(seed, security, members, target, has_cpu_hog, tuple(steps))
+
+
+def generate_client_steps(rng):
     protocol = rng.choice([Protocol.HTTP1, Protocol.HTTP2, Protocol.GRPC])
     # The replies of each pipeline take about 800 kB.
     reads, value_bytes = rng.choice([(430, 1800), (430, 1800), (40, 20_000), (4, 200_000)])
-    choices = [
-        generate_drift(rng),
-        MassDeletion(rng.choice([8, 500, 5000, 100_000])),
+    # A list pays for its unread keys once they leave the history. With tiny values or long keys,
+    # that could exceed the client budget. With TTLs, the step would take minutes.
+    lists = Lists(replace(generate_drift(rng, DRIFTS[1:], key_bytes=24), has_ttl=False))
+    return [
+        lists,
+        lists,
+        generate_drift(rng, DRIFTS, key_bytes=rng.choice([24, 24, 200, 900])),
+        MassDeletion(rng.choice([8, *VALUE_SIZES])),
         FrozenWatchers(protocol, rng.choice([100, 300]), rng.choice([5000, 50_000, 500_000])),
         Pipelines(rng.choice([100, 400, 400]), reads, value_bytes, uses_mget=rng.random() < 0.6),
     ]
-    steps = rng.sample(choices, 2)
-    if members > 1:
-        steps[-1] = LaggingFollower()
-    return Workload(seed, security, members, tuple(steps))
 
 
-def generate_drift(rng):
-    # Each size falls into another size class of the allocator.
-    smallest, growth = rng.choice([(8, 2.5), (300, 1.6), (1000, 1.45), (4000, 1.35)])
+def generate_drift(rng, drifts, key_bytes):
+    smallest, growth = rng.choice(drifts)
     smallest *= rng.uniform(1, growth)
     sizes = [int(smallest * growth**number) for number in range(9)]
     sizes = rng.choice([sizes, sizes[::-1], rng.sample(sizes, len(sizes))])
-    key_bytes = rng.choice([24, 24, 200, 900])
     return Drift(tuple(sizes), key_bytes, rng.choice([10, 30]), has_ttl=rng.random() < 0.3)
