@@ -214,7 +214,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Member {{ $labels.member }} of {{ $labels.job }} has too little memory to become a voter."
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} has too little memory for the store."
           runbook_url: docs/troubleshooting.md#memorytoosmall
 
   - name: raftkv-storage
