@@ -178,8 +178,12 @@ async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>
     loop {
         let waiting_since = Instant::now();
         sleep(PAUSE).await;
-        let _paused = service.pause_long_reads().await;
         let effort = Effort::new(&measurements.borrow());
+        // Long reads need not pause while the pass waits for a snapshot.
+        if copies.are_worth_waiting_for(effort) && !service.snapshot_copies().is_empty() {
+            continue;
+        }
+        let _paused = service.pause_long_reads().await;
         let turn_end = Instant::now() + waiting_since.elapsed().mul_f64(effort.work_share);
 
         let mut slice_start = Instant::now();

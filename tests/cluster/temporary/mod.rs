@@ -110,11 +110,16 @@ fn directory_stays_smaller_than_the_store() {
     for key in 0..80 {
         assert_eq!(member.request("PUT", &format!("/{key}"), &value).0, 204);
     }
-    wait_for("a small directory", || (disk_bytes(member.text("data_dir").as_ref()) < 50 << 20).then_some(()));
+    let wait_until_small = |member: &Temporary| {
+        wait_for("a small directory", || (disk_bytes(member.text("data_dir").as_ref()) < 50 << 20).then_some(()));
+    };
+    wait_until_small(&member);
 
     // A new member still gets the whole store.
     let joined = Temporary::start(&tmp, &["--join", member.text("peer_url")]);
     wait_for("the first key", || (joined.request("GET", "/0", "").1 == value).then_some(()));
+    assert_eq!(joined.request("PUT", "/key", "value").0, 204);
+    wait_until_small(&joined);
 }
 
 #[test]

@@ -246,8 +246,10 @@ impl Taker {
 
     /// Records that a snapshot from the leader has replaced the whole log.
     pub(super) fn on_installed(&mut self, position: LogPosition, size_bytes: u64, core: &Core) {
-        // The size predicts the cost of this member's next snapshot.
-        let size_bytes = if self.is_temporary { 0 } else { size_bytes };
+        if self.is_temporary {
+            // The next entry then starts a snapshot, which replaces the large received file.
+            self.retry_at = Some(0);
+        }
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;

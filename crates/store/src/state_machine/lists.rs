@@ -8,10 +8,10 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use raftkv_memory_budget::Charge;
+use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 
 use crate::command::{KeyRange, Query};
-use crate::state::{Chunk, Observer, SavedVersions};
+use crate::state::{Change, Chunk, Observer, SavedVersions};
 
 /// The open lists. No command reads them or waits for them.
 #[derive(Debug, Default)]
@@ -32,14 +32,17 @@ pub struct ListCursor {
     unread: KeyRange<'static>,
     keys_only: bool,
     saved: Result<SavedVersions, ListAborted>,
+    account: Account,
     charge: Charge,
 }
 
 /// Why a list cannot continue.
 #[derive(Debug, Clone, Copy)]
 pub enum ListAborted {
-    /// The client budget has no room for its saved versions.
-    OverBudget,
+    /// Its saved versions exceed what one response may take of the client budget.
+    TooLarge,
+    /// Other clients leave no room for its saved versions.
+    BudgetFull,
     /// A snapshot replaces the state, so the member will never see the changes in between.
     Snapshot,
 }
@@ -49,13 +52,15 @@ impl Lists {
     ///
     /// Returns `None` if a slow entry, whose effects readers do not see yet, has compacted that
     /// revision.
-    pub fn open(&self, query: &Query<'static>, revision: u64, charge: Charge) -> Option<Arc<Mutex<ListCursor>>> {
+    pub fn open(&self, query: &Query<'static>, revision: u64, account: Account) -> Option<Arc<Mutex<ListCursor>>> {
         let mut open = self.0.lock();
         if revision < open.oldest {
             return None;
         }
         let saved = Ok(SavedVersions::default());
-        let cursor = ListCursor { revision, unread: query.keys.clone(), keys_only: query.keys_only, saved, charge };
+        let charge = account.charge(0);
+        let cursor =
+            ListCursor { revision, unread: query.keys.clone(), keys_only: query.keys_only, saved, account, charge };
         let cursor = Arc::new(Mutex::new(cursor));
         open.cursors.retain(|cursor| cursor.strong_count() > 0);
         open.cursors.push(Arc::downgrade(&cursor));
@@ -74,13 +79,27 @@ impl Observer for Lists {
     fn on_dropped(&self, chunks: &[Arc<Chunk>], oldest: u64) {
         let mut open = self.0.lock();
         open.oldest = oldest;
-        for cursor in open.cursors.iter().filter_map(Weak::upgrade) {
-            let mut cursor = cursor.lock();
-            if let Err(why) = cursor.save(chunks) {
-                cursor.abort(why);
+        let cursors = Vec::from_iter(open.cursors.iter().filter_map(Weak::upgrade));
+        drop(open);
+        for cursor in cursors {
+            if let Err(why) = save_versions(&cursor, chunks) {
+                cursor.lock().abort(why);
             }
         }
     }
+}
+
+/// Saves what a list needs of the dropped chunks. They may have a million changes, so the list is
+/// locked for one change at a time.
+fn save_versions(cursor: &Mutex<ListCursor>, dropped: &[Arc<Chunk>]) -> Result<(), ListAborted> {
+    let revision = cursor.lock().revision;
+    for chunk in dropped.iter().filter(|chunk| chunk.last() > revision) {
+        let unread = cursor.lock().unread.clone();
+        for change in chunk.changes_of(&unread) {
+            cursor.lock().save(change)?;
+        }
+    }
+    Ok(())
 }
 
 impl ListCursor {
@@ -98,17 +117,22 @@ impl ListCursor {
         self.unread = unread;
     }
 
-    fn save(&mut self, dropped: &[Arc<Chunk>]) -> Result<(), ListAborted> {
-        let Ok(saved) = &mut self.saved else { return Ok(()) };
-        for chunk in dropped.iter().filter(|chunk| chunk.last() > self.revision) {
-            for change in chunk.changes_of(&self.unread) {
-                saved.save(change, self.revision, self.keys_only);
-                // The applier runs this, and must never wait for memory.
-                if !self.charge.try_grow(saved.size_bytes()) {
-                    return Err(ListAborted::OverBudget);
-                }
-            }
+    fn save(&mut self, change: Change<'_>) -> Result<(), ListAborted> {
+        let saved = self.saved.as_mut().map_err(|why| *why)?;
+        saved.save(change, self.revision, self.keys_only);
+
+        // The applier runs this, and can wait neither for memory nor for an evicted client to go.
+        let bytes = saved.size_bytes();
+        let added_bytes = bytes - self.charge.bytes();
+        let budget = self.account.budget();
+        let charged_bytes = budget.used_bytes().saturating_sub(budget.socket_bytes());
+        if bytes > budget.large_bytes_max() {
+            return Err(ListAborted::TooLarge);
         }
+        if bytes > SMALL_BYTES_MAX && charged_bytes + added_bytes > budget.bytes_max() {
+            return Err(ListAborted::BudgetFull);
+        }
+        self.charge.resize(bytes);
         Ok(())
     }
 

@@ -24,7 +24,8 @@ impl Service {
         let room_bytes = usable_bytes.saturating_sub(self.data_memory().total_bytes());
 
         self.log.read_stale(|store| {
-            let state = store.loaded()?;
+            // Like other writes, a deletion waits for a snapshot instead of failing.
+            let Ok(state) = store.loaded() else { return Ok(()) };
             let fitting_keys = room_bytes / state.deletion_bytes_per_key();
             if deleted_keys(state, command) <= fitting_keys.max(KEYS_MIN) {
                 return Ok(());

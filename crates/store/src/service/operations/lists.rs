@@ -38,7 +38,7 @@ impl Session<'_> {
         self.authorize_in(state, Requirement::Read(&query.keys))?;
         let revision = query.revision.unwrap_or(state.revision());
         state.check_revision(revision)?;
-        let Some(cursor) = store.lists.open(query, revision, self.account().charge(0)) else { return Ok(None) };
+        let Some(cursor) = store.lists.open(query, revision, self.account().clone()) else { return Ok(None) };
         Ok(Some(Parts {
             service: self.service.clone(),
             caller: self.caller.clone(),
@@ -92,7 +92,8 @@ impl Parts {
         // One part is small, but the whole list is not. So each part queues as a long read.
         let page = self.service.session(&self.caller).read_long(read).await?.value;
         page.map_err(|aborted| match aborted {
-            ListAborted::OverBudget => Error::OverBudget { max: self.caller.account.budget().large_bytes_max() },
+            ListAborted::BudgetFull => Error::NotApplied(Rejection::Busy),
+            ListAborted::TooLarge => Error::OverBudget { max: self.caller.account.budget().large_bytes_max() },
             ListAborted::Snapshot => Error::NotApplied(Rejection::Behind),
         })
     }

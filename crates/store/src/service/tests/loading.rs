@@ -81,7 +81,10 @@ async fn watcher_continues_after_the_snapshot() {
     unload(&member).await;
     assert!(watcher.read().unwrap().events.is_empty());
     assert_eq!(watcher.seen(), 2);
-    assert!(timeout(WAIT, watcher.changed()).await.is_err() && timeout(WAIT, watcher.wait_for_turn()).await.is_err());
+    assert!(timeout(WAIT, watcher.changed()).await.is_err());
+    let before = Instant::now();
+    timeout(WAIT, watcher.wait_for_turn()).await.expect("the front end regains control");
+    assert!(before.elapsed() > Duration::ZERO, "the front end does not spin");
 
     load(&member, &member_with(b"abc"));
     watcher.changed().await;

@@ -33,7 +33,7 @@ use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Handle;
 use raftkv_memory_budget::{Account, Charge};
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::pacer::Pacer;
 use super::{Caller, KeyRange};
@@ -56,6 +56,10 @@ const WATCHER_BYTES: usize = 1 << 10;
 const BACKLOG_DIVISOR: usize = 2;
 /// How often the changes that all watchers have read are released from the backlog.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause between two reads while the member loads a snapshot. It is short, because a front end
+/// must still send heartbeats, and end the watch if the member becomes unavailable.
+const LOADING_PAUSE: Duration = Duration::from_millis(100);
 
 /// A position in the sequence of all changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -542,18 +546,17 @@ impl Watcher {
         }
     }
 
-    /// Lets other clients go first if watchers have kept the thread busy, and waits while the member
+    /// Lets other clients go first if watchers have kept the thread busy, and pauses while the member
     /// loads a snapshot. Call it before each read.
     pub async fn wait_for_turn(&self) {
         self.watchers.pacer.wait().await;
-        self.until_loaded().await;
+        if self.was_loading {
+            timeout(LOADING_PAUSE, self.until_loaded()).await.ok();
+        }
     }
 
-    /// Waits for the snapshot that has kept the last read from advancing, if any.
+    /// Waits while the member loads a snapshot.
     async fn until_loaded(&self) {
-        if !self.was_loading {
-            return;
-        }
         let mut changes = self.log.watch_state();
         while self.log.read_stale(|store| store.loaded().is_err()) {
             if changes.changed().await.is_err() {
@@ -683,7 +686,9 @@ impl Watcher {
     /// This method is cancel safe.
     pub async fn changed(&mut self) {
         poll_fn(|cx| self.poll_changed(cx)).await;
-        self.until_loaded().await;
+        if self.was_loading {
+            self.until_loaded().await;
+        }
     }
 
     /// Like [`Watcher::changed`], for a task that serves many watchers.

@@ -216,7 +216,7 @@ async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
     if growth_bytes > room_bytes {
         return Err(CommandError::Failed(format!(
             "nothing was written; the keys need {}, but the store has room for {}. Delete other keys, or raise \
-             --quota-bytes",
+             the quota",
             ByteSize(growth_bytes),
             ByteSize(room_bytes)
         )));

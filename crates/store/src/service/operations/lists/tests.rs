@@ -95,14 +95,21 @@ async fn list_pays_only_for_its_unread_keys() {
 
 #[tokio::test]
 async fn list_above_the_budget_fails_and_frees_memory() {
-    let member = Member::start();
-    let caller = Caller { account: Budget::new(10 * VALUE_BYTES).open(), ..caller() };
-    write_ten(&member, b'a', 1);
-    let mut list = open(member.service.session(&caller), query()).await;
-    write_ten(&member, b'a', 2);
-    compact(&member);
-    assert_eq!((caller.account.bytes(), caller.account.is_evicted()), (0, false));
-    assert!(matches!(list.next().await, Some(Err(Error::OverBudget { .. }))));
+    let too_large = Error::OverBudget { max: 9 * VALUE_BYTES };
+    let busy = Error::NotApplied(Rejection::Busy);
+    for (budget_values, other_values, error) in [(12, 0, Some(too_large)), (40, 35, Some(busy)), (40, 22, None)] {
+        let member = Member::start();
+        let budget = Budget::new(budget_values * VALUE_BYTES);
+        let others = budget.open().charge(other_values * VALUE_BYTES);
+        let caller = Caller { account: budget.open(), ..caller() };
+        write_ten(&member, b'a', 1);
+        let mut list = open(member.service.session(&caller), query()).await;
+        write_ten(&member, b'a', 2);
+        compact(&member);
+        assert_eq!((caller.account.bytes() == 0, budget.evictions()), (error.is_some(), 0));
+        drop(others);
+        assert_eq!(list.next().await.unwrap().err(), error);
+    }
 }
 
 /// The applier has dropped revision 2 from its copy of the state, while readers still see revision 1.

@@ -1,7 +1,8 @@
 //! Decodes a snapshot.
 //!
 //! The reader bounds every length before using it, and verifies the checksum and the content hash.
-//! The same code checks a received snapshot, and then keeps none of the data.
+//! The same code checks a received snapshot, and then keeps only the users, the IDs of leases, and
+//! the names of the keys in two chunks of the history.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
