@@ -30,7 +30,7 @@ pub struct DataMemory {
     /// The keys, values, leases, and results that are stored for retries.
     pub store_bytes: u64,
     /// The changes that are kept for watchers and historical reads. A value that they share
-    /// with the store counts for both, as it does after a restart.
+    /// with the store counts for both.
     pub history_bytes: u64,
     /// The log entries in memory, and the changes that wait for the backup archive.
     pub log_bytes: u64,

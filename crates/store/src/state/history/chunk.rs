@@ -246,15 +246,14 @@ impl Chunk {
     /// Finds the change of `key` at this revision, and returns the index of one of its versions in
     /// `large`. Returns `None` if that version is not shared.
     pub(super) fn large_index(&self, revision: u64, key: &[u8], side: Side) -> Option<usize> {
-        let change = self.find(revision, key)?;
-        let version = match side {
-            Side::Before => change.before,
-            Side::After => change.after,
-        };
-        let Version::Shared(value) = version else { return None };
-        // `value` points into `large`.
+        let Version::Shared(value) = self.find(revision, key)?.version(side) else { return None };
+        Some(self.index_of(value))
+    }
+
+    /// Returns the index of a value that is an element of `large`.
+    pub(super) fn index_of(&self, value: &Value) -> usize {
         let offset_bytes = std::ptr::from_ref(value).addr() - self.large.as_ptr().addr();
-        Some(offset_bytes / size_of::<Value>())
+        offset_bytes / size_of::<Value>()
     }
 
     /// Returns the `nth` change, and the bytes after it.

@@ -27,7 +27,7 @@ pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};
 use super::cost::WorkLimit;
 use super::map::relocation::Defragment;
-use super::map::tree::{Seek, Tree};
+use super::map::tree::{Count, Seek, Tree};
 use super::map::value::{KeyValue, Revisions, Value, unpack};
 use super::result::ApplyError;
 use crate::command::KeyRange;
@@ -59,6 +59,15 @@ pub struct Change<'a> {
     pub before: Version<'a>,
     /// The key after the change.
     pub after: Version<'a>,
+}
+
+impl<'a> Change<'a> {
+    fn version(&self, side: Side) -> Version<'a> {
+        match side {
+            Side::Before => self.before,
+            Side::After => self.after,
+        }
+    }
 }
 
 /// Selects one of the two versions of a change.
@@ -314,6 +323,34 @@ impl History {
             self.append(chunk);
         }
         is_valid
+    }
+
+    /// Makes the newest chunk share its large values with `keys` and with earlier changes.
+    ///
+    /// A snapshot repeats each shared value. Without this step, a loaded state would need more memory
+    /// than the original one.
+    pub(super) fn share_values(&mut self, keys: &Tree<Value, Count>) {
+        for nth in 0..self.last_chunk().len() {
+            for side in [Side::Before, Side::After] {
+                if let Some((index, original)) = self.find_original(nth, side, keys) {
+                    self.last_chunk().large[index] = original;
+                }
+            }
+        }
+    }
+
+    /// Finds another copy of a large value in the newest chunk. Returns the value's index in that
+    /// chunk, and the other copy.
+    fn find_original(&self, nth: usize, side: Side, keys: &Tree<Value, Count>) -> Option<(usize, Value)> {
+        let chunk = self.newest.as_ref().filter(|chunk| !chunk.large.is_empty())?;
+        let change = chunk.nth(nth);
+        let Version::Shared(value) = change.version(side) else { return None };
+        let original = match side {
+            Side::Before => self.find(change.previous, change.key)?.after,
+            Side::After => Version::Shared(keys.get(change.key)?),
+        };
+        let Version::Shared(original) = original else { return None };
+        (original == value).then(|| (chunk.index_of(value), original.clone()))
     }
 }
 

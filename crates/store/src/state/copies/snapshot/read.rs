@@ -205,7 +205,9 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mo
         if !state.history.push(chunk, state.revision) {
             return Err(CORRUPT_HISTORY);
         }
-        if mode == Mode::Discard {
+        if mode == Mode::Load {
+            state.history.share_values(&state.keys);
+        } else {
             // The newest chunk stays, because the next one must follow it.
             state.history.drop_oldest(|_| true);
         }

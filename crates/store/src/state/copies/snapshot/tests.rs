@@ -121,6 +121,16 @@ fn check_rejects_exactly_what_loading_rejects() {
     }
 }
 
+/// The key `large` has two versions, in one chunk or in two.
+#[test]
+fn loaded_history_shares_its_values() {
+    for large_bytes in [1000, 100_000] {
+        let loaded = read_snapshot(&encode(&state(large_bytes))[..]).unwrap();
+        let values = loaded.chunks_from(0).flat_map(|chunk| &chunk.large);
+        assert_eq!(Vec::from_iter(values.map(|value| value.owners())), [2; 3]);
+    }
+}
+
 #[test]
 fn copy_does_not_change_under_later_writes() {
     let mut state = state(10_000);
