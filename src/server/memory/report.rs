@@ -39,8 +39,11 @@ fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<Proble
         return None;
     }
     let [initial, limit, quota] = [initial_bytes, limit_bytes, safe_quota_bytes(limit_bytes)].map(format_bytes);
-    let cause = format!("the memory limit of member {id} has fallen from {initial} to {limit} since its start");
-    let action = format!("raise the limit again, or restart that member once the store is below {quota}");
+    let cause = format!(
+        "the memory limit of member {id} has fallen from {initial} to {limit}, which is enough for {quota} of data"
+    );
+    // Only this member rejects a deletion that its memory cannot hold.
+    let action = format!("raise the limit again, and until then send large deletions only to member {id}");
     Some(Problem::new(ProblemKind::MemoryTooSmall, Some(id), cause, action))
 }
 
@@ -88,7 +91,8 @@ mod tests {
     fn only_a_lowered_limit_is_a_problem() {
         let [lowered, same, raised] = [256, 1024, 2048].map(|limit| lowered_limit(2, 1024 * MIB, limit * MIB));
         let Problem { cause, action, .. } = lowered.unwrap();
-        assert!(cause.contains("member 2 has fallen from 1GiB to 256MiB") && action.ends_with("below 64MiB"));
+        assert!(cause.contains("member 2 has fallen from 1GiB to 256MiB, which is enough for 64MiB"), "{cause}");
+        assert!(action.starts_with("raise the limit"));
         assert_eq!((same, raised), (None, None));
     }
 

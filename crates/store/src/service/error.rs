@@ -103,7 +103,6 @@ impl Error {
         match self {
             Error::Unknown => Outcome::Unknown,
             Error::StoreFull
-            | Error::DeletionTooLarge { .. }
             | Error::BackupRuns
             | Error::TooManyLogins
             | Error::NotApplied(_)
@@ -113,6 +112,7 @@ impl Error {
             | Error::ValueTooLarge { .. }
             | Error::TxnTooLarge
             | Error::OverBudget { .. }
+            | Error::DeletionTooLarge { .. }
             | Error::AnotherCluster
             | Error::BeforeHistory(_)
             | Error::FutureTime { .. }

@@ -243,9 +243,10 @@ fn status(error: store::Error) -> StatusCode {
         | store::Error::InvalidPassword => StatusCode::BAD_REQUEST,
         store::Error::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
         store::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
-        store::Error::ValueTooLarge { .. } | store::Error::TxnTooLarge | store::Error::OverBudget { .. } => {
-            StatusCode::PAYLOAD_TOO_LARGE
-        }
+        store::Error::ValueTooLarge { .. }
+        | store::Error::TxnTooLarge
+        | store::Error::OverBudget { .. }
+        | store::Error::DeletionTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         store::Error::AnotherCluster | store::Error::BeforeHistory(_) => StatusCode::GONE,
         store::Error::FutureTime { .. } => StatusCode::BAD_REQUEST,
         store::Error::Apply(rejection) => match rejection {
@@ -280,9 +281,9 @@ fn status(error: store::Error) -> StatusCode {
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
-        store::Error::NotApplied(Rejection::DiskFull { .. })
-        | store::Error::StoreFull
-        | store::Error::DeletionTooLarge { .. } => StatusCode::INSUFFICIENT_STORAGE,
+        store::Error::NotApplied(Rejection::DiskFull { .. }) | store::Error::StoreFull => {
+            StatusCode::INSUFFICIENT_STORAGE
+        }
         store::Error::NotApplied(_) | store::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
         store::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
     }
