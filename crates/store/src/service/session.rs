@@ -292,6 +292,7 @@ mod tests {
             }
         };
         tokio::select! {
+            biased;
             _ = join_all([(); 8].map(|()| keep_reading())) => {}
             () = defragment => {}
         }
