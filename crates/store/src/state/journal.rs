@@ -10,7 +10,6 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::mem;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
@@ -22,7 +21,7 @@ use super::leases::Lease;
 use crate::command::{self, AuthChange, JournalPosition};
 
 /// The open block is sealed at this size. That bounds what a write must copy while a clone of the
-/// state shares the block.
+/// state shares the block. Sealed blocks have exactly this size, so they do not fragment the memory.
 const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 
 /// One step from a state to the next. Archive files contain these, so variants are only appended.
@@ -149,19 +148,28 @@ impl Journal {
         let room_bytes = self.bytes_max - self.size_bytes();
         let open = Arc::make_mut(&mut self.open);
         let before = open.len();
+        // A snapshot may have brought a larger open block.
+        let block_bytes = BLOCK_BYTES.get().max(before);
+        let mut full_blocks = Vec::new();
+        let mut added_bytes = 0;
         for record in records {
+            let start = open.len();
             command::append_compact(open, &record);
-            if (open.len() - before) as u64 > room_bytes {
-                open.truncate(before);
-                open.shrink_to_fit();
+            added_bytes += (open.len() - start) as u64;
+            if added_bytes > room_bytes {
+                // The earlier records are at the start of the first block.
+                *open = full_blocks.first().map_or(&open[..], |first: &Bytes| first)[..before].to_vec();
                 self.bytes_max = 0;
                 return;
             }
+            if open.len() >= block_bytes {
+                full_blocks.extend(open.chunks_exact(block_bytes).map(Bytes::copy_from_slice));
+                open.drain(..open.len() - open.len() % block_bytes);
+            }
         }
-        self.end = JournalPosition { offset: self.end.offset + (open.len() - before) as u64, ..position };
-        if open.len() >= BLOCK_BYTES.get() {
-            let full = mem::take(open).into_boxed_slice();
-            Arc::make_mut(&mut self.sealed).push_back(full.into());
+        self.end = JournalPosition { offset: self.end.offset + added_bytes, ..position };
+        if !full_blocks.is_empty() {
+            Arc::make_mut(&mut self.sealed).extend(full_blocks);
         }
     }
 
@@ -232,6 +240,19 @@ mod tests {
         }
         assert!(!is_valid(&Journal { start: ends[0], ..whole.clone() }));
         assert!(!is_valid(&Journal { bytes_max: 1, ..whole }));
+    }
+
+    #[test]
+    fn large_command_fills_equal_blocks_or_none() {
+        let mut journal = Journal { bytes_max: 4 * BLOCK_BYTES.normal as u64, ..Journal::default() };
+        let records = || (0..10).map(|_| Record::Key { key: b"k", packed: Some(VALUE) });
+        journal.append(records(), JournalPosition::default());
+        assert_eq!(Vec::from_iter(journal.sealed.iter().map(Bytes::len)), [BLOCK_BYTES.normal; 3]);
+
+        let before = content(&journal);
+        journal.bytes_max += BLOCK_BYTES.normal as u64;
+        journal.append(records(), JournalPosition::default());
+        assert!(!journal.is_recording() && is_valid(&journal) && content(&journal) == before);
     }
 
     #[test]

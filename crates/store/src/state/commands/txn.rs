@@ -8,6 +8,7 @@
 //! starts at block 0. `Op::Txn` and `Op::Step` run a later block: the conditions of a `Txn` see the
 //! state before the transaction, and those of a `Step` also see the operations so far.
 
+use std::collections::VecDeque;
 use std::mem;
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
@@ -370,9 +371,14 @@ impl<'s> Draft<'s> {
         // A deletion of a million keys is in key order already, and needs no further memory.
         if changes.is_sorted_by(|one, next| one.key < next.key) {
             let mut lookup = AscendingLookup::default();
-            for DraftChange { key, before } in changes {
+            let mut changes = VecDeque::from(changes);
+            while let Some(DraftChange { key, before }) = changes.pop_front() {
                 let after = lookup.find(&self.state.keys, &key);
                 self.record(&key, before.as_ref(), after.as_ref());
+                // The draft shrinks while the history grows, which lowers the peak of the memory.
+                if changes.len() > SHARED_CHUNK_CHANGES_MAX.get() && changes.len() < changes.capacity() / 2 {
+                    changes.shrink_to_fit();
+                }
             }
         } else {
             self.record_unsorted(changes);

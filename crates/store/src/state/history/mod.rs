@@ -26,7 +26,7 @@ use raftkv_base::rare_paths::ReplicatedThreshold;
 pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};
 use super::cost::WorkLimit;
-use super::map::relocation::Defragment;
+use super::map::relocation::{Defragment, MOVED_BYTES_MAX};
 use super::map::tree::{Count, Seek, Tree};
 use super::map::value::{KeyValue, Revisions, Value, unpack};
 use super::result::ApplyError;
@@ -149,7 +149,12 @@ impl History {
     }
 
     fn append(&mut self, chunk: Chunk) {
-        if let Some(full) = self.newest.replace(Arc::new(chunk)) {
+        if let Some(mut full) = self.newest.replace(Arc::new(chunk)) {
+            // A large transaction can leave the buffer half empty. A clone has the exact size.
+            let unused_bytes = full.bytes.capacity() - full.bytes.len();
+            if unused_bytes > CHUNK_BYTES.get() / 4 && full.bytes.len() <= MOVED_BYTES_MAX {
+                full = Arc::new(Chunk::clone(&full));
+            }
             self.older.insert(full.last().to_be_bytes()[..].into(), full);
         }
     }
