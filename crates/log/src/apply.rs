@@ -162,8 +162,8 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Replaces the state with a snapshot. Readers see the new state only after the whole snapshot is
-    /// read. This blocks on the disk.
+    /// Replaces the state with a snapshot. Readers see the new state only after the whole snapshot
+    /// is read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
         let failed = |source| ApplyStopped::Restore { index, source };
         let seen = SeenRequests::read(data).map_err(|error| failed(error.into()))?;

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use super::measurement::Measurement;
 
-/// Reports each measurement to the service, until the measurements end. `initial_bytes` is the limit
-/// from which the member has derived its shares.
+/// Reports each measurement to the service, until the measurements end. `initial_bytes` is the
+/// limit from which the member has derived its shares.
 pub async fn run(
     service: Service,
     initial_bytes: u64,

@@ -32,7 +32,8 @@ fn full_store_stays_within_256_mib() {
     assert!(keys * value.len() > 60 << 20, "only {keys} values fit");
     cluster.must_agree();
 
-    // The follower misses a whole new store, for which the deletion makes room without a compaction.
+    // The follower misses a whole new store, for which the deletion makes room without a
+    // compaction.
     assert_eq!(cluster.nodes[follower].stop(), Some(0));
     assert_eq!(send("DELETE", "/v1/kv?all=true", "").status, 200);
     assert_eq!(fill(&cluster), keys);

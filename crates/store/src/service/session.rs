@@ -143,8 +143,8 @@ impl<'a> Session<'a> {
         self.read_store(|store| Ok(read(Guarded { state: store.loaded()?, session: *self })?))
     }
 
-    /// Runs `read` under the store's lock, and adds the store's position to its result. It checks no
-    /// permission.
+    /// Runs `read` under the store's lock, and adds the store's position to its result. It checks
+    /// no permission.
     pub(super) fn read_store<T>(&self, read: impl FnOnce(&Store) -> Result<T, Error>) -> super::Result<T> {
         self.service
             .log

@@ -21,7 +21,8 @@ use super::leases::Lease;
 use crate::command::{self, AuthChange, JournalPosition};
 
 /// The open block is sealed at this size. That bounds what a write must copy while a clone of the
-/// state shares the block. Sealed blocks have exactly this size, so they do not fragment the memory.
+/// state shares the block. Sealed blocks have exactly this size, so they do not fragment the
+/// memory.
 const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 
 /// One step from a state to the next. Archive files contain these, so variants are only appended.

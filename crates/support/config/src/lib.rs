@@ -222,8 +222,8 @@ pub struct Config {
     /// Reject writes while keys and values use more memory than this [default: a third of the
     /// memory above 64MiB]
     ///
-    /// The largest value among the voters applies, so a lower one takes effect once all have it. The
-    /// smallest voter's default is the upper limit: for a larger quota, add memory.
+    /// The largest value among the voters applies, so a lower one takes effect once all have it.
+    /// The smallest voter's default is the upper limit: for a larger quota, add memory.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::QUOTA_BYTES), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 

@@ -14,7 +14,8 @@ use crate::state::State;
 const KEYS_MIN: u64 = 500;
 
 impl Service {
-    /// Fails with [`Error::DeletionTooLarge`] if the ranges that a command deletes have too many keys.
+    /// Fails with [`Error::DeletionTooLarge`] if the ranges that a command deletes have too many
+    /// keys.
     pub(crate) fn check_deletion(&self, command: &Command<'_>) -> Result<(), Error> {
         if command.blocks().iter().flat_map(Block::ops).all(|op| deleted_range(op).is_none()) {
             return Ok(());

@@ -63,8 +63,8 @@ pub struct Parts {
 impl Parts {
     /// Returns the next part, or `None` after the last one. Only the first part has the count.
     ///
-    /// Fails if the caller has lost its access, if the member has received a snapshot, or if so many
-    /// unread keys have changed that their old versions exceed the client budget.
+    /// Fails if the caller has lost its access, if the member has received a snapshot, or if the
+    /// old versions of its unread keys exceed the client budget.
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
         let page = self.read(Query { limit: rest.limit.min(PART_KEYS_MAX.get()), ..rest.clone() }).await;

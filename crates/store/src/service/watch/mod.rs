@@ -546,8 +546,8 @@ impl Watcher {
         }
     }
 
-    /// Lets other clients go first if watchers have kept the thread busy, and pauses while the member
-    /// loads a snapshot. Call it before each read.
+    /// Lets other clients go first if watchers have kept the thread busy, and pauses while the
+    /// member loads a snapshot. Call it before each read.
     pub async fn wait_for_turn(&self) {
         self.watchers.pacer.wait().await;
         if self.was_loading {

@@ -332,8 +332,8 @@ impl History {
 
     /// Makes the newest chunk share its large values with `keys` and with earlier changes.
     ///
-    /// A snapshot repeats each shared value. Without this step, a loaded state would need more memory
-    /// than the original one.
+    /// A snapshot repeats each shared value. Without this step, a loaded state would need more
+    /// memory than the original one.
     pub(super) fn share_values(&mut self, keys: &Tree<Value, Count>) {
         for nth in 0..self.last_chunk().len() {
             for side in [Side::Before, Side::After] {

@@ -1,7 +1,7 @@
 //! Reads a list at a revision that the history may no longer have.
 //!
-//! For example, a list reads at revision 5. Then `b` is overwritten at revision 6, `c` is created at
-//! revision 7, and the history drops both changes. The list can still return the right keys:
+//! For example, a list reads at revision 5. Then `b` is overwritten at revision 6, `c` is created
+//! at revision 7, and the history drops both changes. The list can still return the right keys:
 //!
 //! | Key | In the store | The list returns |
 //! |---|---|---|

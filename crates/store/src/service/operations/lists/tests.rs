@@ -112,7 +112,8 @@ async fn list_above_the_budget_fails_and_frees_memory() {
     }
 }
 
-/// The applier has dropped revision 2 from its copy of the state, while readers still see revision 1.
+/// The applier has dropped revision 2 from its copy of the state, while readers still see revision
+/// 1.
 #[tokio::test]
 async fn list_waits_for_slow_entry_that_compacts_it() {
     let member = Member::start();

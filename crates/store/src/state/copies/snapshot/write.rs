@@ -219,8 +219,8 @@ impl Writer<'_> {
         Ok(output)
     }
 
-    /// Encodes a list of any length. `encode` gets the number of items that are done, and returns how
-    /// many it has added, or 0 at the end.
+    /// Encodes a list of any length. `encode` gets the number of items that are done, and returns
+    /// how many it has added, or 0 at the end.
     fn encode_list(&mut self, mut encode: impl FnMut(&State, usize, &mut Block) -> usize) -> io::Result<()> {
         let mut done = 0;
         loop {
