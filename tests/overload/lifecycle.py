@@ -19,8 +19,8 @@ from .workload import Download, Outage, Target
 
 # How long overwrites continue for a catch-up or a scheduled backup that does not finish.
 OVERWRITE_SECONDS_MAX = 6
-# More than a leader can write into the sockets of a suspended follower.
-IN_FLIGHT_BYTES = 12 * MIB
+# More than a leader can queue for a suspended follower, in its outbox and in the sockets.
+IN_FLIGHT_BYTES = 48 * MIB
 
 LAST_BACKUP = "raftkv_backup_last_success_timestamp_seconds"
 APPLIED = "raftkv_raft_applied_index"
@@ -102,7 +102,10 @@ class Lifecycle:
             follower.shut_down(step.outage.value)
 
         # This exceeds the log's share of the leader's memory.
-        self.dataset.grow_log((self.memory_bytes + 256 * MIB) // 16 + IN_FLIGHT_BYTES)
+        missed_bytes = (self.memory_bytes + 256 * MIB) // 16 + 12 * MIB
+        if step.outage == Outage.SUSPENSION:
+            missed_bytes += IN_FLIGHT_BYTES
+        self.dataset.grow_log(missed_bytes)
         with self.dataset.overwriting(keys) as writer:
             index = self.leader.metric(APPLIED)
             if step.outage == Outage.SUSPENSION:
