@@ -21,6 +21,7 @@ from .workload import Download, Outage, Target
 OVERWRITE_SECONDS_MAX = 6
 # More than a leader can queue for a suspended follower, in its outbox and in the sockets.
 IN_FLIGHT_BYTES = 48 * MIB
+LOG_STEP_BYTES = 16 * MIB
 
 LAST_BACKUP = "raftkv_backup_last_success_timestamp_seconds"
 APPLIED = "raftkv_raft_applied_index"
@@ -137,7 +138,12 @@ class Lifecycle:
 
         # A snapshot is due after four times the size of the last one, which is half of the memory.
         with self.dataset.overwriting(keys) as writer:
-            writer.continue_until(lambda: is_done() or writer.progress > 3 * self.memory_bytes)
+            # Tiny values alone would take minutes to write that much log.
+            for _ in range(3 * self.memory_bytes // LOG_STEP_BYTES):
+                self.dataset.grow_log(LOG_STEP_BYTES)
+                writer.check()
+                if is_done():
+                    break
             self.run.counts["snapshots that outlasted the overwrites"] += not is_done()
         wait_for(is_done, "a snapshot")
 

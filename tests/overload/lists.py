@@ -16,6 +16,10 @@ from support.members import Failed
 from .background import Background
 from .honest import Compacted, Http
 
+# A faster list is paced as if it had taken this long.
+LIST_SECONDS_MIN = 0.1
+PAUSE_SECONDS_MAX = 10
+
 PAGE_KEYS = 5000
 # A sorted range is not streamed, so it must fit in one response.
 SORTED_KEYS = 1000
@@ -27,8 +31,8 @@ def listing(dataset, counts):
     """Runs all readers during a `with` block, which must leave keys in the store."""
     with contextlib.ExitStack() as stack:
         readers = []
-        for name, (read, interval_seconds) in READERS.items():
-            work = repeat(read, interval_seconds, dataset, counts)
+        for name, (read, spacing) in READERS.items():
+            work = repeat(read, spacing, dataset, counts)
             readers.append(stack.enter_context(Background(name, work)))
         yield
         for reader in readers:
@@ -36,11 +40,11 @@ def listing(dataset, counts):
     counts["lists"] += sum(reader.progress for reader in readers)
 
 
-def repeat(read, interval_seconds, dataset, counts):
+def repeat(read, spacing, dataset, counts):
     """Yields 1 for each complete list that has keys, and 0 for the others."""
     with dataset.open(Http) as http:
         while True:
-            next_list = time.monotonic() + interval_seconds
+            began = time.monotonic()
             try:
                 yield int(bool(dataset.retry(read, http, dataset)))
             except Compacted:
@@ -49,7 +53,8 @@ def repeat(read, interval_seconds, dataset, counts):
                     raise
                 counts["paged lists that outlasted the history"] += 1
                 yield 0
-            time.sleep(max(0, next_list - time.monotonic()))
+            seconds = time.monotonic() - began
+            time.sleep(min(spacing * max(seconds, LIST_SECONDS_MIN) - seconds, PAUSE_SECONDS_MAX))
 
 
 def etcd_range(http, **options):
@@ -125,12 +130,12 @@ def check_count(keys, count):
         raise Failed(f"got {len(keys):,} keys instead of {count:,}")
 
 
-# Each reader has a minimum interval in seconds, which leaves CPU time for the writer. The lists of
-# the first two overlap if the store has many keys.
+# The number is a reader's interval, as a multiple of the time that its list takes. That leaves CPU
+# time for the writer. The lists of the first two overlap if the store has many keys.
 READERS = {
-    "the etcd range": (read_range, 0.1),
-    "the NDJSON list of keys": (read_names, 0.1),
-    "the NDJSON list of values": (read_values, 1),
-    "the sorted etcd range": (read_sorted, 0.5),
-    "the paged list": (read_pages, 1),
+    "the etcd range": (read_range, 1),
+    "the NDJSON list of keys": (read_names, 1),
+    "the NDJSON list of values": (read_values, 10),
+    "the sorted etcd range": (read_sorted, 5),
+    "the paged list": (read_pages, 10),
 }
