@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_store::state::State;
+use raftkv_store::state::{State, read_snapshot, write_snapshot};
 use raftkv_store::{JournalChange, JournalPosition, Moment, Service};
 use tokio::time::{sleep, timeout};
 
@@ -67,12 +67,21 @@ impl Archive {
             // The journal has just started. If it has stopped again, no backup fits its end.
             None => {
                 if journal.is_recording() {
-                    self.states.insert(id(journal.end()), state.for_backup());
+                    self.states.insert(id(journal.end()), back_up(&state));
                 }
                 JournalChange::Release(journal.end())
             }
         };
+        drop(state);
         // If this fails, the next leader uploads the same records again.
         service.backup_source().replicate(term, "", change).await.ok();
     }
+}
+
+/// Returns the content of a backup file. Unlike a clone, it does not count as a reader of the
+/// member's state, for which a snapshot would wait.
+fn back_up(state: &State) -> State {
+    let mut file = Vec::new();
+    write_snapshot(&state.for_backup(), &mut file).expect("the state is sound");
+    read_snapshot(&file[..]).expect("the file is new")
 }
