@@ -241,13 +241,16 @@ async fn read_parts(
     consistency: Consistency,
 ) -> Result<u64, Error> {
     let Revisioned { header, value: mut parts } = service.session(&caller()).parts(query.clone(), consistency).await?;
+    // Sometimes the keys change, and the history drops the list's revision, before the client reads.
+    if header.index.is_multiple_of(8) {
+        transact(world, service, (header.index / 8) as u8, None).await.ok();
+        service.session(&caller()).compact(service.position().revision, None).await.ok();
+    }
     let mut whole = Page::default();
     while let Some(part) = parts.next().await {
+        let is_compacted = matches!(part, Err(Error::Apply(ApplyError::Compacted { .. })));
+        lock(world).oracle.expect(!is_compacted, || "a compaction has interrupted a list".to_owned());
         append(&mut whole, part?);
-        // A slow client lets the history drop the revision of its list.
-        if header.index.is_multiple_of(4) {
-            sleep(Duration::from_millis(50)).await;
-        }
     }
     lock(world).oracle.listed(&query, query.revision.unwrap_or(header.revision), &whole);
     Ok(header.index)
