@@ -224,9 +224,17 @@ fn recover_refuses_while_newer_data_is_reachable() {
     let args = ["recover", "--yes", "--data-dir", text(&dir)];
     let (code, _, why) = run(&args);
     assert!(code == Some(1) && why.contains("still has a quorum"), "{why}");
+
+    // A leader appends entries of its own, even without a quorum. So member 2 leads and stops last,
+    // which keeps its log at least as new as that of member 1.
     cluster.nodes[0].put_with_retries("newer", "write");
+    must_run(&["leader", "transfer", "2", "--endpoints", &cluster.nodes[1].endpoint()]);
+    cluster.must_agree();
+    cluster.nodes[0].kill();
+    wait_for("the quorum is lost", || (cluster.nodes[1].status()?["leader"] == 0).then_some(()));
     cluster.nodes[1].kill();
-    wait_for("the quorum is lost", || (cluster.nodes[0].status()?["leader"] == 0).then_some(()));
+    cluster.nodes[0].start();
+    wait_for("member 1 runs", || cluster.nodes[0].status());
     let (code, _, why) = run(&args);
     assert!(code == Some(1) && why.contains("member 1 is running, and has a newer log"), "{why}");
     must_run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[1].dir)]);
