@@ -64,13 +64,14 @@ pub use self::reading::{fetch, inspect, restore};
 pub use self::storage::bucket::Bucket;
 pub use self::storage::location::{Location, S3Url};
 pub use self::storage::partial_file::PartialFile;
+pub use self::storage::retry::Retries;
 pub use self::storage::target::Target;
 pub use self::writing::metrics::Metrics;
 pub use self::writing::policy::Policy;
 pub use self::writing::schedule::{Schedule, VerifyInterval, run_without_schedule};
 pub use self::writing::status::{BackupStatus, Record};
 
-/// While a file or an object with this suffix exists, the backup of that name is unfinished.
+/// In a directory, a file has this suffix until it is complete and verified.
 const PARTIAL: &str = ".partial";
 
 /// A backup that `etcdctl snapshot save` has downloaded ends in padding and a hash. Readers skip

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
@@ -39,6 +39,10 @@ struct Faults {
     corrupts: AtomicBool,
     /// Requests to delete an object break the connection.
     refuses_deletes: AtomicBool,
+    /// This many further requests get 503.
+    throttled_requests: AtomicU32,
+    /// Each connection breaks after 6 MiB in one direction.
+    breaks: AtomicBool,
 }
 
 impl S3 {
@@ -148,6 +152,7 @@ fn proxy(to: u16, faults: Arc<Faults>) -> u16 {
 
 fn forward(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, is_response: bool) -> io::Result<u64> {
     let mut buffer = vec![0; 64 << 10];
+    let mut forwarded_bytes = 0;
     loop {
         let length @ 1.. = from.read(&mut buffer)? else { return Ok(0) };
         let start = &mut buffer[..length.min(2048)];
@@ -156,6 +161,19 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, is_respons
             return io::copy(&mut from, &mut io::sink());
         }
         if find(b"DELETE /").or(find(b"?delete")).is_some() && faults.refuses_deletes.load(Relaxed) {
+            return Ok(0);
+        }
+        // Amazon's S3 has this rule for a bucket with Object Lock.
+        if find(b"PUT /") == Some(0) && find(b"x-amz-checksum-").or(find(b"x-amz-copy-source")).is_none() {
+            return from.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").map(|()| 0);
+        }
+        if !is_response && faults.throttled_requests.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
+        {
+            from.write_all(b"HTTP/1.1 503 Slow Down\r\ncontent-length: 0\r\n\r\n")?;
+            continue;
+        }
+        forwarded_bytes += length;
+        if forwarded_bytes > 6 << 20 && faults.breaks.load(Relaxed) {
             return Ok(0);
         }
         if let Some(at) = find(b"raftkvS\n").filter(|_| is_response && faults.corrupts.load(Relaxed)) {
@@ -292,39 +310,54 @@ fn interval_gets_its_backup_despite_faults() {
     s3.faults.corrupts.store(true, Relaxed);
     s3.schedule(&mut cluster, &["--backup-interval=30days"]);
 
-    // The leader serves clients while its upload hangs, and then it dies.
+    // The leader serves clients while its upload hangs, and aborts it when it is replaced.
     wait_for("a hung upload", || (!s3.faults.hangs.load(Relaxed)).then_some(()));
     let (leader, follower) = (cluster.leader(), cluster.follower());
     cluster.nodes[leader].must_put("during", "the upload");
     assert_eq!(s3.list("?uploads=").len(), 1);
-    cluster.nodes[leader].kill();
+    let successor = cluster.nodes[follower].id.to_string();
+    must_run(&["leader", "transfer", &successor, "--endpoints", &cluster.nodes[leader].endpoint()]);
 
     // Its successor reads back something else than it wrote.
     let follower = &cluster.nodes[follower];
     wait_status(follower, "error", |error| error["message"].as_str().is_some_and(|why| why.contains("cannot verify")));
     assert_eq!(follower.status().unwrap()["backup"]["last"], Value::Null);
     let (is_found, printed) = s3.run(&["inspect", URL], &[]);
-    assert!(!is_found && !printed.contains("starting from"), "{printed}");
+    assert!(!is_found, "{printed}");
 
     s3.faults.corrupts.store(false, Relaxed);
     let last = wait_backup(follower);
     let backups = Vec::from_iter(s3.list("").into_iter().filter(|url| !url.ends_with(".archive")));
-    assert_eq!((backups, s3.list("?uploads=")), (vec![last["url"].as_str().unwrap().to_owned()], vec![]));
+    assert_eq!(backups, [last["url"].as_str().unwrap()]);
+    wait_for("the end of all uploads", || s3.list("?uploads=").is_empty().then_some(()));
     let (is_intact, printed) = s3.run(&["inspect", URL], &[]);
     assert!(is_intact && printed.contains("intact: 12 keys"), "{printed}");
 }
 
 #[test]
-fn refused_deletes_do_not_fill_the_bucket() {
+fn backup_needs_no_deletion() {
     let Some(s3) = S3::start() else { return };
     let mut cluster = Cluster::start(1);
     s3.faults.refuses_deletes.store(true, Relaxed);
     s3.schedule(&mut cluster, &["--backup-interval=30days"]);
-    cluster.nodes[0].wait_logged("scheduled backup failed", 2);
-    assert_eq!(s3.list("").len(), 2, "one backup and its marker");
-    s3.faults.refuses_deletes.store(false, Relaxed);
     let last = wait_backup(&cluster.nodes[0]);
     assert_eq!(s3.list(""), [last["url"].as_str().unwrap()]);
+}
+
+/// No connection lasts for the whole backup.
+#[test]
+fn transfers_outlast_broken_links_and_throttling() {
+    let Some(s3) = S3::start() else { return };
+    let mut cluster = Cluster::start(1);
+    (0..13).for_each(|key| cluster.nodes[0].must_put(&format!("key-{key}"), vec![key; 1 << 20]));
+    s3.faults.breaks.store(true, Relaxed);
+    s3.schedule(&mut cluster, &["--backup-interval=30days"]);
+    wait_backup(&cluster.nodes[0]);
+    cluster.nodes[0].wipe();
+
+    s3.faults.throttled_requests.store(5, Relaxed);
+    let (is_restored, printed) = s3.run(&["restore", URL, "--data-dir", text(&cluster.nodes[0].dir)], &[]);
+    assert!(is_restored && printed.contains("retrying") && printed.contains("13 keys"), "{printed}");
 }
 
 #[test]

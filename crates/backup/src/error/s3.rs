@@ -1,5 +1,10 @@
 //! Why a request to S3 failed, and what to do about it.
 
+const TRANSIENT_STATUSES: [&str; 6] = ["408", "429", "500", "502", "503", "504"];
+
+/// S3 also sends these codes with the status 200 or 400.
+const TRANSIENT_CODES: [&str; 4] = ["InternalError", "SlowDown", "RequestTimeout", "IncompleteBody"];
+
 /// Why a request to S3 failed.
 ///
 /// It never quotes a response body: S3 repeats the access key ID and the session token there.
@@ -18,8 +23,11 @@ pub enum S3Error {
     NoCredentials,
     #[error("{}{cause}; install ca-certificates, or set SSL_CERT_FILE to a file with the server's CA", prefix(host))]
     Certificate { host: Option<String>, cause: String },
-    #[error("{host}: {cause}; check the S3 server, AWS_ENDPOINT_URL and AWS_REGION")]
-    Unreachable { host: String, cause: String },
+    #[error("{}{cause}; check the S3 server, AWS_ENDPOINT_URL and AWS_REGION", prefix(host))]
+    Unreachable { host: Option<String>, cause: String },
+    /// Like [`S3Error::Rejected`], but the same request may succeed later.
+    #[error("the server responded with {code:.64}; it is overloaded or failing")]
+    Unavailable { code: String },
     /// `code` is S3's error code, or else the HTTP status.
     #[error("the server responded with {code:.64}; {}", advice(code))]
     Rejected { code: String },
@@ -40,7 +48,10 @@ impl From<object_store::Error> for S3Error {
 
         let status = between(&text, "status code: ", ":");
         if let Some(code) = between(&text, "<Code>", "</Code>").or(status) {
-            return S3Error::Rejected { code: code.to_owned() };
+            let is_transient = TRANSIENT_CODES.contains(&code)
+                || status.is_some_and(|status| TRANSIENT_STATUSES.iter().any(|number| status.starts_with(number)));
+            let code = code.to_owned();
+            return if is_transient { S3Error::Unavailable { code } } else { S3Error::Rejected { code } };
         }
 
         let host = between(&text, "://", "/").map(str::to_owned);
@@ -51,10 +62,11 @@ impl From<object_store::Error> for S3Error {
         if cause.contains("certificate") {
             return S3Error::Certificate { host, cause };
         }
-        match host {
-            Some(host) => S3Error::Unreachable { host, cause },
-            None => S3Error::InvalidSettings(cause),
+        // An error in the body of a response lacks the URL.
+        if host.is_some() || text.contains("HTTP error") {
+            return S3Error::Unreachable { host, cause };
         }
+        S3Error::InvalidSettings(cause)
     }
 }
 

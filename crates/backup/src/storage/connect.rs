@@ -2,19 +2,13 @@
 
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
 use object_store::{ClientConfigKey, RetryConfig};
 
+use super::http_client::{self, CONNECT_TIMEOUT};
 use crate::error::s3::S3Error;
 
-/// How long the server may be silent. It includes the time to send one part.
-const READ_TIMEOUT: &str = "30s";
-/// This includes the DNS lookup, in which each of two dead name servers costs 5 s.
-const CONNECT_TIMEOUT: &str = "15s";
-/// The limit for one request, including the download of a whole backup.
-const REQUEST_TIMEOUT: &str = "24h";
-
-/// A request is retried briefly. After that, the schedule or the operator starts over.
+/// These limit the retries of a request for credentials. A machine without a role must fail soon.
 const RETRIES_MAX: usize = 2;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,18 +26,26 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
     // Without this, even a plain connection fails on a machine that has no CA certificates. A web
     // identity still needs them, because the client exchanges its token over HTTPS.
     let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
-    builder
+    let has_checksum = get(Setting::Checksum).is_some();
+    let mut builder = builder
         .with_bucket_name(bucket)
         .with_allow_http(is_plain)
         .with_config(Setting::Client(ClientConfigKey::NoSystemCertificates), needs_no_ca.to_string())
-        .with_config(Setting::Client(ClientConfigKey::ConnectTimeout), CONNECT_TIMEOUT)
-        .with_config(Setting::Client(ClientConfigKey::ReadTimeout), READ_TIMEOUT)
-        .with_config(Setting::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
+        .with_config(Setting::Client(ClientConfigKey::ConnectTimeout), format!("{CONNECT_TIMEOUT:?}"))
         // Some S3 servers lack bulk deletion.
         .with_disable_bulk_delete(true)
-        .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })
-        .build()
-        .map_err(S3Error::from)
+        .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() });
+    if !has_checksum {
+        // A bucket with Object Lock rejects uploads without one.
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
+
+    // The library fetches the credentials in its own way. Only the requests to the bucket get our
+    // timeouts and retries.
+    let credentials = builder.clone().build()?.credentials().clone();
+    let http = http_client::Client::new(!is_plain).map_err(|error| S3Error::InvalidSettings(error.to_string()))?;
+    let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    Ok(builder.with_credentials(credentials).with_http_connector(http).with_retry(no_retries).build()?)
 }
 
 /// Rejects values that do not fit into a URL or a header, because `object_store` panics on them.

@@ -29,8 +29,12 @@ use crate::{Checksum, Error, Name, Parts, read_chunks};
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An fsync of more than this could delay those of the WAL on the same disk.
+/// The bytes between two fsyncs double while an fsync takes less than [`SYNC_TIME_GOAL`], and halve
+/// otherwise. So a slow network file system stays within the timeout. An fsync of more than the
+/// maximum could delay those of the WAL on the same disk.
+const UNSYNCED_BYTES_MIN: u64 = 128 << 10;
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
+const SYNC_TIME_GOAL: Duration = Duration::from_secs(1);
 
 /// One step of a listing reads about this many names or sizes, so that uploads get their turn.
 const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
@@ -154,17 +158,20 @@ impl Directory {
         let file_name = unfinished.file_name();
         let mut file = step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
         let mut written = Digest::default();
+        let mut sync_bytes = UNSYNCED_BYTES_MIN;
         while let Some(part) = parts.next().await {
-            let part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
+            let mut part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
             written.add(&part);
-            let write = move || {
-                file.write_all(&part)?;
-                if file.unsynced_bytes() >= UNSYNCED_BYTES_MAX {
-                    file.sync()?;
+            while !part.is_empty() {
+                let chunk = part.split_to(part.len().min(sync_bytes as usize));
+                file = step("write", &path, move || file.write_all(&chunk).map(|()| file)).await?;
+                if file.unsynced_bytes() >= sync_bytes {
+                    let began = Instant::now();
+                    file = step("sync", &path, move || file.sync().map(|()| file)).await?;
+                    sync_bytes = if began.elapsed() < SYNC_TIME_GOAL { 2 * sync_bytes } else { sync_bytes / 2 };
+                    sync_bytes = sync_bytes.clamp(UNSYNCED_BYTES_MIN, UNSYNCED_BYTES_MAX);
                 }
-                Ok(file)
-            };
-            file = step("write", &path, write).await?;
+            }
         }
         let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
 

@@ -2,13 +2,15 @@
 //!
 //! `location` parses its URL, and `content` has the streams that both kinds return. In a directory,
 //! `partial_file` publishes a file durably, and `room` keeps the space that the log needs.
-//! `connect` has the settings for S3.
+//! For S3, `connect` has the settings, `http_client` the timeouts, and `retry` the retries.
 
 pub mod bucket;
 pub mod connect;
 pub mod content;
 pub mod directory;
+pub mod http_client;
 pub mod location;
 pub mod partial_file;
+pub mod retry;
 pub mod room;
 pub mod target;

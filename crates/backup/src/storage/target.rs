@@ -12,15 +12,11 @@ use super::bucket::Bucket;
 use super::content::{Content, Entries};
 use super::directory::Directory;
 use super::location::Location;
+use super::retry::Retries;
 use super::room::Room;
 use crate::files::file::{Condition, ListedFile, Marker};
 use crate::files::name::Name;
 use crate::{Checksum, Error, Parts};
-
-/// An archive file up to this size goes to S3 in one request, which several members may safely send
-/// at once. A larger file needs a multipart upload with a marker. Only the leader may do that,
-/// because one member could discard the upload of another.
-pub const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
 
 /// The storage of backups. Paths are relative to it.
 pub enum Target {
@@ -43,12 +39,12 @@ macro_rules! dispatch {
 }
 
 impl Target {
-    pub async fn open(location: &Location) -> Result<Self, Error> {
+    pub async fn open(location: &Location, retries: Retries) -> Result<Self, Error> {
         Ok(match location {
             #[cfg(any(debug_assertions, feature = "testing"))]
             Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),
             Location::Path(path) => Target::Directory(Directory::new(path.clone())),
-            Location::S3(url) => Target::Bucket(Bucket::open(url).await?),
+            Location::S3(url) => Target::Bucket(Bucket::open(url, retries).await?),
         })
     }
 
@@ -81,17 +77,15 @@ impl Target {
     /// Writes a file, reads it back and returns its checksum. Until then, a backup is listed as
     /// unfinished.
     pub(crate) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
-        let is_small_archive = name.is_archive() && about_bytes <= SINGLE_PUT_BYTES_MAX;
         let checksum = match self {
             Target::Directory(directory) => directory.put(name, parts).await?,
-            Target::Bucket(bucket) if is_small_archive => bucket.put_small(&name.to_string(), parts).await?,
-            Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await?,
+            Target::Bucket(bucket) => put_object(bucket, name, about_bytes, parts).await?,
             #[cfg(any(debug_assertions, feature = "testing"))]
             Target::Memory(memory) => memory.put(name, parts).await?,
         };
         // Backups and large archive files are streamed, so their checksum was not known in time for
         // their name.
-        if !is_small_archive {
+        if name.checksum.is_none() {
             self.add_marker(name, Marker::Checksum(checksum)).await?;
         }
         Ok(checksum)
@@ -122,9 +116,6 @@ impl Target {
 
     /// Removes what is left of a backup if it is unfinished. Its writer then fails.
     pub(crate) async fn discard(&self, name: Name) -> Result<(), Error> {
-        if let Target::Bucket(bucket) = self {
-            return bucket.discard(&name.to_string()).await;
-        }
         // In a directory, `NAME.partial` is the unfinished file itself.
         self.remove_marker(name, Marker::Partial).await
     }
@@ -142,4 +133,14 @@ impl Target {
         }
         dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)
     }
+}
+
+/// Deletes a backup that reads back wrong. An archive file stays, because another member may have
+/// verified the same file, and released its changes from the journal.
+async fn put_object(bucket: &Bucket, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    let written = bucket.put(&name.to_string(), about_bytes, parts).await;
+    if matches!(written, Err(Error::Mismatch { .. })) && !name.is_archive() {
+        bucket.delete(&name.to_string()).await?;
+    }
+    written
 }

@@ -13,12 +13,12 @@ use raftkv_store::backup::{Journal, PastChange};
 use raftkv_store::moment::Moment;
 
 use super::{Catalog, Fetch, Plan, take_through};
-use crate::Error;
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
 use crate::listing::segment::Segment;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
+use crate::{Error, Retries};
 
 /// A part of the archive's history.
 pub enum Archived {
@@ -48,7 +48,7 @@ impl Fetch<'_> {
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
-            let target = Target::open(location).await?;
+            let target = Target::open(location, Retries::Long(self.notify)).await?;
             let mut catalog = self.open_catalog(&target).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             let listing = &catalog.listing;

@@ -27,7 +27,7 @@ use crate::listing::segment::Segment;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, ListedFile, TimelineId, explain_flat_target};
+use crate::{Error, ListedFile, Retries, TimelineId, explain_flat_target};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
@@ -40,7 +40,7 @@ pub struct Fetch<'a> {
     pub identities: Identities,
     /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
     pub directory: &'a Path,
-    /// Shows the operator which files were chosen.
+    /// Shows the operator which files were chosen, and which requests are retried.
     pub notify: fn(String),
 }
 
@@ -52,11 +52,12 @@ enum Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    async fn resolve(location: &'a Location) -> Result<Self, Error> {
+    async fn resolve(location: &'a Location, notify: fn(String)) -> Result<Self, Error> {
+        let retries = Retries::Long(notify);
         Ok(match location {
-            Location::Path(path) if path.is_dir() => Source::Target(Target::open(location).await?),
+            Location::Path(path) if path.is_dir() => Source::Target(Target::open(location, retries).await?),
             Location::Path(path) => Source::File(path),
-            Location::S3(url) => match Bucket::resolve(url).await? {
+            Location::S3(url) => match Bucket::resolve(url, retries).await? {
                 (bucket, Some(key)) => Source::Object(bucket, key),
                 (bucket, None) => Source::Target(Target::Bucket(bucket)),
             },
@@ -74,7 +75,7 @@ impl Fetch<'_> {
     /// Returns the file at `location`. For a directory or a prefix, returns what is needed to
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
-        match Source::resolve(location).await? {
+        match Source::resolve(location, self.notify).await? {
             Source::Target(target) => self.fetch_chain(&mut self.open_catalog(&target).await?).await,
             Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             Source::Object(bucket, key) => {

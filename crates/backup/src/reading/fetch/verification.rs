@@ -23,7 +23,7 @@ pub struct Verification {
 impl Fetch<'_> {
     /// Verifies all files of a directory or a prefix. Returns `None` if `location` is one file.
     pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
-        let Source::Target(target) = &Source::resolve(location).await? else { return Ok(None) };
+        let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(None) };
         let mut catalog = self.open_catalog(target).await?;
         let mut verification =
             Verification { coverage: Coverage::default(), files: 0, size_bytes: 0, unverified_files: 0, newest: None };

@@ -28,7 +28,7 @@ use crate::files::name::{Hash, Name};
 use crate::formats::archive;
 use crate::listing::timeline::Timelines;
 use crate::storage::room::{ARCHIVE_FILES, BACKUP_FILES, Room, Space};
-use crate::storage::target::{SINGLE_PUT_BYTES_MAX, Target};
+use crate::storage::target::Target;
 use crate::writing::status::{Record, Success};
 use crate::{Checksum, Error};
 
@@ -38,6 +38,10 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// A journal of this size is uploaded early, so that it stays far below its limit.
 pub const FILE_BYTES: u64 = 4 << 20;
+
+/// A larger file is encrypted during its upload, which saves a copy in memory. Its name then lacks
+/// its checksum.
+const ENCRYPTED_BYTES_MAX: u64 = 32 << 20;
 
 /// The delay after a failure doubles between these.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
@@ -202,8 +206,6 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     let attempt = || async {
         if lacks_predecessor(target, &record, &journal).await? {
             warn!("cannot archive the last writes: {FILES_MISSING}");
-        } else if matches!(target, Target::Bucket(_)) && journal.size_bytes() > SINGLE_PUT_BYTES_MAX {
-            warn!(bytes = journal.size_bytes(), "cannot archive the last writes in time; they stay in the log");
         } else if target.size(file.name).await?.is_none() {
             scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
             extend_claim_to(target, file.name).await?;
@@ -257,8 +259,7 @@ impl ArchiveFile {
         };
         let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
         let mut parts = archive::encode(journal, previous);
-        // A larger file is encrypted during its upload, which saves a copy in memory.
-        if journal.size_bytes() <= SINGLE_PUT_BYTES_MAX {
+        if journal.size_bytes() <= ENCRYPTED_BYTES_MAX || !name.is_encrypted {
             let stored = scheduler.encrypt(name, stream::iter(parts).map(Ok))?.try_collect().await;
             parts = stored.map_err(|source| Error::Content { url: target.url_of(name), source })?;
             name.checksum = Some(Checksum::of(&parts));

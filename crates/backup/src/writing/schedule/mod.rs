@@ -47,7 +47,7 @@ use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::Tokens;
 use crate::storage::room::Space;
-use crate::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Target};
+use crate::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
 
 /// The limit for archiving at a clean stop. The whole stop may take 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -279,7 +279,7 @@ impl Scheduler {
     }
 
     async fn target(&self) -> Result<&Target, Error> {
-        self.target.get_or_try_init(|| Target::open(&self.schedule.location)).await
+        self.target.get_or_try_init(|| Target::open(&self.schedule.location, Retries::Brief)).await
     }
 
     /// Returns the hour from which a listing includes the last backup, the newest archive file and

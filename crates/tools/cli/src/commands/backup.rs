@@ -11,7 +11,9 @@ use clap::Args;
 use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
-use raftkv_backup::{Bucket, Catalog, Kind, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
+use raftkv_backup::{
+    Bucket, Catalog, Kind, Location, Name, PartialFile, Recipients, Retries, S3Url, Target, read_parts,
+};
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
@@ -89,7 +91,7 @@ impl Backup {
         let mut shown = typed.clone();
         let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
         let directory = if is_directory { &resolved } else { resolved.parent().expect("a file is in a directory") };
-        let target = Target::open(&Location::Path(directory.to_owned())).await?;
+        let target = Target::open(&Location::Path(directory.to_owned()), Retries::Long(warn)).await?;
         warn_of_plaintext(&target, recipients).await;
 
         let (mut file, header) = if is_directory {
@@ -122,7 +124,7 @@ impl Backup {
 
     /// Writes an S3 object at `url`, or under that prefix.
     async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved> {
-        let (bucket, key) = Bucket::resolve(url).await?;
+        let (bucket, key) = Bucket::resolve(url, Retries::Long(warn)).await?;
         let target = Target::Bucket(bucket.clone());
         warn_of_plaintext(&target, recipients).await;
         // Without a key, the URL is a prefix, and the backup gets a generated name.
@@ -174,14 +176,16 @@ async fn has_encrypted_backups(target: &Target) -> Result<bool> {
     Ok(false)
 }
 
-/// Uploads a file. A failure leaves no unfinished object behind.
+/// Uploads a file as a new object, and deletes that if it reads back wrong.
 async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
     let content =
         file.reopen().map_err(|error| CommandError::File(format!("read {}: {error}", file.path().display())))?;
     let progress = progress("uploading", file.size_bytes());
     let parts = read_parts(progress.wrap_read(content));
     if let Err(error) = bucket.put(key, file.size_bytes(), parts).await {
-        if let Err(error) = bucket.discard(key).await {
+        if matches!(error, raftkv_backup::Error::Mismatch { .. })
+            && let Err(error) = bucket.delete(key).await
+        {
             warn(error);
         }
         return Err(error.into());

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{DamagedFiles, ListedFile, Listing, Location, Scan, Target, TimelineId};
+use raftkv_backup::{DamagedFiles, ListedFile, Listing, Location, Retries, Scan, Target, TimelineId};
 use serde_json::json;
 
 use super::{CommandError, Printer, Result};
@@ -45,7 +45,7 @@ impl ListBackups {
 }
 
 async fn list(location: &Location, out: &mut Printer) -> Result<()> {
-    let target = Target::open(location).await?;
+    let target = Target::open(location, Retries::Long(warn)).await?;
     let mut has_backups = false;
     for cluster_id in target.clusters().await? {
         let scan = Scan::all(&target, cluster_id);
