@@ -91,9 +91,50 @@ fn corruption_is_found_without_the_private_key() {
     wait_status(node, "damaged_files", |files| files == 2);
     // The archive replaces the corrupt backup.
     wait_spans(node, json!([[1, 1], [2, 4]]));
+    wait_status(node, "verified", Value::is_string);
+
+    // Putting a file back is enough, even without the periodic verification.
     flip_bit(&archive);
     wait_spans(node, json!([[1, 4]]));
-    wait_status(node, "verified", Value::is_string);
+    cluster.nodes[0].kill();
+    flip_bit(&backup);
+    cluster.nodes[0].add_flag("--backup-verify-interval=0s");
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_logged("a corrupt backup was repaired", 2);
+    wait_status(&cluster.nodes[0], "damaged_files", |files| files == 0);
+}
+
+#[test]
+fn no_marker_overrules_an_intact_backup() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", "v");
+    let target = schedule(&mut cluster, &[]);
+    let backup = wait_backup(&cluster.nodes[0])["url"].as_str().unwrap().to_owned();
+    cluster.nodes[0].stop();
+    let checksum = all_files(&target).into_iter().find(|path| path.ends_with(".checksum")).unwrap();
+    fs::remove_file(target.join(checksum)).unwrap();
+    for suffix in ["partial", "corrupt", &format!("s1-c{:032}.checksum", 0)] {
+        fs::write(format!("{backup}.{suffix}"), "").unwrap();
+    }
+    let shell = Shell::new(&cluster);
+    assert_eq!(shell.must_run("get k --from backups"), "v");
+    shell.must_run("inspect backups");
+
+    cluster.nodes[0].add_flag("--backup-interval=1s");
+    cluster.nodes[0].start();
+    wait_check(&cluster.nodes[0]);
+    assert!(Path::new(&backup).exists());
+}
+
+#[test]
+fn deleted_backup_is_reported_without_a_gap() {
+    let mut cluster = Cluster::start(1);
+    schedule(&mut cluster, &["--backup-interval=1s"]);
+    let node = &cluster.nodes[0];
+    let [[_, backup], _] = ["2", "3"].map(|value| put_backed_up(node, value));
+    fs::remove_file(backup).unwrap();
+    wait_status(node, "damaged", |damaged| damaged[0]["damage"] == "missing");
+    wait_spans(node, json!([[1, 3]]));
 }
 
 /// No backup is due, and the damage is not in the newest file.

@@ -1,6 +1,8 @@
 //! What a listing says about one backup or archive file: its name, its size and its condition.
 //!
-//! The condition follows from the file's [`Marker`]s, so a listing needs to read no file.
+//! The condition follows from the file's [`Marker`]s, so a listing needs to read no file. But a
+//! marker is only a hint: a copy of a target may have stale ones, or lack some. So commands decide
+//! by the content of a file, and no marker causes a deletion.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,8 +26,10 @@ pub struct ListedFile {
 pub enum Condition {
     /// No damage is known.
     Usable,
-    /// The file is being written, or was abandoned before it was verified.
+    /// Only `NAME.partial` exists: the file is being written to a directory, or was abandoned.
     Unfinished,
+    /// Only a marker exists. Either the upload was never completed, or the file was deleted.
+    Absent,
     Damaged(Damage),
 }
 
@@ -33,7 +37,6 @@ pub enum Condition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Damage {
-    /// Only a marker is left.
     Missing,
     WrongSize,
     /// The target returns other bytes, or refuses to return this file.
@@ -53,18 +56,16 @@ impl fmt::Display for Damage {
 /// A file whose name says something about another file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Marker {
-    /// `NAME.partial`
-    Partial,
     /// `NAME.sSIZE-cHASH.checksum`, for a file that gets its name before its content is known.
+    /// It is written first, so that no failure leaves a file without it.
     Checksum(Checksum),
-    /// `NAME.corrupt`
+    /// `NAME.corrupt`, which the leader adds and removes.
     Corrupt,
 }
 
 impl Marker {
     pub fn path(self, name: Name) -> String {
         match self {
-            Marker::Partial => format!("{name}{PARTIAL}"),
             Marker::Checksum(checksum) => format!("{name}.{checksum}.checksum"),
             Marker::Corrupt => format!("{name}.corrupt"),
         }
@@ -73,7 +74,6 @@ impl Marker {
     /// If `path` is a marker, returns the path of the file that it describes, and the marker.
     fn parse(path: &str) -> Option<(&str, Marker)> {
         match path.rsplit_once('.')? {
-            (file, "partial") => Some((file, Marker::Partial)),
             (file, "corrupt") => Some((file, Marker::Corrupt)),
             (rest, "checksum") => {
                 let (file, checksum) = rest.rsplit_once('.')?;
@@ -93,14 +93,30 @@ struct Found {
     is_corrupt: bool,
 }
 
+impl Found {
+    /// Returns the checksum in the marker. A large archive file has several if it was encrypted
+    /// more than once, and its size then usually tells which one applies.
+    fn checksum(&self) -> Option<Checksum> {
+        let fitting = self.checksums.iter().filter(|checksum| Some(checksum.bytes) == self.size_bytes);
+        match Vec::from_iter(fitting)[..] {
+            [] => self.checksums.first().copied(),
+            [only] => Some(*only),
+            _ => None,
+        }
+    }
+}
+
 impl ListedFile {
     /// Combines files with their markers, given their paths and sizes. It leaves out other files.
     pub(crate) fn collect(entries: &[(String, u64)]) -> Vec<ListedFile> {
         let mut files = BTreeMap::<&str, Found>::new();
         for (path, size_bytes) in entries {
+            if let Some(path) = path.strip_suffix(PARTIAL) {
+                files.entry(path).or_default().is_partial = true;
+                continue;
+            }
             match Marker::parse(path) {
                 None => files.entry(path).or_default().size_bytes = Some(*size_bytes),
-                Some((path, Marker::Partial)) => files.entry(path).or_default().is_partial = true,
                 Some((path, Marker::Corrupt)) => files.entry(path).or_default().is_corrupt = true,
                 Some((path, Marker::Checksum(checksum))) => files.entry(path).or_default().checksums.push(checksum),
             }
@@ -116,19 +132,21 @@ impl ListedFile {
     }
 
     fn new(name: Name, found: &Found) -> Self {
-        // Several checksums mean that two members have each encrypted the same large archive file,
-        // and either may have written last. A missing file keeps a checksum, so that a deletion can
-        // find that marker.
-        let is_ambiguous = found.checksums.len() > 1 && found.size_bytes.is_some();
-        let checksum = if is_ambiguous { None } else { name.checksum.or(found.checksums.first().copied()) };
+        let checksum = name.checksum.or_else(|| found.checksum());
         let condition = match found.size_bytes {
-            _ if found.is_partial => Condition::Unfinished,
-            None => Condition::Damaged(Damage::Missing),
+            None if found.is_partial => Condition::Unfinished,
+            None => Condition::Absent,
             Some(bytes) if !has_right_size(bytes, checksum) => Condition::Damaged(Damage::WrongSize),
             Some(_) if found.is_corrupt => Condition::Damaged(Damage::Corrupt),
             Some(_) => Condition::Usable,
         };
         ListedFile { name, size_bytes: found.size_bytes.unwrap_or(0), checksum, condition }
+    }
+
+    /// Returns the file without the damage that only a marker claims.
+    pub(crate) fn without_hints(self) -> Self {
+        let may_be_intact = self.damage().is_some() && has_right_size(self.size_bytes, self.name.checksum);
+        if may_be_intact { ListedFile { condition: Condition::Usable, ..self } } else { self }
     }
 
     /// Whether the file is encrypted and has no checksum, so that verifying it takes the private
@@ -140,7 +158,7 @@ impl ListedFile {
     pub fn damage(&self) -> Option<Damage> {
         match self.condition {
             Condition::Damaged(damage) => Some(damage),
-            Condition::Usable | Condition::Unfinished => None,
+            Condition::Usable | Condition::Unfinished | Condition::Absent => None,
         }
     }
 }

@@ -154,12 +154,12 @@ impl Identities {
     }
 }
 
-/// Whether an encrypted file is intact. Without its key, this can check only the header's syntax.
-pub fn is_intact(file: impl BufRead, identities: &Identities) -> bool {
+/// Returns whether an encrypted file is intact, or `None` if it has a valid header for other keys.
+pub fn check(file: impl BufRead, identities: &Identities) -> Option<bool> {
     let keys = identities.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
     match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
-        Ok(mut plaintext) => io::copy(&mut plaintext, &mut io::sink()).is_ok(),
-        // `NoMatchingKeys` means that the header could be parsed.
-        Err(error) => matches!(error, DecryptError::NoMatchingKeys),
+        Ok(mut plaintext) => Some(io::copy(&mut plaintext, &mut io::sink()).is_ok()),
+        Err(DecryptError::NoMatchingKeys) => None,
+        Err(_) => Some(false),
     }
 }

@@ -51,6 +51,8 @@ pub struct Listing {
     pub damaged: Vec<Segment>,
     /// Files that are being written, or were abandoned before they were verified.
     pub unfinished: Vec<Segment>,
+    /// Files of which only a marker exists. They prove no loss.
+    pub absent: Vec<Segment>,
     /// For each hash, the branch from there that ends last.
     successors: BTreeMap<Hash, Branch>,
     /// By hash: when the last backup with that hash was taken.
@@ -94,6 +96,7 @@ impl Listing {
                 Condition::Usable if segment.first.is_archive() => {}
                 Condition::Usable => listing.backups.push(segment.last),
                 Condition::Unfinished => listing.unfinished.push(*segment),
+                Condition::Absent => listing.absent.push(*segment),
                 Condition::Damaged(_) => listing.damaged.push(*segment),
             }
         }

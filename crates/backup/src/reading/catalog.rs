@@ -221,12 +221,9 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns a file as this catalog lists it, or `None` if it is from another timeline.
-    pub(crate) fn view(&self, mut file: ListedFile) -> Option<ListedFile> {
-        // The operator may have repaired a file since the leader found it corrupt, and commands
-        // verify what they read.
-        if file.condition == Condition::Damaged(Damage::Corrupt) {
-            file.condition = Condition::Usable;
-        }
+    pub(crate) fn view(&self, file: ListedFile) -> Option<ListedFile> {
+        // Commands verify what they read.
+        let mut file = file.without_hints();
         if !self.found.is_empty()
             && let Some(damage) = self.found.get(&file.name.to_string())
         {
@@ -242,7 +239,7 @@ impl<'a> Catalog<'a> {
 
     /// Returns the backup from which all moments should be restorable, or `None` if all files
     /// count.
-    fn oldest_retained(&self) -> Option<Name> {
+    pub(crate) fn oldest_retained(&self) -> Option<Name> {
         let claim = self.selection.claim(&self.timelines)?;
         // A cluster's first claim names no backup yet.
         claim.oldest_backup().or(self.listing.scheduled_backups().next())

@@ -7,9 +7,12 @@ use bytes::{Buf, Bytes};
 use futures_util::TryStreamExt;
 use raftkv_base::blocking;
 use raftkv_log::{WalError, offline};
+use raftkv_store::backup::{InvalidSnapshot, read_revision};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self};
 
+use crate::files::checksum::Digest;
+use crate::files::file::has_right_size;
 use crate::formats::{archive, encryption};
 use crate::listing::timeline::Timelines;
 use crate::storage::content::Content;
@@ -22,7 +25,7 @@ const QUEUED_PARTS_MAX: usize = 4;
 pub async fn find_damage(target: &Target, file: ListedFile, identities: &Identities) -> Result<Option<Damage>, Error> {
     let read = async {
         let Some((_, content)) = target.get(&file.name.to_string()).await? else { return Ok(Some(Damage::Missing)) };
-        Ok(if is_intact(file, content, identities).await? { None } else { Some(Damage::Corrupt) })
+        find_damage_in(file, content, identities).await
     };
     match read.await {
         Err(error) if is_fault_of_file(target, file, &error).await => Ok(Some(Damage::Corrupt)),
@@ -41,41 +44,70 @@ pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) 
     probe.is_ok_and(|timelines| !timelines.claims.is_empty())
 }
 
-/// Reads a file to its end, and returns whether it is intact. An error says nothing about the file.
-///
-/// A file without a [`Checksum`] is checked as far as its format allows. If it is encrypted and the
-/// `identities` lack its key, only its header is checked.
-pub async fn is_intact(file: ListedFile, mut content: Content<'_>, identities: &Identities) -> Result<bool, Error> {
-    if let Some(expected) = file.checksum {
-        return Ok(Checksum::read(content).await? == expected);
+/// Reads a file to its end, and returns what is wrong with it. An error says nothing about the file.
+pub async fn find_damage_in(
+    file: ListedFile,
+    content: Content<'_>,
+    identities: &Identities,
+) -> Result<Option<Damage>, Error> {
+    let is_intact = match file.name.checksum {
+        Some(expected) => Checksum::read(content).await? == expected,
+        None => {
+            // A file that proves itself needs no marker. One that cannot, for lack of its key, is
+            // damaged only if a marker says so.
+            let (checksum, is_valid) = check_content(file, content, identities).await?;
+            file.checksum == Some(checksum) || is_valid.unwrap_or(file.checksum.is_none())
+        }
+    };
+    if is_intact {
+        return Ok(None);
     }
+    Ok(Some(if has_right_size(file.size_bytes, file.checksum) { Damage::Corrupt } else { Damage::WrongSize }))
+}
+
+/// Returns the checksum of a file, and the result of [`check_format`].
+async fn check_content(
+    file: ListedFile,
+    mut content: Content<'_>,
+    identities: &Identities,
+) -> Result<(Checksum, Option<bool>), Error> {
     let (sender, parts) = mpsc::channel(QUEUED_PARTS_MAX);
     let download = async move {
+        let mut digest = Digest::default();
         while let Some(part) = content.try_next().await? {
+            digest.add(&part);
             // Sending fails if the check has ended early. The download still runs to its end.
             sender.send(part).await.ok();
         }
-        Ok(())
+        Ok(digest.checksum())
     };
     let reader = BufReader::new(PartReader { parts, rest: Bytes::new() });
     let identities = identities.clone();
-    let check = blocking::run(move || has_valid_format(file, reader, &identities));
+    let check = blocking::run(move || check_format(file, reader, &identities));
     let (downloaded, is_valid) = tokio::join!(biased; download, check);
-    downloaded.map(|()| is_valid)
+    downloaded.map(|checksum| (checksum, is_valid))
 }
 
-fn has_valid_format(file: ListedFile, content: impl BufRead + Send + 'static, identities: &Identities) -> bool {
+/// Returns whether the checksums within a file match, or `None` if that takes another key or
+/// another version of raftkv.
+fn check_format(file: ListedFile, content: impl BufRead + Send + 'static, identities: &Identities) -> Option<bool> {
     if file.name.is_encrypted {
-        encryption::is_intact(content, identities)
-    } else if file.name.is_archive() {
-        archive::is_intact(&file.name, content, file.size_bytes)
-    } else {
-        // A newer format is not damage. The restore explains it.
-        matches!(
-            offline::verify_snapshot_stream(content, file.size_bytes, crate::ETCDCTL_TRAILER),
-            Ok(()) | Err(WalError::OtherFormat { .. })
-        )
+        return encryption::check(content, identities);
     }
+    if file.name.is_archive() {
+        return Some(archive::is_intact(&file.name, content, file.size_bytes));
+    }
+    let mut backup = match offline::open_snapshot_stream(content, file.size_bytes, crate::ETCDCTL_TRAILER) {
+        Ok(backup) => backup,
+        Err(WalError::OtherFormat { .. }) => return None,
+        Err(_) => return Some(false),
+    };
+    let revision = match read_revision(&mut backup.data) {
+        Err(InvalidSnapshot::OtherFormat(_)) => return None,
+        read => read.ok(),
+    };
+    let fits_name = backup.cluster_id == Some(file.name.cluster_id) && revision == Some(file.name.revision);
+    Some(fits_name && io::copy(&mut backup.data, &mut io::sink()).is_ok())
 }
 
 /// Lets blocking code read a download.

@@ -22,9 +22,8 @@ use super::content::{Content, Entries};
 use super::partial_file::PartialFile;
 use super::room::{Room, existing_ancestor};
 use crate::files::checksum::Digest;
-use crate::files::file::Marker;
 use crate::files::name::is_hour_directory;
-use crate::{Checksum, Error, Name, Parts, read_chunks};
+use crate::{Checksum, Error, Name, PARTIAL, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -175,7 +174,7 @@ impl Directory {
         }
         let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
 
-        let partial = Marker::Partial.path(unfinished);
+        let partial = format!("{unfinished}{PARTIAL}");
         let (_, content) = self.get(&partial).await?.ok_or_else(|| Error::Missing(self.path.join(&partial)))?;
         let checksum = written.checksum().read_back(content, path.display().to_string()).await?;
         let published = path.clone();

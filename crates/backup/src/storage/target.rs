@@ -4,8 +4,10 @@
 //! A [`Marker`] is a file beside a backup whose name says something about the backup, such as its
 //! checksum.
 
+use std::io;
 use std::ops::Range;
 
+use futures_util::StreamExt;
 use raftkv_log::DiskUsage;
 
 use super::bucket::Bucket;
@@ -14,9 +16,10 @@ use super::directory::Directory;
 use super::location::Location;
 use super::retry::Retries;
 use super::room::Room;
+use crate::files::checksum::Digest;
 use crate::files::file::{Condition, ListedFile, Marker};
 use crate::files::name::Name;
-use crate::{Checksum, Error, Parts};
+use crate::{Checksum, Error, PARTIAL, Parts};
 
 /// The storage of backups. Paths are relative to it.
 pub enum Target {
@@ -74,21 +77,32 @@ impl Target {
         }
     }
 
-    /// Writes a file, reads it back and returns its checksum. Until then, a backup is listed as
-    /// unfinished.
+    /// Writes a file, reads it back and returns its checksum.
     pub(crate) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
-        let checksum = match self {
-            Target::Directory(directory) => directory.put(name, parts).await?,
-            Target::Bucket(bucket) => put_object(bucket, name, about_bytes, parts).await?,
-            #[cfg(any(debug_assertions, feature = "testing"))]
-            Target::Memory(memory) => memory.put(name, parts).await?,
+        let parts = match name.checksum {
+            Some(_) => parts.left_stream(),
+            None => self.add_checksum_marker(name, parts).right_stream(),
         };
-        // Backups and large archive files are streamed, so their checksum was not known in time for
-        // their name.
-        if name.checksum.is_none() {
-            self.add_marker(name, Marker::Checksum(checksum)).await?;
+        match self {
+            Target::Directory(directory) => directory.put(name, parts).await,
+            Target::Bucket(bucket) => put_object(bucket, name, about_bytes, parts).await,
+            #[cfg(any(debug_assertions, feature = "testing"))]
+            Target::Memory(memory) => memory.put(name, parts).await,
         }
-        Ok(checksum)
+    }
+
+    /// Returns the same parts, which end only once their marker is written. So it exists before
+    /// the file does.
+    fn add_checksum_marker(&self, name: Name, mut parts: impl Parts) -> impl Parts {
+        Box::pin(async_stream::try_stream! {
+            let mut digest = Digest::default();
+            while let Some(part) = parts.next().await {
+                let part = part?;
+                digest.add(&part);
+                yield part;
+            }
+            self.add_marker(name, Marker::Checksum(digest.checksum())).await.map_err(io::Error::other)?;
+        })
     }
 
     /// Creates or replaces a small file atomically.
@@ -114,24 +128,23 @@ impl Target {
         dispatch!(self, |storage| storage.size(&name.to_string()).await)
     }
 
-    /// Removes what is left of a backup if it is unfinished. Its writer then fails.
+    /// Removes `NAME.partial`, and never the complete file. If a writer still uses it, that fails.
     pub(crate) async fn discard(&self, name: Name) -> Result<(), Error> {
-        // In a directory, `NAME.partial` is the unfinished file itself.
-        self.remove_marker(name, Marker::Partial).await
+        dispatch!(self, |storage| storage.delete(&format!("{name}{PARTIAL}")).await)
     }
 
-    /// Deletes a file. Its markers are deleted first, because a listing reports a marker without
-    /// its file as a lost file.
+    /// Deletes a file, and then the markers that its condition reveals. The next listing shows any
+    /// others.
     pub(crate) async fn delete(&self, file: ListedFile) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)?;
         if let (None, Some(checksum)) = (file.name.checksum, file.checksum) {
             self.remove_marker(file.name, Marker::Checksum(checksum)).await?;
         }
         match file.condition {
-            Condition::Usable => {}
-            Condition::Unfinished => self.discard(file.name).await?,
-            Condition::Damaged(_) => self.remove_marker(file.name, Marker::Corrupt).await?,
+            Condition::Usable => Ok(()),
+            Condition::Unfinished => self.discard(file.name).await,
+            Condition::Absent | Condition::Damaged(_) => self.remove_marker(file.name, Marker::Corrupt).await,
         }
-        dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)
     }
 }
 

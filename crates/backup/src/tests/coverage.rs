@@ -62,7 +62,7 @@ async fn spans_are_exactly_the_moments_that_restore() {
 async fn gap_names_the_file_that_causes_it() {
     let (files, names) = filled();
     let archive = |minute: usize| names[minute - 53];
-    files.remove(names[0]);
+    files.write(names[0], "");
     files.remove(archive(61));
     files.write(archive(66), "");
     files.write(archive(67), "");
@@ -71,13 +71,13 @@ async fn gap_names_the_file_that_causes_it() {
     assert_eq!(
         Vec::from_iter(gaps.iter().map(ToString::to_string)),
         [
-            format!("gap before 1970-01-01T00:59:00.000Z (revision 59): {} is missing", names[0]),
+            format!("gap before 1970-01-01T00:59:00.000Z (revision 59): {} was truncated or replaced", names[0]),
             format!("gap between {} and {}: the target lacks the files for this time", point(60), point(64)),
             format!("gap after {}: {} was truncated or replaced", point(65), archive(66)),
         ]
     );
     assert_eq!(damaged.len(), 3);
-    assert_eq!(damaged[0].to_string(), format!("{} is missing", names[0]));
+    assert_eq!(damaged[0].to_string(), format!("{} was truncated or replaced", names[0]));
     assert!(DamagedFiles { files: 2, ..damaged[0].clone() }.to_string().contains("the first of 2"));
 }
 

@@ -57,7 +57,8 @@ async fn lost_backup_keeps_its_predecessor() {
 async fn leftovers_expire_and_other_timelines_stay() {
     let (mut files, _) = filled();
     files.write(files.backup(1), "");
-    files.write(Marker::Partial.path(files.backup(2)), "");
+    files.write(format!("{}.partial", Files::new().backup(2)), "");
+    files.remove(files.backup(3));
     files.archives([3, 4]);
     files.archives([10, 16]);
     files.write(files.backup(25), "");
@@ -65,7 +66,7 @@ async fn leftovers_expire_and_other_timelines_stay() {
     files.timeline = TimelineId(7);
     files.backup(6);
     files.archives([6, 7]);
-    assert_eq!(expired(&files, 120, 120).await, [10, 1, 2, 4, 15, 16]);
+    assert_eq!(expired(&files, 120, 120).await, [10, 1, 2, 3, 4, 15, 16]);
 }
 
 #[test]

@@ -24,15 +24,29 @@ async fn markers_show_what_has_happened_to_a_file() {
     files.write(name, "cut");
     assert_eq!(condition().await, Condition::Damaged(Damage::WrongSize));
     files.remove(name);
-    assert_eq!(condition().await, Condition::Damaged(Damage::Missing));
+    assert_eq!(condition().await, Condition::Absent);
     files.target.delete(listed(&files).await[0]).await.unwrap();
     assert_eq!(listed(&files).await, []);
 
+    files.write(format!("{name}.partial"), "");
+    assert_eq!(condition().await, Condition::Unfinished);
+    // A copy that receives no deletions has the file, and all that earlier attempts have left.
     files.add_backup(name);
     files.target.add_marker(name, Marker::Checksum(checksum)).await.unwrap();
-    assert_eq!((listed(&files).await[0].checksum, condition().await), (None, Condition::Usable));
-    files.write(Marker::Partial.path(name), "");
-    assert_eq!(condition().await, Condition::Unfinished);
+    assert_eq!(files.plan_newest().await.unwrap(), [10]);
+    files.target.discard(name).await.unwrap();
+    assert_eq!(condition().await, Condition::Usable);
+}
+
+#[tokio::test]
+async fn backup_never_appears_without_its_checksum() {
+    let files = Files::new();
+    let name = Files::new().backup(10);
+    let content = Bytes::from("content");
+    let marker = Marker::Checksum(Checksum::of(std::slice::from_ref(&content))).path(name);
+    files.write(format!("{marker}/obstacle"), "");
+    assert!(files.target.put(name, 0, stream::iter([Ok(content)])).await.is_err());
+    assert_eq!(files.target.size(name).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -59,7 +73,7 @@ async fn clusters_are_found_among_other_files() {
     for cluster_id in others {
         files.add_backup(Name { cluster_id, ..Files::new().backup(10) });
     }
-    files.write(Marker::Partial.path(Files::new().backup(0)), "");
+    files.write(format!("{}.partial", Files::new().backup(0)), "");
     files.write("raftkv-backups.txt", "");
     files.write(format!("raftkv-dev/{}", Files::new().backup(10)), "");
     assert_eq!(files.target.clusters().await.unwrap(), [others[0], cluster_id(), others[1]]);

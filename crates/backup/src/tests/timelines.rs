@@ -53,7 +53,6 @@ async fn concurrent_timelines_need_the_flag() {
     assert_fails(plan(TimelineId(8)).await, "no backups of timeline 00000008");
 
     second_files.iter().for_each(|name| files.remove(name));
-    files.target.delete(files.listing().await.damaged[0].last).await.unwrap();
     assert_eq!(files.plan_newest().await.unwrap(), [14]);
 }
 

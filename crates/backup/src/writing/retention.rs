@@ -100,7 +100,7 @@ impl<'a> Retention<'a> {
     /// Each file comes after its predecessor. So a deletion from the end leaves no orphans if it is
     /// interrupted.
     pub fn files_before(&self, first_kept: Name) -> Vec<Segment> {
-        let Listing { backups, archives, damaged, unfinished, .. } = self.listing;
+        let Listing { backups, archives, damaged, unfinished, absent, .. } = self.listing;
         let (older, kept) = self.scheduled.split_at(self.position(first_kept));
         // The archive segments that some backups lead to, each identified by the hash at its start.
         let starts = |backups| BTreeSet::from_iter(self.listing.reachable(backups).map(Segment::previous));
@@ -109,7 +109,8 @@ impl<'a> Retention<'a> {
 
         let older_files = backups.iter().take_while(|file| file.name != first_kept);
         let mut segments = Vec::from_iter(older_files.map(|file| Segment::of(*file)));
-        segments.extend(damaged.iter().chain(unfinished).filter(|segment| segment.first.precedes(&first_kept)));
+        let unusable = damaged.iter().chain(unfinished).chain(absent);
+        segments.extend(unusable.filter(|segment| segment.first.precedes(&first_kept)));
         segments.extend(archives.iter().filter(|segment| {
             // No backup leads to a file whose predecessor is lost or on another machine, so
             // `precedes` judges that file by its revision.

@@ -231,6 +231,11 @@ impl Record {
         self.receipts.first()?.name()
     }
 
+    /// Whether a receipt proves that a backup was once complete.
+    pub(crate) fn has_receipt(&self, backup: Name) -> bool {
+        self.receipts.iter().any(|receipt| receipt.name() == Some(backup))
+    }
+
     pub(crate) fn last_backup(&self) -> Option<Name> {
         self.last.as_ref()?.name()
     }

@@ -267,7 +267,25 @@ pub struct SnapshotFile {
 ///
 /// Fails if the start of the file is unreadable or corrupt.
 pub fn open_snapshot(file: &Path, trailer: Trailer) -> Result<SnapshotFile, wal::Error> {
-    let (meta, mut data) = open(file, trailer)?;
+    let (meta, data) = open(file, trailer)?;
+    skip_to_state(&meta, data)
+}
+
+/// Like [`open_snapshot`], for a file of `file_bytes` that arrives as a stream.
+///
+/// # Errors
+///
+/// Fails if the stream fails, or the start of the file is corrupt.
+pub fn open_snapshot_stream(
+    file: impl io::Read + Send + 'static,
+    file_bytes: u64,
+    trailer: Trailer,
+) -> Result<SnapshotFile, wal::Error> {
+    let (meta, data) = SnapshotReader::open_stream(file, file_bytes, trailer)?;
+    skip_to_state(&meta, data)
+}
+
+fn skip_to_state(meta: &BackupMeta, mut data: SnapshotReader) -> Result<SnapshotFile, wal::Error> {
     SeenRequests::read(&mut data).map_err(wal::Error::SnapshotData)?;
     Ok(SnapshotFile {
         position: LogPosition { term: meta.term, index: meta.index },
@@ -286,19 +304,6 @@ pub fn open_snapshot(file: &Path, trailer: Trailer) -> Result<SnapshotFile, wal:
 pub fn verify_snapshot(file: &Path, trailer: Trailer) -> Result<(), wal::Error> {
     let (_, data) = open(file, trailer)?;
     data.verify()
-}
-
-/// Like [`verify_snapshot`], for a file of `file_bytes` that arrives as a stream.
-///
-/// # Errors
-///
-/// Fails if the stream fails, or the file is corrupt.
-pub fn verify_snapshot_stream(
-    file: impl io::Read + Send + 'static,
-    file_bytes: u64,
-    trailer: Trailer,
-) -> Result<(), wal::Error> {
-    SnapshotReader::verify_stream(file, file_bytes, trailer)
 }
 
 fn open(file: &Path, trailer: Trailer) -> Result<(BackupMeta, SnapshotReader), wal::Error> {

@@ -254,12 +254,15 @@ impl SnapshotReader {
         Ok((reader.backup_meta(&header)?, SnapshotReader { trailer, ..reader }))
     }
 
-    /// Verifies a backup that can only be read in order.
-    pub fn verify_stream(mut file: impl Read + Send + 'static, file_bytes: u64, trailer: Trailer) -> Result<(), Error> {
+    /// Opens a backup that can only be read in order.
+    pub fn open_stream(
+        mut file: impl Read + Send + 'static,
+        file_bytes: u64,
+        trailer: Trailer,
+    ) -> Result<(BackupMeta, SnapshotReader), Error> {
         let read_next: ReadAt = Box::new(move |_, buffer| file.read_exact(buffer).map_err(Error::SnapshotData));
         let (header, reader) = SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"))?;
-        reader.backup_meta(&header)?;
-        SnapshotReader { trailer, ..reader }.verify()
+        Ok((reader.backup_meta(&header)?, SnapshotReader { trailer, ..reader }))
     }
 
     fn backup_meta(&self, header: &Header) -> Result<BackupMeta, Error> {

@@ -209,7 +209,8 @@ fn only_the_expected_trailer_may_follow_the_end() {
     let trailer = Trailer::Optional(|snapshot_bytes| snapshot_bytes / 2);
     for trailing_bytes in [0, 1, end / 2 - 1, end / 2, end / 2 + 1, end] {
         file.resize(end + trailing_bytes, 0);
-        let verified = SnapshotReader::verify_stream(std::io::Cursor::new(file.clone()), file.len() as u64, trailer);
+        let opened = SnapshotReader::open_stream(std::io::Cursor::new(file.clone()), file.len() as u64, trailer);
+        let verified = opened.and_then(|(_, reader)| reader.verify());
         assert_eq!(verified.is_ok(), [0, end / 2].contains(&trailing_bytes), "{trailing_bytes}: {verified:?}");
         if trailing_bytes > 0 {
             // A peer sends no trailer.

@@ -63,8 +63,8 @@ impl Fetch<'_> {
             content = self.tee(content, shared, range.start);
             copy = Some(TemporaryCopy { file: Arc::clone(shared), range });
         }
-        if !verify::is_intact(file, content, &self.identities).await? {
-            return Err(damaged(Damage::Corrupt));
+        if let Some(damage) = verify::find_damage_in(file, content, &self.identities).await? {
+            return Err(damaged(damage));
         }
         Ok(LocalFile { url: target.url_of(file.name).into(), copy })
     }

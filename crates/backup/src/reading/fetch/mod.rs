@@ -89,9 +89,6 @@ impl Fetch<'_> {
     /// history of a cluster: a clone or a rollback starts another.
     async fn open_catalog<'a>(&self, target: &'a Target) -> Result<Catalog<'a>, Error> {
         let catalog = Catalog::choose_cluster(target, self.cluster_id).await?;
-        for segment in &catalog.listing.unfinished {
-            (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(segment.first)));
-        }
         let Choice { timeline, abandoned } = catalog.choose_timeline(self.timeline).await?;
         if catalog.has_only(timeline) {
             return Ok(catalog.select_only(timeline));
@@ -167,6 +164,13 @@ impl Fetch<'_> {
         let Catalog { scan, listing, .. } = catalog;
         let end = listing.end(&base);
         (self.notify)(format!("starting from {}; the last covered moment is {end}", scan.target.url_of(base)));
+        let incomplete = listing.unfinished.iter().chain(&listing.absent).map(|segment| segment.last.name);
+        if let Some(later) = incomplete.filter(|name| name.revision > end.revision).max_by_key(|name| name.revision)
+            && self.until.is_none()
+        {
+            let url = scan.target.url_of(later);
+            (self.notify)(format!("warning: {url} had later writes, but is missing or was never completed"));
+        }
         let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
         if let Some(abandoned) = listing.backup_names().rfind(is_abandoned) {
             let url = scan.target.url_of(abandoned);

@@ -6,15 +6,18 @@ use super::download::DOWNLOADS_MAX;
 use super::{Fetch, Source, progress};
 use crate::files::file::Condition;
 use crate::reading::verify;
-use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Scan, Target};
+use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Name, Scan, Target};
 
 /// The result of reading all files of one cluster and timeline.
+#[derive(Default)]
 pub struct Verification {
     pub coverage: Coverage,
     pub files: u64,
     pub size_bytes: u64,
     /// The encrypted files without a checksum, if there is no private key to verify them with.
     pub unverified_files: u64,
+    /// The retained backups of which only a marker exists.
+    pub absent: Vec<Name>,
     /// The files for the newest moment, or `None` if they are encrypted and there is no private
     /// key.
     pub newest: Option<Result<LocalBackup, Error>>,
@@ -25,8 +28,7 @@ impl Fetch<'_> {
     pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
         let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(None) };
         let mut catalog = self.open_catalog(target).await?;
-        let mut verification =
-            Verification { coverage: Coverage::default(), files: 0, size_bytes: 0, unverified_files: 0, newest: None };
+        let mut verification = Verification::default();
 
         let progress = progress("verifying", 0);
         let mut hours = Scan::all(target, catalog.scan.cluster_id).hours();
@@ -49,6 +51,8 @@ impl Fetch<'_> {
 
         catalog.list_all().await?;
         verification.coverage = catalog.coverage();
+        let absent = catalog.listing.absent.iter().map(|segment| segment.first);
+        verification.absent = absent.filter(|name| name.is_retained(catalog.oldest_retained())).collect();
         let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
         let cannot_decrypt = base.is_some_and(|file| file.name.is_encrypted) && self.identities.is_empty();
         if !cannot_decrypt {

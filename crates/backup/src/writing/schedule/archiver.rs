@@ -22,7 +22,7 @@ use tracing::{debug, warn};
 use super::leader::{FILES_MISSING, Leader};
 use super::poller::Poller;
 use super::writer::Writer;
-use super::{JOURNAL_OFF, Scheduler, put};
+use super::{JOURNAL_OFF, Scheduler};
 use crate::files::file::has_right_size;
 use crate::files::name::{Hash, Name};
 use crate::formats::archive;
@@ -273,7 +273,7 @@ impl ArchiveFile {
             Some(_) => parts.left_stream(),
             None => scheduler.encrypt(self.name, parts)?.right_stream(),
         };
-        put(target, self.name, self.about_bytes, stored).await
+        target.put(self.name, self.about_bytes, stored).await
     }
 }
 

@@ -21,7 +21,7 @@ use crate::files::name::Hash;
 use crate::listing::segment::{Segment, count_files};
 use crate::writing::retention::Retention;
 use crate::writing::status::Record;
-use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Scan, Target};
+use crate::{Coverage, Damage, Error, Kind, ListedFile, Listing, Name, Policy, Scan, Target};
 
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -100,12 +100,15 @@ impl Checker<'_> {
         // file.
         let mut empty_timelines =
             BTreeSet::from_iter(before.other_timelines.iter().filter(|other| !other.is_live).map(|other| other.id));
-        let select = |file: ListedFile| {
+        let select = |mut file: ListedFile| {
             *files += 1;
             if file.name.kind == Kind::Manual {
                 return None;
             }
             empty_timelines.remove(&file.name.timeline);
+            if file.condition == Condition::Absent && before.has_receipt(file.name) {
+                file.condition = Condition::Damaged(Damage::Missing);
+            }
             let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
             (is_own || file.condition == Condition::Unfinished).then_some(file)
         };

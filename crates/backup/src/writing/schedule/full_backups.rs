@@ -15,12 +15,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::Scheduler;
 use super::archiver::Archiver;
-use super::leader::{Leader, warn_if_not_discarded};
+use super::leader::Leader;
 use super::poller::Poller;
 use super::verifier::verify_file;
 use super::writer::Writer;
-use super::{Scheduler, put};
 use crate::files::name::{Hash, Kind, Name};
 use crate::listing::Listing;
 use crate::storage::room::{BACKUP_FILES, Space};
@@ -87,12 +87,8 @@ impl FullBackups<'_> {
     /// Whether the record lacks a backup from the current interval.
     fn is_due(&self) -> bool {
         let record = self.leader.record.lock();
-        record.last.as_ref().is_none_or(|last| self.is_outdated(last.time))
-    }
-
-    /// Whether a backup of this time does not count for the current interval.
-    fn is_outdated(&self, time: Time) -> bool {
-        is_due(self.leader.scheduler.schedule.interval, time, self.leader.now())
+        let interval = self.leader.scheduler.schedule.interval;
+        record.last.as_ref().is_none_or(|last| is_due(interval, last.time, self.leader.now()))
     }
 
     /// Opens a gap if the journal has stopped recording.
@@ -145,11 +141,7 @@ impl FullBackups<'_> {
             let _guard = self.archiver.lock_uploads().await;
             match target.discard(name).await {
                 Ok(()) => info!(url = target.url_of(name), "removed an unfinished backup"),
-                // If the target refuses deletes, each retry would leave another copy behind. So an
-                // unfinished file from the current interval fails this backup. An older one only
-                // causes a warning.
-                Err(error) if !self.is_outdated(name.time) => return Err(error),
-                discarded => warn_if_not_discarded(discarded),
+                Err(error) => warn!(%error, "cannot remove an unfinished backup"),
             }
         }
         Ok(())
@@ -215,7 +207,7 @@ impl FullBackups<'_> {
                 Err(io::Error::other(LeaderError::NewTimeline))?;
             }
         };
-        let checksum = put(target, name, about_bytes, leader.scheduler.encrypt(name, Box::pin(content))?).await?;
+        let checksum = target.put(name, about_bytes, leader.scheduler.encrypt(name, Box::pin(content))?).await?;
 
         Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
         leader.record.lock().requires_encryption = is_encrypted;

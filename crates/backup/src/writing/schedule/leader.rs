@@ -178,11 +178,3 @@ impl<'a> Leader<'a> {
         self.scheduler.source.read_journal().map_err(|error| self.backup_error(error))
     }
 }
-
-/// Logs a failure to remove an unfinished file. The failure must not prevent new files, and the
-/// next full backup tries again.
-pub fn warn_if_not_discarded(discarded: Result<(), Error>) {
-    if let Err(error) = discarded {
-        warn!(%error, "cannot remove an unfinished backup");
-    }
-}

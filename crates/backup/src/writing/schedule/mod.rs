@@ -40,14 +40,14 @@ use tracing::{debug, info, warn};
 use self::archiver::Archiver;
 use self::checker::Checker;
 use self::full_backups::FullBackups;
-use self::leader::{Leader, warn_if_not_discarded};
+use self::leader::Leader;
 use self::poller::{Flag, Poller};
 use self::writer::Writer;
 use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::Tokens;
 use crate::storage::room::Space;
-use crate::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
+use crate::{Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
 
 /// The limit for archiving at a clean stop. The whole stop may take 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -353,16 +353,8 @@ impl Scheduler {
             archiver.discard_stuck_journal(),
             Box::pin(checker.run()),
             Box::pin(verifier::run(&leader)),
+            Box::pin(verifier::watch_repairs(&leader)),
             leader.replicate_record(),
         );
     }
-}
-
-/// Writes a file and verifies it. A failure leaves no unfinished file behind.
-async fn put(target: &Target, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
-    let written = target.put(name, about_bytes, parts).await;
-    if written.is_err() {
-        warn_if_not_discarded(target.discard(name).await);
-    }
-    written
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use raftkv_base::Backoff;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -29,6 +29,11 @@ const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 /// A failed round starts over, after a delay that doubles between these.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(6 * 3600);
+
+/// The leader spends about 1 % of its time looking for repaired files.
+const REPAIR_PAUSE_FACTOR: u32 = 100;
+const REPAIR_PAUSE_MIN: Duration = Duration::from_secs(10);
+const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 pub async fn run(leader: &Leader<'_>) {
     let scheduler = leader.scheduler;
@@ -50,7 +55,7 @@ pub async fn run(leader: &Leader<'_>) {
         let elapsed = || Duration::from_millis(scheduler.source.clock_millis().saturating_sub(previous.clock_millis));
         poller.until(|| elapsed() >= pause()).await;
         let round = Round { number: (previous.number + 1) % ROUNDS, clock_millis: scheduler.source.clock_millis() };
-        match verify_round(leader, round.number).await {
+        match verify_round(leader, Some(round.number)).await {
             Ok(()) => {
                 backoff.reset();
                 let mut record = leader.record.lock();
@@ -71,8 +76,21 @@ pub async fn run(leader: &Leader<'_>) {
     }
 }
 
-/// Verifies the files of one round, and the corrupt files, which the operator may have repaired.
-async fn verify_round(leader: &Leader<'_>, round: u64) -> Result<(), Error> {
+/// Reads the corrupt files again and again, so that an operator only has to put good copies back.
+pub async fn watch_repairs(leader: &Leader<'_>) {
+    let mut poller = Poller::new();
+    loop {
+        poller.until(|| leader.record.lock().damaged_files > 0).await;
+        let began = Instant::now();
+        if let Err(error) = verify_round(leader, None).await {
+            warn!(%error, "cannot check whether the damaged backups are repaired; retrying");
+        }
+        sleep((REPAIR_PAUSE_FACTOR * began.elapsed()).clamp(REPAIR_PAUSE_MIN, REPAIR_PAUSE_MAX)).await;
+    }
+}
+
+/// Verifies the files that are marked as corrupt, and those of a `round`.
+async fn verify_round(leader: &Leader<'_>, round: Option<u64>) -> Result<(), Error> {
     let target = leader.scheduler.target().await?;
     let timeline = leader.record.lock().timeline.clone();
     let mut changes = 0;
@@ -99,13 +117,13 @@ async fn verify_round(leader: &Leader<'_>, round: u64) -> Result<(), Error> {
     Ok(())
 }
 
-fn is_due(file: &ListedFile, round: u64) -> bool {
+fn is_due(file: &ListedFile, round: Option<u64>) -> bool {
     match file.condition {
         Condition::Usable => {
-            file.name.kind != Kind::Manual && xxh3_64(file.name.to_string().as_bytes()) % ROUNDS == round
+            file.name.kind != Kind::Manual && Some(xxh3_64(file.name.to_string().as_bytes()) % ROUNDS) == round
         }
         Condition::Damaged(Damage::Corrupt) => true,
-        Condition::Damaged(Damage::Missing | Damage::WrongSize) | Condition::Unfinished => false,
+        Condition::Damaged(Damage::Missing | Damage::WrongSize) | Condition::Unfinished | Condition::Absent => false,
     }
 }
 

@@ -11,7 +11,7 @@ use clap::Args;
 use raftkv_backup::fetch::Verification;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::restore::summarize;
-use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name, is_hour_directory};
+use raftkv_backup::{Coverage, LocalBackup, Location, Name, is_hour_directory};
 use raftkv_base::counted;
 
 use crate::client::block_on;
@@ -75,17 +75,14 @@ impl Inspect {
             return replay(&fetch.run(location).await?);
         };
 
-        let Verification { coverage, files, size_bytes, unverified_files, newest } = verification;
+        let Verification { coverage, files, size_bytes, unverified_files, absent, newest } = verification;
         let Coverage { spans, gaps, damaged } = coverage;
         let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0;
         let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
         lines.extend(spans.iter().map(ToString::to_string));
         lines.extend(gaps.iter().map(ToString::to_string));
         lines.extend(damaged.iter().map(ToString::to_string));
-        if damaged.iter().any(|files| files.damage == Damage::Corrupt) {
-            lines
-                .push("to tell a running cluster of a corrupt file now, create the empty file NAME.corrupt".to_owned());
-        }
+        lines.extend(absent.iter().map(|name| format!("ignored: {name} was never completed, or was deleted")));
         if unverified_files > 0 {
             lines
                 .push(format!("encrypted files without a checksum: {unverified_files}; add --identity to verify them"));
