@@ -417,6 +417,20 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvBackupTargetShared", job="raftkv"}'}
 
+  - name: a voter still lacks the backup keys after a rolling restart
+    interval: 1m
+    input_series:
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="BackupMisconfigured", member="2"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvBackupMisconfigured", job="raftkv", member="2"}'}
+
   - name: the first backup never happens
     interval: 1m
     input_series:

@@ -341,6 +341,15 @@ groups:
           summary: "The backups of {{ $labels.job }} have a new gap or a damaged file."
           runbook_url: docs/troubleshooting.md#backupdamaged
 
+      - alert: RaftkvBackupMisconfigured
+        expr: max by (namespace, job, member) (raftkv_problem{name="BackupMisconfigured"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} would not continue the backups."
+          runbook_url: docs/troubleshooting.md#backupmisconfigured
+
       - alert: RaftkvBackupTargetShared
         expr: max by (namespace, job) (raftkv_problem{name="BackupTargetShared"})
         labels:

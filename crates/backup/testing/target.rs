@@ -136,6 +136,10 @@ impl MemoryTarget {
         Ok(())
     }
 
+    pub(crate) async fn check_writable(&self) -> Result<(), Error> {
+        self.request("write to", "").await
+    }
+
     pub(crate) async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
         self.request_write(name).await?;
         self.lock().files.insert(name.to_owned(), content);

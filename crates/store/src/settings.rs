@@ -13,6 +13,9 @@ use tracing::{info, warn};
 
 /// 1 if the member has a target for scheduled backups, or else 0.
 pub const BACKUP_TO: &str = "backup-to";
+/// The fingerprint of the member's public keys, or 0 without any. So the value in effect is 0 only
+/// if no voter has any.
+pub const BACKUP_RECIPIENTS: &str = "backup-recipients";
 /// The milliseconds for which a moment stays restorable.
 pub const BACKUP_RETENTION: &str = "backup-retention";
 /// 0 if the member allows unencrypted backups, or else 1. The flag is inverted because the largest

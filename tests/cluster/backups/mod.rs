@@ -7,6 +7,7 @@ mod disaster_recovery;
 mod from_0_2;
 mod lost_files;
 mod s3;
+mod voters;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -166,6 +167,8 @@ fn new_leader_backs_up_to_its_own_directory() {
     cluster.start_all();
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let first = wait_status(&cluster.nodes[follower], "last", |last| last["member"] == cluster.nodes[leader].id);
+    let cause = format!("BackupMisconfigured: member {} does not find", cluster.nodes[follower].id);
+    assert_eq!(cluster.nodes[leader].wait_reported(&cause), Some(1));
     cluster.nodes[leader].kill();
     let second = wait_status(&cluster.nodes[follower], "last", |last| last["member"] != first["member"]);
     assert!(Name::from_url(second["url"].as_str().unwrap()).is_some(), "{second}");

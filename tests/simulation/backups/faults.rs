@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_backup::Policy;
 use raftkv_backup::testing::Outage;
+use raftkv_backup::{Policy, Recipients};
 
 use super::{POLICY, Scenario};
 use crate::world::faults::{cut, pick};
@@ -135,7 +135,7 @@ pub fn choose_flags(world: &mut World, id: u64) {
     let choices = [POLICY, Policy { retention: Duration::from_secs(1), ..POLICY }];
     let policy = if id == world.hosts.len() as u64 { POLICY } else { pick(&mut world.rng, &choices) };
     world.note(format_args!("host {id} gets {policy:?}"));
-    world.host(id).settings.shared = policy.to_settings(true);
+    world.host(id).settings.shared = policy.to_settings(true, &Recipients::default());
 }
 
 pub fn set_clocks(world: &mut World, offset_micros: i64) {

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_backup::testing::{MemoryTarget, Outage};
-use raftkv_backup::{Name, Policy};
+use raftkv_backup::{Name, Policy, Recipients};
 
 use self::faults::Fault;
 use self::files::Coverage;
@@ -72,7 +72,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let mut rng = Rng::with_seed(seed);
     let parameters = parameters(&mut rng);
     timeline::start();
-    let settings = Settings { shared: POLICY.to_settings(true), ..Settings::default() };
+    let settings = Settings { shared: POLICY.to_settings(true, &Recipients::default()), ..Settings::default() };
     let result = run_scenario(rng.u64(..), settings, keep_events, async |world| {
         let mut scenario = Scenario {
             world: world.clone(),

@@ -46,8 +46,8 @@ pub enum Error {
     #[error("a file before {0} has disappeared since the target was listed; try again")]
     Changed(String),
     #[error(
-        "the backups are encrypted, but member {0} has no --backup-recipients; set it, or give all voters \
-         --backup-allow-plaintext"
+        "the backups must be encrypted, but member {0} has no --backup-recipients; set it, or replace it with \
+         --backup-allow-plaintext on all voters"
     )]
     NoRecipients(u64),
     #[error("cannot back up to {location}: {source}")]

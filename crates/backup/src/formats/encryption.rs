@@ -56,6 +56,11 @@ impl Recipients {
         if self.is_empty() { None } else { Some(format!("{:016x}", self.hash)) }
     }
 
+    /// Returns the fingerprint as a number, or 0 without keys.
+    pub(crate) fn hash(&self) -> u64 {
+        self.hash
+    }
+
     /// Returns the file that these parts form, encrypted if there is a recipient.
     pub fn encrypt(&self, mut parts: impl Parts) -> impl Parts {
         if self.is_empty() {

@@ -186,6 +186,12 @@ impl Bucket {
         parts.digest.checksum().read_back(content, self.url(name)).await
     }
 
+    /// Begins an upload and aborts it. An object would stay in a bucket with versions or locks.
+    pub(crate) async fn check_writable(&self) -> Result<(), Error> {
+        self.begin_upload("raftkv-write-test").await?.abort().await;
+        Ok(())
+    }
+
     async fn begin_upload(&self, name: &str) -> Result<Upload, Error> {
         let key = self.key(name);
         let id = self.request("write", name, || self.client.create_multipart(&key)).await?;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use raftkv_base::blocking;
 use raftkv_log::DiskUsage;
+use rustix::fs::Access;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -180,6 +181,11 @@ impl Directory {
         let published = path.clone();
         step("rename", &path, move || file.publish(&published)).await?;
         Ok(checksum)
+    }
+
+    pub async fn check_writable(&self) -> Result<(), Error> {
+        let path = self.path.clone();
+        step("write to", &self.path, move || Ok(rustix::fs::access(path, Access::WRITE_OK)?)).await
     }
 
     pub async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {

@@ -105,6 +105,11 @@ impl Target {
         })
     }
 
+    /// Fails if this process may not add files. It leaves nothing behind.
+    pub(crate) async fn check_writable(&self) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.check_writable().await)
+    }
+
     /// Creates or replaces a small file atomically.
     pub(crate) async fn replace(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
         dispatch!(self, |storage| storage.replace(path, content).await)

@@ -6,9 +6,12 @@
 
 use std::time::Duration;
 
+use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::settings::{
-    BACKUP_ALLOW_PLAINTEXT, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
+    BACKUP_ALLOW_PLAINTEXT, BACKUP_RECIPIENTS, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
 };
+
+use crate::Recipients;
 
 /// How long the cluster keeps backups, and whether it may stop encrypting them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,9 +25,10 @@ pub struct Policy {
 
 impl Policy {
     /// Returns what a member with this policy announces.
-    pub fn to_settings(self, has_target: bool) -> MemberSettings {
+    pub fn to_settings(self, has_target: bool, recipients: &Recipients) -> MemberSettings {
         let settings = [
             (BACKUP_TO, Setting::new(has_target.into())),
+            (BACKUP_RECIPIENTS, Setting::new(recipients.hash())),
             (BACKUP_RETENTION, Setting::millis(self.retention)),
             (BACKUP_ALLOW_PLAINTEXT, Setting::new((!self.allows_plaintext).into())),
         ];
@@ -49,6 +53,28 @@ impl Policy {
     }
 }
 
+/// Returns a problem for each voter that lacks a target or public keys although another has them,
+/// or whose keys differ from those of most voters.
+pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for flag in [BACKUP_TO, BACKUP_RECIPIENTS] {
+        let values = Vec::from_iter(settings.by_voter(flag).map(|(id, setting)| (id, setting.value)));
+        let voters_with = |wanted: u64| values.iter().filter(|(_, value)| *value == wanted).count();
+        let most_common = values.iter().filter(|(_, value)| *value != 0).max_by_key(|(_, value)| voters_with(*value));
+        let Some(&(other, expected)) = most_common else { continue };
+        for &(id, value) in values.iter().filter(|(_, value)| *value != expected) {
+            let cause = if value == 0 {
+                format!("member {id} lacks the --{flag} of member {other}, so backups stop while it leads")
+            } else {
+                format!("member {id} has other --{flag} than member {other}")
+            };
+            let action = format!("give all voters the same --{flag}");
+            problems.push(Problem::new(ProblemKind::BackupMisconfigured, Some(id), cause, action));
+        }
+    }
+    problems
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -57,14 +83,30 @@ mod tests {
     const MISTYPED: Policy = Policy { retention: Duration::from_secs(3), allows_plaintext: true };
 
     fn agreed_with_mistyped(other: MemberSettings) -> Option<Policy> {
-        let own = MISTYPED.to_settings(true);
+        let own = MISTYPED.to_settings(true, &Recipients::default());
         Policy::agreed(&SharedSettings { voters: [(1, own.clone()), (2, other)].into(), own })
     }
 
     #[test]
+    fn voter_with_other_keys_or_none_is_named() {
+        for (keys, expected) in [
+            ([0, 0, 0], vec![]),
+            ([7, 7, 7], vec![]),
+            ([7, 7, 9], vec![3]),
+            ([9, 7, 7], vec![1]),
+            ([0, 7, 0], vec![1, 3]),
+        ] {
+            let voters = keys.map(|hash| MemberSettings::from([(BACKUP_RECIPIENTS.to_owned(), Setting::new(hash))]));
+            let settings = SharedSettings { voters: (1..).zip(voters).collect(), ..SharedSettings::default() };
+            let named = find_disagreements(&settings).into_iter().filter_map(|problem| problem.member);
+            assert_eq!(Vec::from_iter(named), expected, "{keys:?}");
+        }
+    }
+
+    #[test]
     fn riskier_policy_needs_all_voters() {
-        assert_eq!(agreed_with_mistyped(MISTYPED.to_settings(true)), Some(MISTYPED));
-        assert_eq!(agreed_with_mistyped(CAUTIOUS.to_settings(true)), Some(CAUTIOUS));
+        assert_eq!(agreed_with_mistyped(MISTYPED.to_settings(true, &Recipients::default())), Some(MISTYPED));
+        assert_eq!(agreed_with_mistyped(CAUTIOUS.to_settings(true, &Recipients::default())), Some(CAUTIOUS));
         assert_eq!(agreed_with_mistyped(MemberSettings::new()), None);
     }
 }

@@ -240,6 +240,13 @@ impl Record {
         self.last.as_ref()?.name()
     }
 
+    /// Returns the last backup, or the newest archive file if that continues it.
+    pub(crate) fn newest_file(&self) -> Option<&Success> {
+        let backup = self.last_backup()?;
+        let is_later = |archive: &&Success| archive.name().is_some_and(|name| name.revision > backup.revision);
+        self.archive.as_ref().filter(is_later).or(self.last.as_ref())
+    }
+
     /// Returns the names of the last backup and of the newest archive file.
     pub(crate) fn newest_files(&self) -> Vec<Name> {
         self.last.iter().chain(&self.archive).filter_map(Success::name).collect()

@@ -110,6 +110,16 @@ impl BackupSource {
         self.0.log.while_leading(task).await;
     }
 
+    /// Waits until this member has applied all that the cluster has committed.
+    pub async fn caught_up(&self) -> Result<(), Error> {
+        self.0.caught_up().await
+    }
+
+    /// Whether this member believes that it leads.
+    pub fn is_leader(&self) -> bool {
+        self.0.leadership().leader == self.member()
+    }
+
     /// Waits at a read barrier, and returns whether this member still leads in `term`.
     pub async fn leads(&self, term: u64) -> Result<bool, Error> {
         self.0.caught_up().await?;

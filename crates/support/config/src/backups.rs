@@ -16,9 +16,9 @@ use crate::values::{duration, value};
 pub struct BackupFlags {
     /// Back up continuously, to a directory or to s3://BUCKET/PREFIX [default: none]
     ///
-    /// The leader takes full backups, and archives each change within 10 s. So use the same backup
-    /// flags on all members. S3 settings come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-    /// AWS_REGION and AWS_ENDPOINT_URL.
+    /// The leader takes full backups, and archives each change within 10 s. So all members need the
+    /// same backup flags, and a directory must be on a file system that they share. S3 settings
+    /// come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
     // `schedule` checks the value. An error from clap would quote the value, including any
     // credentials.
     #[arg(long, protective(), value_name = "URL", value_parser = value(|text| Ok(text.to_owned())))]
@@ -53,7 +53,7 @@ pub struct BackupFlags {
     /// End the encryption of backups
     ///
     /// Once a cluster encrypts its backups, a member without --backup-recipients writes none,
-    /// unless all voters have this flag.
+    /// until all voters have this flag and none has recipients.
     #[arg(long, switch())]
     pub backup_allow_plaintext: bool,
 }
@@ -61,10 +61,7 @@ pub struct BackupFlags {
 impl BackupFlags {
     /// Returns the schedule, or `None` without `--backup-to`. The error says what to change.
     pub fn schedule(&self) -> Result<Option<Schedule>, String> {
-        let recipients = match &self.backup_recipients {
-            Some(keys) => Recipients::parse(keys).map_err(|why| format!("--backup-recipients: {why}"))?,
-            None => Recipients::default(),
-        };
+        let recipients = self.recipients()?;
         let Some(url) = &self.backup_to else { return Ok(None) };
         if url.parse::<bool>().is_ok() {
             return Err(format!("--backup-to takes a directory or a URL, not {url}; to take no backups, remove it"));
@@ -82,8 +79,19 @@ impl BackupFlags {
     }
 
     /// Returns this member's values for the flags that all voters share.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`BackupFlags::schedule`] rejects the public keys.
     pub fn shared_settings(&self) -> MemberSettings {
         let policy = Policy { retention: self.backup_retention, allows_plaintext: self.backup_allow_plaintext };
-        policy.to_settings(self.backup_to.is_some())
+        policy.to_settings(self.backup_to.is_some(), &self.recipients().expect("the flags were checked"))
+    }
+
+    fn recipients(&self) -> Result<Recipients, String> {
+        match &self.backup_recipients {
+            Some(keys) => Recipients::parse(keys).map_err(|why| format!("--backup-recipients: {why}")),
+            None => Ok(Recipients::default()),
+        }
     }
 }

@@ -196,6 +196,9 @@ impl FullBackups<'_> {
         let content = async_stream::try_stream! {
             while let Some(part) = parts.recv().await {
                 let part = part?;
+                if !is_encrypted && leader.scheduler.requires_encryption() {
+                    Err(io::Error::other(Error::NoRecipients(source.member())))?;
+                }
                 // The size is an estimate, so each part needs room, too.
                 let space = Space { bytes: part.len() as u64, files: 0 };
                 leader.scheduler.check_room(target, space).await.map_err(io::Error::other)?;

@@ -50,7 +50,7 @@ impl<'a> Leader<'a> {
             }
         };
         let record =
-            Mutex::new(Record { requires_encryption: scheduler.requires_encryption(), ..scheduler.read_record() });
+            Mutex::new(Record { requires_encryption: scheduler.has_begun_encryption(), ..scheduler.read_record() });
         Leader {
             scheduler,
             cluster_id,

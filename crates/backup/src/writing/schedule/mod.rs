@@ -9,6 +9,7 @@
 //! verifier.rs      reads the files again
 //! leader.rs        what they share during a term
 //! poller.rs        how they wait
+//! probe.rs         checks on every voter that it sees the same target
 //! ```
 //!
 //! The *target* is the directory or S3 prefix with the files. The *journal* is the replicated queue
@@ -20,6 +21,7 @@ mod checker;
 mod full_backups;
 mod leader;
 mod poller;
+mod probe;
 mod verifier;
 mod writer;
 
@@ -28,10 +30,12 @@ use std::time::Duration;
 use std::{io, thread};
 
 use bytesize::ByteSize;
+use parking_lot::Mutex;
 use raftkv_log::DiskUsage;
+use raftkv_log::verdict::Problem;
 use raftkv_store::backup::{BackupSource, JournalChange, ServiceError};
 use raftkv_store::moment::Time;
-use raftkv_store::settings::BACKUP_TO;
+use raftkv_store::settings::{BACKUP_RECIPIENTS, BACKUP_TO};
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -42,7 +46,9 @@ use self::checker::Checker;
 use self::full_backups::FullBackups;
 use self::leader::Leader;
 use self::poller::{Flag, Poller};
+use self::probe::Probe;
 use self::writer::Writer;
+use super::policy::find_disagreements;
 use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::Tokens;
@@ -130,6 +136,7 @@ impl Schedule {
             target: OnceCell::new(),
             needs_check: Flag::default(),
             log_lacks_space: Flag::default(),
+            target_problem: Mutex::default(),
         };
         stop.run_until_cancelled(scheduler.run()).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
@@ -224,12 +231,14 @@ struct Scheduler {
     needs_check: Flag,
     /// See [`BackupStatus::log_lacks_space`].
     log_lacks_space: Flag,
+    /// The result of the last [`Probe`].
+    target_problem: Mutex<Option<Problem>>,
 }
 
 impl Scheduler {
     async fn run(&self) {
         let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), self.observe_disk(), lead);
+        tokio::join!(self.observe(), self.observe_disk(), Probe::new(self).run(), lead);
     }
 
     /// Copies the replicated record of the backups to the status and the metrics.
@@ -245,7 +254,10 @@ impl Scheduler {
             }
             let status = self.schedule.status(&self.source, record);
             let status = BackupStatus { log_lacks_space: self.log_lacks_space.is_set(), ..status };
-            self.source.report_problems(status.problems(self.source.member()));
+            let mut problems = status.problems(self.source.member());
+            problems.extend(self.source.read_settings(find_disagreements));
+            problems.extend(self.target_problem.lock().clone());
+            self.source.report_problems(problems);
             self.metrics.show(status);
         }
     }
@@ -305,9 +317,15 @@ impl Scheduler {
         Record::parse(&self.source.record())
     }
 
-    /// Whether new files must be encrypted: either this member has public keys, or an earlier
-    /// leader has encrypted and the voters have not agreed to allow plaintext.
+    /// Whether new files must be encrypted.
     fn requires_encryption(&self) -> bool {
+        self.has_begun_encryption()
+            || self.source.read_settings(|settings| settings.value(BACKUP_RECIPIENTS)) != Some(0)
+    }
+
+    /// Whether this member has public keys, or an earlier leader has encrypted and the voters have
+    /// not agreed to allow plaintext.
+    fn has_begun_encryption(&self) -> bool {
         let allows_plaintext = self.source.read_settings(Policy::agreed).is_some_and(|policy| policy.allows_plaintext);
         !self.schedule.recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
     }

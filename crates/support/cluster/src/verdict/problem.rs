@@ -93,6 +93,8 @@ pub enum ProblemKind {
     BackupFailing,
     /// The newest changes cannot be restored.
     BackupDamaged,
+    /// As the leader, a voter would back up to another place, with other keys, or not at all.
+    BackupMisconfigured,
     /// A clone of the cluster writes to its backup target.
     BackupTargetShared,
     /// Backups take the disk space that a member's log needs.
@@ -103,7 +105,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::WritesTimingOut,
@@ -122,6 +124,7 @@ impl ProblemKind {
         Self::VerificationFailing,
         Self::BackupFailing,
         Self::BackupDamaged,
+        Self::BackupMisconfigured,
         Self::BackupTargetShared,
         Self::BackupsFillingDisk,
         Self::CertificateExpired,
@@ -154,6 +157,7 @@ impl ProblemKind {
             | Self::VerificationFailing
             | Self::BackupFailing
             | Self::BackupDamaged
+            | Self::BackupMisconfigured
             | Self::BackupTargetShared
             | Self::BackupsFillingDisk => Severity::Warning,
         }

@@ -25,6 +25,7 @@ pub fn collect(statuses: &[&Value]) -> Vec<String> {
     notes.extend(repaired_findings(statuses));
     notes.extend(statuses.iter().flat_map(|status| set_aside(status)));
     if let Some(status) = newest(statuses.iter().copied().filter(|status| status["backup"].is_object())) {
+        notes.extend(backup_target(status));
         notes.extend(backups(&Record::parse(&status["backup"].to_string())));
     }
     notes
@@ -94,6 +95,18 @@ fn set_aside(status: &Value) -> impl Iterator<Item = String> {
     let id = &status["id"];
     let dirs = elements(&status["set_aside"]).filter_map(Value::as_str);
     dirs.map(move |dir| format!("member {id} has set files aside in {dir}; delete it once you no longer need them"))
+}
+
+/// Names the target of the last backup, or this member's target before the first one.
+fn backup_target(status: &Value) -> Option<String> {
+    let backup = &status["backup"];
+    let last = &backup["last"];
+    let (target, is_encrypted) = match last["url"].as_str() {
+        // The URL ends with the directory of an hour, and with the file.
+        Some(url) => (url.rsplitn(3, '/').last()?, last["recipients"].is_string()),
+        None => (backup["to"].as_str()?, backup["encrypted"] == true),
+    };
+    Some(format!("backups go to {target}, {}", if is_encrypted { "encrypted" } else { "not encrypted" }))
 }
 
 /// Describes what the backups can restore.

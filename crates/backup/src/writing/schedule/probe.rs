@@ -1,0 +1,96 @@
+//! Each voter's check that it could continue the backups if it became the leader.
+//!
+//! Equal flags prove nothing: the same path may be a local directory on each machine, or a mount
+//! that is missing on one. So a voter looks for the leader's newest file in its own target.
+
+use std::time::Duration;
+
+use raftkv_log::verdict::{Problem, ProblemKind};
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::Scheduler;
+use crate::writing::status::Success;
+use crate::{Error, Name};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// A test of the permission to write costs more on S3, so only every so many probes repeat it.
+const PROBES_PER_WRITE_TEST: u64 = 60;
+
+pub struct Probe<'a> {
+    scheduler: &'a Scheduler,
+    /// The successful probes since the last problem.
+    successes: u64,
+}
+
+impl<'a> Probe<'a> {
+    pub fn new(scheduler: &'a Scheduler) -> Self {
+        Probe { scheduler, successes: 0 }
+    }
+
+    pub async fn run(mut self) {
+        loop {
+            sleep(INTERVAL).await;
+            let problem = self.find_problem().await;
+            let mut known = self.scheduler.target_problem.lock();
+            if let (Some(Problem { cause, action, .. }), None) = (&problem, &*known) {
+                warn!("{cause}; {action}");
+                self.successes = 0;
+            }
+            *known = problem;
+        }
+    }
+
+    async fn find_problem(&mut self) -> Option<Problem> {
+        let Scheduler { source, schedule, needs_check, .. } = self.scheduler;
+        let id = source.member();
+        let record = self.scheduler.read_record();
+        // While the leader's own backups fail, the verdict already has a problem.
+        let has_working_backups = record.error.is_none() && !record.has_open_gap();
+        let is_one_of_several = source.read_settings(|all| all.voters.len() > 1 && all.voters.contains_key(&id));
+        if !has_working_backups || !is_one_of_several {
+            return None;
+        }
+
+        let newest @ Success { member: writer, .. } = record.newest_file()?;
+        let outcome = self.look_for(newest.name()?).await;
+        if source.is_leader() {
+            // If the target has lost the file, a check replaces it. The followers then stop
+            // reporting it.
+            if matches!(outcome, Ok(false)) {
+                needs_check.set();
+            }
+            return None;
+        }
+        let (cause, action) = match outcome {
+            Ok(true) => return None,
+            Ok(false) => {
+                // A member that lags may have looked for a file that has expired.
+                source.caught_up().await.ok()?;
+                newest.name().filter(|name| name.is_retained(self.scheduler.read_record().oldest_backup()))?;
+                let own = &schedule.location;
+                let cause = format!("member {id} does not find the newest backups of member {writer} in {own}");
+                (cause, "compare --backup-to and the mounts of both; all voters need one shared target")
+            }
+            Err(error) => {
+                let cause = format!("member {id} could not take over the backups from member {writer}: {error}");
+                (cause, "compare --backup-to, the mounts and the credentials of both")
+            }
+        };
+        Some(Problem::new(ProblemKind::BackupMisconfigured, Some(id), cause, action))
+    }
+
+    /// Returns whether this member's target has a file. Fails if it could not write the next one.
+    async fn look_for(&mut self, name: Name) -> Result<bool, Error> {
+        let target = self.scheduler.target().await?;
+        if target.size(name).await?.is_none() {
+            return Ok(false);
+        }
+        if self.successes.is_multiple_of(PROBES_PER_WRITE_TEST) {
+            target.check_writable().await?;
+        }
+        self.successes += 1;
+        Ok(true)
+    }
+}
