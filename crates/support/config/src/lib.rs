@@ -14,6 +14,7 @@ pub mod shares;
 pub mod sources;
 mod tls;
 pub mod values;
+mod variables;
 
 use std::path::PathBuf;
 use std::time::Duration;

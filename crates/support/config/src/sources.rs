@@ -3,7 +3,6 @@
 //! A flag overrides its variable, which overrides the file. Variables and keys become arguments, so
 //! clap parses all three alike, and a flag remains the only definition of its setting.
 
-use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt::{self, Display};
 
@@ -15,15 +14,14 @@ use raftkv_tls::SECRET_VARIABLE;
 use crate::file;
 use crate::file::FileSetting;
 use crate::kind::{Kind, reject_empty};
+pub use crate::variables::Variables;
+use crate::variables::{is_service_link, reject_typos};
 
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
 
 /// The name and the ID of the flag that only the command line can set.
 const TEMPORARY: &str = "temporary";
-
-/// The environment, by name.
-pub type Variables = HashMap<OsString, OsString>;
 
 /// One setting as the operator wrote it.
 #[derive(Debug, Clone)]
@@ -76,11 +74,15 @@ pub fn parse(
     variables: &Variables,
 ) -> Result<(ArgMatches, Vec<Setting>), clap::Error> {
     let command = declared.find_subcommand(&args[1]).cloned();
+    let known = Vec::from_iter(declared.get_subcommands().flat_map(variables_of));
     let definition = declared.mut_subcommands(without_variables);
     let sources = command.as_ref().and_then(|command| Sources::new(command, &args, variables));
     let Some(mut sources) = sources else { return Ok((definition.try_get_matches_from(args)?, Vec::new())) };
 
     let invalid = |message| clap::Error::raw(ErrorKind::InvalidValue, format!("{message}\n"));
+    if let Some(variables) = sources.variables {
+        reject_typos(variables, &variables_of(sources.command), &known).map_err(invalid)?;
+    }
     sources.read_file().map_err(invalid)?;
 
     // Insert each value from a variable or from the file as an argument, after the command.
@@ -153,7 +155,7 @@ impl<'a> Sources<'a> {
         let is_typed = self.command_line.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
         let (source, value) = if is_typed {
             (Source::Flag, raw_value(&self.command_line, flag))
-        } else if let Some((variable, value)) = self.variable(flag, name) {
+        } else if let Some((variable, value)) = self.variable(flag) {
             if !flag.get_action().takes_values() {
                 return Err(format!("{variable}: {}", file::command_line_only(name)));
             }
@@ -171,10 +173,9 @@ impl<'a> Sources<'a> {
         Ok((source, value))
     }
 
-    /// Returns the name and the value of a flag's variable, if it is set. Each flag of a server has
-    /// a variable. Other flags name theirs with `env`.
-    fn variable(&self, flag: &Arg, name: &str) -> Option<(String, &OsStr)> {
-        let variable = if is_server(self.command) { variable_for(name) } else { flag.get_env()?.to_str()?.to_owned() };
+    /// Returns the name and the value of a flag's variable, if it is set.
+    fn variable(&self, flag: &Arg) -> Option<(String, &OsStr)> {
+        let variable = variable_of(self.command, flag)?;
         let value = self.variables?.get(OsStr::new(&variable))?;
         // An empty variable counts as unset, as in etcd. A container has no other way to unset a
         // variable of its image.
@@ -196,6 +197,17 @@ pub fn variable_for(flag: &str) -> String {
     format!("RAFTKV_{}", flag.to_uppercase().replace('-', "_"))
 }
 
+/// Each flag of a server has a variable. Other flags name theirs with `env`.
+fn variable_of(command: &Command, flag: &Arg) -> Option<String> {
+    if is_server(command) { flag.get_long().map(variable_for) } else { flag.get_env()?.to_str().map(str::to_owned) }
+}
+
+/// Returns the variables of a command's settings.
+fn variables_of(command: &Command) -> Vec<String> {
+    let of_flags = command.get_arguments().filter_map(|flag| variable_of(command, flag));
+    of_flags.chain([SECRET_VARIABLE.to_owned()]).collect()
+}
+
 fn is_server(command: &Command) -> bool {
     SERVER_COMMANDS.contains(&command.get_name())
 }
@@ -207,14 +219,6 @@ fn raw_value<'a>(matches: &'a ArgMatches, flag: &Arg) -> Option<&'a OsStr> {
 /// Keeps clap from reading the variables itself, and from showing their values in the help.
 fn without_variables(command: Command) -> Command {
     command.mut_args(|arg| arg.env(None))
-}
-
-/// Whether Kubernetes injected this variable for a Service, like `RAFTKV_PORT=tcp://10.0.0.5:9121`.
-/// Its other variables, such as `RAFTKV_SERVICE_HOST`, match no flag.
-fn is_service_link(variable: &str, value: &OsStr) -> bool {
-    let value = value.to_string_lossy();
-    let has_scheme = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
-    variable.ends_with("_PORT") && has_scheme
 }
 
 /// Makes an error name the variable or the line that holds the invalid value. clap would name a

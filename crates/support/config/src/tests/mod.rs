@@ -231,3 +231,32 @@ fn dropped_value_never_turns_a_boolean_on() {
         assert_eq!(alone, expected, "{long}");
     }
 }
+
+#[test]
+fn variable_that_nearly_matches_is_rejected() {
+    for (typo, setting) in [
+        ("RAFTKV_BACKUP_RECIPIENT", "BACKUP_RECIPIENTS"),
+        ("RAFTKV_BACKUP_RECIPIENTS_FILE", "BACKUP_RECIPIENTS"),
+        ("RAFTKV_RECIPIENTS", "BACKUP_RECIPIENTS"),
+        ("raftkv_backup-to", "BACKUP_TO"),
+        ("RAFTKV_BACKUPTO", "BACKUP_TO"),
+        ("RAFTKV_SECERT", "SECRET"),
+    ] {
+        let error = parse(&[], &[(typo, "hunter2")]).unwrap_err().to_string();
+        assert!(error.contains(&format!("{typo}; did you mean RAFTKV_{setting}?")), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn variables_of_scripts_and_services_are_harmless() {
+    let mut names = Vec::from(
+        ["BIN", "HOST", "URL", "PID", "VERSION", "PASSWORD", "TOKEN", "LOCK_KEY"].map(|name| format!("RAFTKV_{name}")),
+    );
+    // A Service may even have the name of a setting.
+    for service in ["RAFTKV", "RAFTKV_0", "RAFTKV_PEER", "RAFTKV_LISTEN", "RAFTKV_BACKUP_RECIPIENTS"] {
+        let ends = ["PORT", "SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_HTTP", "PORT_1_TCP", "PORT_1_TCP_ADDR"];
+        names.extend(ends.map(|end| format!("{service}_{end}")));
+    }
+    parse(&[], &Vec::from_iter(names.iter().map(|name| (name.as_str(), "tcp://10.0.0.5:1")))).unwrap();
+}

@@ -1,0 +1,50 @@
+//! Rejects environment variables that nearly match a setting. A misspelled variable would otherwise
+//! be ignored, and with it a protection such as the encryption of backups.
+//!
+//! Other unknown variables are no error, because scripts and Kubernetes use the same prefix.
+
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+
+const PREFIX: &str = "RAFTKV_";
+
+/// One typo is tolerated for this many characters of a setting's name.
+const CHARS_PER_TYPO: usize = 3;
+
+/// The environment, by name.
+pub type Variables = HashMap<OsString, OsString>;
+
+/// Fails if a variable resembles one of a command's `settings`, and is none of those that are
+/// `known` to any command.
+pub fn reject_typos(variables: &Variables, settings: &[String], known: &[String]) -> Result<(), String> {
+    for (name, value) in variables {
+        let name = name.to_string_lossy().into_owned();
+        if known.contains(&name) || is_service_link(&name, value) {
+            continue;
+        }
+        let candidates = settings.iter().filter_map(|setting| Some((distance(&name, setting)?, setting)));
+        if let Some((_, setting)) = candidates.min() {
+            return Err(format!("unknown variable {name}; did you mean {setting}? Rename or unset it"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the edit distance between a variable and a setting, if they are similar.
+fn distance(variable: &str, setting: &str) -> Option<usize> {
+    let variable = variable.to_uppercase().replace('-', "_");
+    let variable = variable.strip_prefix(PREFIX)?;
+    let setting = setting.strip_prefix(PREFIX)?;
+    let distance = strsim::damerau_levenshtein(variable, setting);
+    // For example, RECIPIENTS instead of BACKUP_RECIPIENTS.
+    let lacks_first_word = setting.split_once('_').is_some_and(|(_, rest)| rest == variable && rest.len() > distance);
+    (distance <= setting.len() / CHARS_PER_TYPO || lacks_first_word).then_some(distance)
+}
+
+/// Whether Kubernetes injected this variable for a Service whose name starts with `raftkv`, like
+/// `RAFTKV_PORT=tcp://10.0.0.5:9121` or `RAFTKV_PEER_SERVICE_HOST`.
+pub fn is_service_link(variable: &str, value: &OsStr) -> bool {
+    let value = value.to_string_lossy();
+    let has_scheme = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
+    (variable.ends_with("_PORT") && has_scheme) || ["_SERVICE_", "_PORT_"].iter().any(|part| variable.contains(part))
+}
