@@ -14,7 +14,7 @@ pub use crate::command::{
 pub use crate::service::Error as ServiceError;
 pub use crate::service::backup_source::BackupSource;
 pub use crate::state::{
-    Auth, InvalidSnapshot, Journal, JournalExtent, KeyValue, PastChange, Permissions, Revisions, State, StateBuilder,
-    read_corrupt, read_revision, read_snapshot,
+    Auth, InvalidSnapshot, Journal, JournalCopy, JournalExtent, KeyValue, PastChange, Permissions, Revisions, State,
+    StateBuilder, read_corrupt, read_key_count, read_revision, read_snapshot,
 };
 pub use crate::state_machine::Store;

@@ -45,7 +45,7 @@ impl Backups {
         let cluster_id = block_on(cluster.member(1).node.client().cluster_id())?;
         let mut restores = Vec::new();
         for moment in &self.continuous {
-            let source = format!("{BACKUP_TARGET} --cluster-id {cluster_id} --to {}", moment.revision);
+            let source = format!("{BACKUP_TARGET} --history {cluster_id} --to {}", moment.revision);
             restores.push((Version::New, source, moment));
         }
         let manual = self.manual.as_ref().context("no step has taken a backup")?;

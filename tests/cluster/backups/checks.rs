@@ -211,7 +211,7 @@ fn moments_in_a_mistyped_target_are_a_gap() {
     super::wait_archived(&cluster.nodes[0]);
     schedule(&mut cluster, &[]);
     wait_spans(&cluster.nodes[0], json!([[1, 2], [4, 4]]));
-    assert_eq!(cluster.nodes[0].status().unwrap()["backup"]["other_timelines"], json!([]));
+    assert_eq!(cluster.nodes[0].status().unwrap()["backup"]["other_histories"], json!([]));
 }
 
 #[test]

@@ -1,13 +1,12 @@
 //! Tests a copy of a member that writes to the target of the original.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::archive::{put_archived, schedule};
 use super::checks::wait_check;
-use super::{all_files, files, metric, text, wait_backup, wait_status};
+use super::{files, history, metric, text, wait_backup, wait_status};
 use crate::harness::{Cluster, Node, copy_dir, wait_for};
 use crate::shell::Shell;
 
@@ -24,19 +23,18 @@ fn clone_machine() -> (Cluster, PathBuf, Cluster) {
     (original, target, clone)
 }
 
-/// Starts the copy with flags that would delete all older files.
-fn start_clone(node: &mut Node, target: &Path) {
-    node.set_flags(&["--backup-to", text(target), "--backup-interval=1s", "--backup-retention=1s"]);
+fn start_clone(node: &mut Node, target: &Path, retention: &str) {
+    node.set_flags(&["--backup-to", text(target), "--backup-interval=1s", "--backup-retention", retention]);
     node.use_free_peer_port();
     node.start();
     node.wait_ready();
 }
 
-/// Waits until a member reports a second writer, and returns the member's own timeline.
+/// Waits until a member reports a second writer, and returns the member's own history.
 fn wait_second_writer(node: &Node) -> String {
-    wait_status(node, "other_timelines", |others| others[0]["is_live"] == true);
+    wait_status(node, "other_histories", |others| others[0]["is_live"] == true);
     assert_eq!(metric(node, "other_writers"), 1);
-    wait_status(node, "timeline", Value::is_object)["id"].as_str().unwrap().to_owned()
+    history(node)
 }
 
 #[test]
@@ -49,11 +47,11 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
             put_archived(original, "order", "1");
         }
         let before = files(&target);
-        start_clone(clone, &target);
-        let timelines = [original, clone].map(wait_second_writer);
-        assert_eq!(timelines[0] == "00000000", is_original_ahead);
+        start_clone(clone, &target, "1s");
+        let histories = [original, clone].map(wait_second_writer);
+        assert_eq!(histories[0].ends_with("-00000000"), is_original_ahead);
         assert_eq!(original.wait_reported("BackupTargetShared: another cluster with this ID"), Some(1));
-        original.wait_reported(&format!("on timeline {}", timelines[0]));
+        original.wait_reported(&histories[0]);
 
         clone.must_put("owner", "clone");
         let first = PathBuf::from(wait_backup(clone)["url"].as_str().unwrap());
@@ -63,42 +61,69 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
         assert!(files(&target).is_superset(&before));
 
         put_archived(original, "owner", "original");
-        let flags = timelines.map(|id| format!("--timeline {id}"));
+        let flags = histories.map(|id| format!("--history {id}"));
         shell.must_fail("restore backups --data-dir new", 1, &["2 histories", &flags[0], &flags[1]]);
         for (flag, owner) in flags.iter().zip(["original", "clone"]) {
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag}")), owner);
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag} --at 2")), "both");
         }
 
-        shell.must_fail("revert owner --from backups --yes", 3, &["2 histories", &flags[1]]);
+        shell.must_fail(&format!("delete-backups backups --yes {}", flags[1]), 1, &["a running cluster writes"]);
+        shell.must_run("revert owner --from backups --yes");
+        assert_eq!(original.must_get("owner"), b"original");
         shell.must_run(&format!("revert owner --from backups --yes {}", flags[1]));
         assert_eq!(original.must_get("owner"), b"clone");
     }
 }
 
 #[test]
-fn rollback_needs_no_question_and_deletes_nothing() {
+fn rollback_needs_a_choice_until_one_is_deleted() {
     let (mut cluster, target, mut copy) = clone_machine();
     let shell = Shell::new(&cluster);
-    cluster.nodes[0].must_put("owner", "abandoned");
+    cluster.nodes[0].must_put("order", "abandoned");
+    let abandoned = history(&cluster.nodes[0]);
     cluster.nodes[0].stop();
-    let abandoned = Vec::from_iter(all_files(&target).into_iter().map(|path| target.join(path)));
+    let old_files = files(&target);
 
     let node = &mut copy.nodes[0];
-    start_clone(node, &target);
-    wait_status(node, "other_timelines", |others| *others == json!([{ "id": "00000000", "is_live": false }]));
+    start_clone(node, &target, "7d");
+    wait_status(node, "other_histories", |others| *others == json!([{ "id": abandoned, "is_live": false }]));
     node.must_put("owner", "current");
     wait_backup(node);
     wait_check(node);
-    assert_eq!(shell.must_run("get owner --from backups"), "current");
-    assert_eq!(shell.must_run("get owner --from backups --timeline 00000000"), "abandoned");
-    let (code, status) = copy.nodes[0].report();
-    assert!(code == Some(0) && status.contains("also has timeline 00000000"), "{status}");
+    let facts = [&abandoned, &history(node), "(127.0.0.1:", "keys        2", "keys        1", "(revision 3)"];
+    shell.must_fail("restore backups --data-dir new", 1, &facts);
+    assert_eq!(shell.must_run(&format!("get order --from backups --history {abandoned}")), "abandoned");
+    assert_eq!(node.wait_reported(&format!("also has history {abandoned}")), Some(0));
     let (_, _, warnings) = shell.run("list-backups backups");
     assert!(warnings.contains("from several histories"), "{warnings}");
 
-    for path in abandoned.iter().filter(|path| !text(path).ends_with(".timelines")) {
-        fs::remove_file(path).unwrap();
-    }
-    wait_status(&copy.nodes[0], "other_timelines", |others| *others == json!([]));
+    // With the default retention, the new history still needs the shared past.
+    let delete = format!("delete-backups backups --history {abandoned}");
+    shell.must_fail(&delete, 2, &["keys        2", "add --yes"]);
+    assert!(files(&target).is_superset(&old_files));
+    shell.must_run(&format!("{delete} --yes"));
+    assert_eq!(shell.must_run("get owner --from backups --at 2"), "both");
+    wait_status(node, "other_histories", |others| *others == json!([]));
+
+    node.stop();
+    start_clone(node, &target, "1s");
+    wait_for("the shared files expire", || files(&target).is_disjoint(&old_files).then_some(()));
+    assert_eq!(shell.must_run("get owner --from backups"), "current");
+}
+
+#[test]
+fn empty_cluster_mentions_the_lost_one() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", "precious");
+    schedule(&mut cluster, &[]);
+    let (shell, node) = (Shell::new(&cluster), &mut cluster.nodes[0]);
+    let lost = history(node);
+    node.wipe();
+    node.start();
+    node.wait_reported(&format!("also has history {}", &lost[..16]));
+    let (_, _, notes) = shell.run("revert --all --from backups --yes");
+    assert!(notes.contains(&format!("--history {lost}")), "{notes}");
+    shell.must_run(&format!("revert --all --from backups --yes --history {lost}"));
+    assert_eq!(node.must_get("k"), b"precious");
 }

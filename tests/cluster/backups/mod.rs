@@ -68,6 +68,11 @@ pub fn wait_status(node: &Node, field: &str, condition: impl Fn(&Value) -> bool)
     )
 }
 
+/// Returns the ID of the history that a member's cluster writes.
+fn history(node: &Node) -> String {
+    wait_status(node, "history", Value::is_string).as_str().unwrap().to_owned()
+}
+
 /// Waits until the newest gap meets a condition, and returns it.
 fn wait_last_gap(node: &Node, condition: impl Fn(&Value) -> bool) -> Value {
     let last = |gaps: &Value| gaps.as_array()?.last().cloned();

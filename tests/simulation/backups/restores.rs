@@ -4,8 +4,7 @@ use std::path::Path;
 use std::{fs, thread};
 
 use raftkv_backup::fetch::Fetch;
-use raftkv_backup::{BackupStatus, Identities, Location};
-use raftkv_log::ClusterId;
+use raftkv_backup::{BackupStatus, HistoryId, Identities, Location};
 use raftkv_store::Moment;
 use raftkv_store::state::State;
 use tempfile::TempDir;
@@ -53,7 +52,7 @@ impl Scenario {
             let error = restore(copy.path(), None, Some(Moment::Revision(newest))).err();
             let error = error.ok_or("a restore has chosen among several clusters")?;
             let own = self.files().into_iter().find(|name| !name.is_archive());
-            if own.is_some_and(|own| !error.contains(&format!("--cluster-id {}", own.cluster_id))) {
+            if own.is_some_and(|own| !error.contains(&format!("--history {}", own.cluster_id))) {
                 return Err(format!("a restore does not say how to choose the cluster: {error}"));
             }
         }
@@ -62,7 +61,6 @@ impl Scenario {
 
     /// Checks that each moment from the revision `oldest` on restores, if a status says so.
     pub(super) fn check_spans(&mut self, status: &BackupStatus, oldest: u64) -> Checked {
-        let cluster_id = lock(&self.world).oracle.cluster_id;
         let coverage = Coverage::of(&self.files());
         let copy = self.copy_target();
         for span in status.spans.iter().filter(|span| span.to.revision >= oldest) {
@@ -76,7 +74,7 @@ impl Scenario {
                 moments.push((Moment::UnixMillis(millis), timeline::revision_at_unix(millis)));
             }
             for (moment, revision) in moments {
-                let restored = restore(copy.path(), cluster_id, Some(moment));
+                let restored = restore(copy.path(), status.history, Some(moment));
                 let compared = restored.and_then(|restored| self.compare(&restored, revision));
                 compared.map_err(|why| format!("the status says {span}, but {moment:?} fails: {why}"))?;
             }
@@ -86,8 +84,7 @@ impl Scenario {
 
     /// Checks that a restore without a moment includes this revision.
     pub(super) fn check_newest(&self, revision: u64) -> Checked {
-        let cluster_id = lock(&self.world).oracle.cluster_id;
-        let restored = restore(self.copy_target().path(), cluster_id, None)?;
+        let restored = restore(self.copy_target().path(), self.history(), None)?;
         let compared = self.compare(&restored, revision.max(restored.state.revision()));
         compared.map_err(|why| format!("the restore after a clean stop is wrong: {why}"))
     }
@@ -98,8 +95,7 @@ impl Scenario {
             Moment::Revision(_) => revision..=revision,
             Moment::UnixMillis(_) => revision - 1..=revision + 1,
         };
-        let cluster_id = lock(&self.world).oracle.cluster_id;
-        let checked = match restore(directory, cluster_id, Some(moment)) {
+        let checked = match restore(directory, self.history(), Some(moment)) {
             Ok(restored) => self.compare(&restored, revision),
             // `check_spans` checks that the status reports it.
             Err(_) if !self.lost.is_empty() && !Coverage::of(&self.files()).has(&needed) => {
@@ -130,6 +126,10 @@ impl Scenario {
         timeline::check_leases(state)
     }
 
+    fn history(&self) -> Option<HistoryId> {
+        lock(&self.world).oracle.cluster_id.map(|cluster_id| HistoryId { cluster_id, timeline: None })
+    }
+
     fn copy_target(&self) -> TempDir {
         let copy = TempDir::new().expect("the temporary directory is writable");
         for (name, content) in &self.target.lock().files {
@@ -142,11 +142,10 @@ impl Scenario {
 }
 
 /// Restores a moment on another thread, with real files and real time. The simulation stands still.
-fn restore(directory: &Path, cluster_id: Option<ClusterId>, until: Option<Moment>) -> Result<Restored, String> {
+fn restore(directory: &Path, history: Option<HistoryId>, until: Option<Moment>) -> Result<Restored, String> {
     let run = || -> Result<Restored, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("build a runtime");
-        let fetch =
-            Fetch { until, cluster_id, timeline: None, identities: Identities::default(), directory, notify: drop };
+        let fetch = Fetch { until, history, identities: Identities::default(), directory, notify: drop };
         let location = Location::Path(directory.to_owned());
         let backup = runtime.block_on(fetch.run(&location)).map_err(|error| error.to_string())?;
         Ok(Restored { state: backup.load()?, has_replayed: backup.archive_files() > 0 })

@@ -49,7 +49,9 @@ impl Scenario {
         }
         for status in self.schedules.statuses() {
             let record = &status.record;
-            if !record.other_timelines.is_empty() || record.timeline != Default::default() {
+            if record.other_histories.iter().any(|other| other.id.timeline.is_some())
+                || record.timeline != Default::default()
+            {
                 return Err(format!("the cluster takes itself for a clone: {status:?}"));
             }
             if self.lost.is_empty() && (!record.gaps.is_empty() || record.last_loss.is_some()) {

@@ -11,7 +11,7 @@ use raftkv_store::backup::ServiceError;
 use rustix::io::Errno;
 
 use self::s3::S3Error;
-use super::{Damage, Name, TimelineId};
+use super::{Damage, HistoryId, Name};
 
 /// Why backups cannot be written, found or read. The message never contains credentials.
 #[derive(Debug, thiserror::Error)]
@@ -67,25 +67,26 @@ pub enum Error {
     Plaintext(PathBuf),
     #[error("the time is ambiguous: the clock stepped back in or before {0}, which is missing; give a revision")]
     AmbiguousTime(String),
-    #[error("{url} has no backups{}; check the URL and --cluster-id, or name one backup", of_cluster(*cluster_id))]
-    NoBackups { url: String, cluster_id: Option<ClusterId> },
+    #[error("{0} has no backups; check the URL, or name one backup")]
+    NoBackups(String),
     #[error(
-        "{url} has backups of {clusters} clusters, and the latest cluster may lack your data. This is the last \
-         moment of each. Run the command again with one of these flags:{flags}"
+        "{url} has {count} histories, and the latest one may lack your data. Run the command again with one of these \
+         flags:{list}"
     )]
-    SeveralClusters { url: String, clusters: usize, flags: String },
+    SeveralHistories { url: String, count: usize, list: String },
+    #[error("{url} has no backups of history {id}; check the URL, or use one of these flags:{list}")]
+    NoHistory { url: String, id: HistoryId, list: String },
+    #[error("nothing was deleted: a running cluster writes history {0}; stop it, or give it another --backup-to")]
+    HistoryInUse(HistoryId),
+    #[error(
+        "the cluster was rolled back after {earlier}, which has writes that the newer {later} lacks; give one of these \
+         files, or a moment"
+    )]
+    RolledBack { earlier: String, later: String },
     #[error("{url} does not cover {moment}: {why}")]
     NotCovered { url: String, moment: String, why: String },
     #[error("{problem}. Put back an intact copy, or choose a moment up to {covered}, which starts from {base}")]
     BrokenChain { problem: String, covered: String, base: String },
-    #[error(
-        "{url} has {timelines} histories of this cluster, because a clone has used the same target. This is the last \
-         moment of each, and `raftkv status` names the timeline of a running cluster. Run the command again with one \
-         of these flags:{flags}"
-    )]
-    SeveralTimelines { url: String, timelines: usize, flags: String },
-    #[error("{url} has no backups of timeline {timeline}; use one of these flags:{flags}")]
-    NoTimeline { url: String, timeline: TimelineId, flags: String },
 }
 
 /// Why the leader cannot take or record a scheduled backup.
@@ -93,7 +94,7 @@ pub enum Error {
 pub enum LeaderError {
     #[error("this member is no longer the leader")]
     Deposed,
-    #[error("the cluster has moved to a new timeline meanwhile")]
+    #[error("the cluster has begun a new history meanwhile")]
     NewTimeline,
     #[error("a client is downloading a backup from the leader")]
     ClientDownloads,

@@ -155,6 +155,11 @@ impl ListedFile {
         self.name.is_encrypted && self.checksum.is_none()
     }
 
+    /// Whether the size agrees with the name and the markers.
+    pub fn has_expected_size(&self) -> bool {
+        has_right_size(self.size_bytes, self.checksum)
+    }
+
     pub fn damage(&self) -> Option<Damage> {
         match self.condition {
             Condition::Damaged(damage) => Some(damage),
@@ -166,4 +171,11 @@ impl ListedFile {
 /// Whether a file of this size can be intact.
 pub fn has_right_size(size_bytes: u64, checksum: Option<Checksum>) -> bool {
     checksum.map_or(size_bytes > 0, |checksum| checksum.bytes == size_bytes)
+}
+
+/// Returns the file that a path holds or describes, in whichever directory.
+pub fn subject_of(path: &str) -> Option<Name> {
+    let file_name = path.rsplit('/').next()?;
+    let described = file_name.strip_suffix(PARTIAL).or(Marker::parse(file_name).map(|(file, _)| file));
+    Name::parse_file_name(described.unwrap_or(file_name))
 }

@@ -33,6 +33,8 @@ pub struct Name {
     pub is_encrypted: bool,
     /// Adds `-tID` after the time, unless it is the first timeline.
     pub timeline: TimelineId,
+    /// The number of keys at the end of the file, if it is known. Adds `-kN` before the index.
+    pub keys: Option<u64>,
     /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
     /// Whether this scheduled backup is outside the directory of its hour. Version 0.2 wrote it
@@ -78,6 +80,7 @@ impl Name {
             kind,
             is_encrypted: false,
             timeline: TimelineId::default(),
+            keys: None,
             checksum: None,
             is_at_top_level: false,
         }
@@ -138,6 +141,10 @@ impl Name {
             Some(rest) => rest.split_once('-')?,
             None => ("0", fields),
         };
+        let (keys, fields) = match fields.strip_prefix('k') {
+            Some(rest) => rest.split_once('-')?,
+            None => ("", fields),
+        };
         // The fields are the index, the revision, up to two hashes, and perhaps a checksum. The
         // limit of 5 keeps the checksum, which contains a dash, in one piece.
         let fields = Vec::from_iter(fields.splitn(5, '-'));
@@ -156,6 +163,7 @@ impl Name {
             kind,
             is_encrypted: extension.ends_with(".age"),
             timeline: timeline.parse().ok()?,
+            keys: keys.parse().ok(),
             checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
             is_at_top_level: false,
         };
@@ -203,13 +211,17 @@ fn parse_time(field: &str) -> Option<Time> {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_at_top_level } = self;
+        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, keys, checksum, is_at_top_level } =
+            self;
         if *kind != Kind::Manual && !is_at_top_level {
             write!(f, "{}Z/", hour_prefix(*cluster_id, *time))?;
         }
         write!(f, "raftkv-{cluster_id}-{}", format_time(*time))?;
         if *timeline != TimelineId::default() {
             write!(f, "-t{timeline}")?;
+        }
+        if let Some(keys) = keys {
+            write!(f, "-k{keys}")?;
         }
         write!(f, "-i{index}-r{revision}")?;
         let checksum = checksum.map(|checksum| format!("-{checksum}")).unwrap_or_default();

@@ -20,7 +20,7 @@ impl FromStr for TimelineId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        u32::from_str_radix(text, 16).map(TimelineId).map_err(|_| "use the 8 digits that `raftkv list-backups` shows")
+        u32::from_str_radix(text, 16).map(TimelineId).map_err(|_| "a timeline ID has 8 hexadecimal digits")
     }
 }
 

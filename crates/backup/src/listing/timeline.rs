@@ -18,7 +18,7 @@ use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Name, Target, TimelineId};
+use crate::{Error, Name, RestorePoint, Target, TimelineId};
 
 /// A deposed leader may still write its token, so the cluster remembers this many.
 const TOKENS_MAX: usize = 8;
@@ -34,8 +34,6 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
     pub id: TimelineId,
-    /// The [sequence number](Timelines::next_sequence) at which it began.
-    pub(crate) began: u64,
     /// Where the cluster has left its earlier timelines, from old to new.
     pub(crate) ancestors: Vec<Head>,
 }
@@ -68,11 +66,11 @@ impl Timeline {
     }
 
     /// Returns a timeline that leaves this one at `head`.
-    pub(crate) fn branch(&self, head: Head, id: TimelineId, began: u64) -> Timeline {
+    pub(crate) fn branch(&self, head: Head, id: TimelineId) -> Timeline {
         let mut ancestors = self.ancestors.clone();
         ancestors.push(head);
         ancestors.drain(..ancestors.len().saturating_sub(ANCESTORS_MAX));
-        Timeline { id, began, ancestors }
+        Timeline { id, ancestors }
     }
 }
 
@@ -122,16 +120,21 @@ pub struct Claim {
     /// The name of the newest file has this time or a later one, even if the clock has stepped
     /// back.
     pub newest_since: Time,
+    /// The members, by which an operator recognizes the history.
+    #[serde(default)]
+    pub machines: Vec<String>,
+    /// The last write before this claim. The archive files of an idle cluster may have expired.
+    #[serde(default)]
+    pub last_write: Option<RestorePoint>,
+    /// Whether an operator has deleted the history. Only files that others have inherited are left,
+    /// and those may let them expire.
+    #[serde(default)]
+    pub is_deleted: bool,
 }
 
 impl Claim {
     pub fn oldest_backup(&self) -> Option<Name> {
         Name::parse(self.oldest.as_deref()?)
-    }
-
-    /// Whether each timeline was still written after the other began.
-    pub fn overlaps(&self, other: &Claim) -> bool {
-        self.renewed >= other.timeline.began && other.renewed >= self.timeline.began
     }
 }
 
@@ -161,6 +164,14 @@ impl Timelines {
         target.replace(&path(cluster_id), json).await
     }
 
+    pub async fn delete(target: &Target, cluster_id: ClusterId) -> Result<(), Error> {
+        target.delete_path(&path(cluster_id)).await
+    }
+
+    pub fn is_deleted(&self, id: TimelineId) -> bool {
+        self.get(id).is_some_and(|claim| claim.is_deleted)
+    }
+
     pub fn get(&self, id: TimelineId) -> Option<&Claim> {
         self.claims.iter().find(|claim| claim.timeline.id == id)
     }
@@ -183,8 +194,8 @@ impl Timelines {
         self.claims.push(claim);
     }
 
-    /// Returns a number above those of all claims. It is a Lamport clock, so the order of
-    /// timelines does not depend on the clocks of their machines.
+    /// Returns a number above those of all claims. A writer renews its claim whenever another has
+    /// a higher number, so two live writers keep noticing each other.
     pub fn next_sequence(&self) -> u64 {
         self.claims.iter().map(|claim| claim.renewed).max().unwrap_or(0).saturating_add(1)
     }

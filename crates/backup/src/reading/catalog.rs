@@ -1,4 +1,4 @@
-//! Chooses a cluster and a timeline in a target, and lists as few of its files as a command needs.
+//! Lists as few files of a cluster or of one of its timelines as a command needs.
 //!
 //! A target may hold millions of files, but most restores need only the last hours. So a
 //! [`Catalog`] starts with the recent files, and the command extends it backward until it finds
@@ -9,14 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytesize::ByteSize;
 use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 
 use crate::files::file::{Condition, Damage, ListedFile};
 use crate::listing::scan::Scan;
 use crate::listing::timeline::{Claim, Timeline, Timelines};
-use crate::{Coverage, Error, Kind, Listing, Name, Target, TimelineId};
+use crate::{Coverage, Error, HistoryId, Listing, Name, Target, TimelineId};
 
 /// The first listing starts this long before the newest file. Each further one goes back
 /// [`GROWTH`] times as far.
@@ -28,147 +27,68 @@ pub struct Catalog<'a> {
     pub(crate) scan: Scan<'a>,
     pub listing: Listing,
     timelines: Timelines,
-    selection: Selection,
+    /// `None` lists the files of all timelines.
+    selection: Option<Timeline>,
     /// How far the next extension goes back.
     step_millis: u64,
     /// The damage that the command has found by reading files, by path.
     found: BTreeMap<String, Damage>,
 }
 
-/// The files that a catalog lists.
-enum Selection {
-    All,
-    Timeline {
-        timeline: Timeline,
-        /// Whether manual backups are listed, too. Their names have no timeline, so they count only
-        /// if the cluster has a single timeline.
-        lists_manual_backups: bool,
-    },
-}
-
-/// The timeline that a command uses, and those that it does not.
-pub(crate) struct Choice {
-    pub timeline: TimelineId,
-    /// A line for each timeline that has ended before the chosen one began.
-    pub abandoned: String,
-}
-
 impl<'a> Catalog<'a> {
     /// Lists a cluster's files, at least from its newest backup on.
     pub async fn open(target: &'a Target, cluster_id: ClusterId) -> Result<Self, Error> {
         let timelines = read_claims(target, cluster_id).await?;
-        Catalog::list_recent(Scan::all(target, cluster_id), timelines, Selection::All).await
+        Catalog::list_recent(Scan::all(target, cluster_id), timelines, None).await
     }
 
-    /// Opens the `wanted` cluster, or the only one.
-    ///
-    /// Fails if there are backups of several clusters, whatever the moment. The latest cluster may
-    /// be a rehearsal, or an empty one that bootstrapped after all disks were lost.
-    pub(crate) async fn choose_cluster(target: &'a Target, wanted: Option<ClusterId>) -> Result<Self, Error> {
-        let cluster_ids = match wanted {
-            Some(cluster_id) => vec![cluster_id],
-            None => target.clusters().await?,
+    /// Returns a catalog for each history of a cluster. It includes the past that it shares with
+    /// others.
+    pub(crate) async fn open_histories(target: &'a Target, cluster_id: ClusterId) -> Result<Vec<Self>, Error> {
+        let all = Catalog::open(target, cluster_id).await?;
+        let mut ids = BTreeSet::from_iter(all.timelines.claims.iter().map(|claim| claim.timeline.id));
+        ids.extend(all.listing.names().map(|name| name.timeline));
+        let selection = |id: TimelineId| match all.timelines.get(id) {
+            Some(claim) => Some(claim.timeline.clone()),
+            None => Some(Timeline { id, ..Timeline::default() }),
         };
-        let mut catalogs = Vec::new();
-        for cluster_id in cluster_ids {
-            catalogs.push(Catalog::open(target, cluster_id).await?);
-        }
-        catalogs.retain(|catalog| catalog.listing.names().next().is_some());
-        if catalogs.len() <= 1 {
-            return catalogs.pop().ok_or_else(|| Error::NoBackups { url: target.url(""), cluster_id: wanted });
-        }
-        catalogs.sort_by_key(|catalog| catalog.listing.base(None).map(|backup| backup.time));
-        let flags =
-            catalogs.iter().map(|catalog| catalog.describe(format!("--cluster-id {}", catalog.scan.cluster_id)));
-        Err(Error::SeveralClusters { url: target.url(""), clusters: catalogs.len(), flags: flags.collect() })
-    }
 
-    /// Returns the `wanted` timeline, or else the newest. Without `wanted`, it fails if two
-    /// timelines were written at the same time.
-    pub(crate) async fn choose_timeline(&self, wanted: Option<TimelineId>) -> Result<Choice, Error> {
-        let mut ids = self.timeline_ids();
-        ids.extend(wanted);
-        if ids.len() <= 1 {
-            return Ok(Choice { timeline: ids.pop_first().unwrap_or_default(), abandoned: String::new() });
-        }
-
-        // The operator may have deleted the files of a timeline, so keep only the timelines that
-        // still have some. Each gets a line of text for the messages below.
-        let mut lines = BTreeMap::new();
-        for id in ids {
-            let catalog = self.select(id).await?;
-            if catalog.listing.names().any(|name| name.is_scheduled_on(id)) {
-                lines.insert(id, catalog.describe(format!("--timeline {id}")));
+        let mut histories = Vec::new();
+        if let [only] = Vec::from_iter(&ids)[..] {
+            histories.push(Catalog { selection: selection(*only), ..all });
+        } else {
+            for id in ids {
+                histories.push(Catalog::list_recent(all.scan, all.timelines.clone(), selection(id)).await?);
             }
         }
-        let url = self.scan.target.url("");
-        if let Some(timeline) = wanted {
-            if !lines.contains_key(&timeline) {
-                return Err(Error::NoTimeline { url, timeline, flags: lines.into_values().collect() });
-            }
-            return Ok(Choice { timeline, abandoned: String::new() });
+        histories.retain(Catalog::exists);
+        Ok(histories)
+    }
+
+    /// Whether the history has files, apart from those that its deletion has left to others.
+    fn exists(&self) -> bool {
+        let is_deleted = self.timelines.is_deleted(self.timeline().id);
+        let is_shared = |name: &Name| self.timelines.claims.iter().any(|claim| claim.timeline.inherits(name));
+        self.listing.names().any(|name| !is_deleted || !is_shared(&name))
+    }
+
+    pub fn id(&self) -> HistoryId {
+        HistoryId { cluster_id: self.scan.cluster_id, timeline: self.selection.as_ref().map(|timeline| timeline.id) }
+    }
+
+    pub(crate) fn timeline(&self) -> &Timeline {
+        self.selection.as_ref().expect("the catalog is that of one history")
+    }
+
+    /// Returns the claim of the selected timeline, or else the most recent one.
+    pub(crate) fn claim(&self) -> Option<&Claim> {
+        match &self.selection {
+            Some(timeline) => self.timelines.get(timeline.id),
+            None => self.timelines.claims.iter().max_by_key(|claim| claim.renewed),
         }
-        let Some(timeline) = self.newest_of(&Vec::from_iter(lines.keys().copied())) else {
-            return Err(Error::SeveralTimelines { url, timelines: lines.len(), flags: lines.into_values().collect() });
-        };
-        lines.remove(&timeline);
-        Ok(Choice { timeline, abandoned: lines.into_values().collect() })
     }
 
-    fn timeline_ids(&self) -> BTreeSet<TimelineId> {
-        let listed = self.listing.names().filter(|name| name.kind != Kind::Manual).map(|name| name.timeline);
-        listed.chain(self.timelines.claims.iter().map(|claim| claim.timeline.id)).collect()
-    }
-
-    /// Returns the last of some timelines, if their claims prove that each ended before the next
-    /// began.
-    fn newest_of(&self, ids: &[TimelineId]) -> Option<TimelineId> {
-        if ids.len() <= 1 {
-            return Some(ids.first().copied().unwrap_or_default());
-        }
-        let mut claims: Vec<&Claim> = ids.iter().map(|id| self.timelines.get(*id)).collect::<Option<_>>()?;
-        claims.sort_by_key(|claim| claim.timeline.began);
-        let has_overlap = claims.windows(2).any(|pair| pair[0].overlaps(pair[1]));
-        if has_overlap { None } else { Some(claims.last()?.timeline.id) }
-    }
-
-    /// Returns the catalog of one timeline, with the past that it shares with others.
-    pub async fn select(&self, id: TimelineId) -> Result<Self, Error> {
-        Catalog::list_recent(self.scan, self.timelines.clone(), self.selection_of(id)).await
-    }
-
-    /// Whether all claims and all listed files of the schedule belong to this timeline.
-    pub(crate) fn has_only(&self, id: TimelineId) -> bool {
-        let mut ids = self.timeline_ids();
-        ids.extend(self.listing.unfinished.iter().map(|segment| segment.first.timeline));
-        ids == BTreeSet::from([id])
-    }
-
-    /// Like [`Catalog::select`] for a catalog that [has only](Catalog::has_only) this timeline, and
-    /// so needs no new listing. Later extensions leave out the files of other timelines.
-    pub(crate) fn select_only(self, id: TimelineId) -> Self {
-        let selection = self.selection_of(id);
-        Catalog { selection, ..self }
-    }
-
-    fn selection_of(&self, id: TimelineId) -> Selection {
-        let timeline = match self.timelines.get(id) {
-            Some(claim) => claim.timeline.clone(),
-            None => Timeline { id, ..Timeline::default() },
-        };
-        Selection::Timeline { timeline, lists_manual_backups: self.timeline_ids().len() <= 1 }
-    }
-
-    /// Returns the newest manual backup that a selection from this catalog leaves out.
-    pub(crate) fn manual_backup_outside(&self, selected: &Self) -> Option<Name> {
-        let manual = self.listing.names().filter(|name| name.kind == Kind::Manual);
-        manual.filter(|name| !selected.selection.includes(name)).max_by_key(|name| name.time)
-    }
-
-    async fn list_recent(scan: Scan<'a>, timelines: Timelines, selection: Selection) -> Result<Self, Error> {
-        let claim = selection.claim(&timelines);
-        // Without a claim, only a full listing finds the newest file.
-        let scan = Scan { since: claim.map_or(Time(0), |claim| claim.newest_since), ..scan };
+    async fn list_recent(scan: Scan<'a>, timelines: Timelines, selection: Option<Timeline>) -> Result<Self, Error> {
         let mut catalog = Catalog {
             scan,
             listing: Listing::default(),
@@ -177,6 +97,8 @@ impl<'a> Catalog<'a> {
             step_millis: FIRST_RANGE_MILLIS,
             found: BTreeMap::new(),
         };
+        // Without a claim, only a full listing finds the newest file.
+        catalog.scan.since = catalog.claim().map_or(Time(0), |claim| claim.newest_since);
         loop {
             catalog.extend().await?;
             if catalog.is_complete() || catalog.listing.scheduled_backups().next().is_some() {
@@ -229,7 +151,7 @@ impl<'a> Catalog<'a> {
         {
             file.condition = Condition::Damaged(*damage);
         }
-        self.selection.includes(&file.name).then_some(file)
+        self.selection.as_ref().is_none_or(|timeline| timeline.includes(&file.name)).then_some(file)
     }
 
     /// Returns what the retained files can restore. The listing must be complete.
@@ -240,40 +162,13 @@ impl<'a> Catalog<'a> {
     /// Returns the backup from which all moments should be restorable, or `None` if all files
     /// count.
     pub(crate) fn oldest_retained(&self) -> Option<Name> {
-        let claim = self.selection.claim(&self.timelines)?;
+        let claim = self.claim()?;
         // A cluster's first claim names no backup yet.
         claim.oldest_backup().or(self.listing.scheduled_backups().next())
     }
-
-    /// Returns a line with the `flag` that selects this catalog, and with its last moment.
-    fn describe(&self, flag: String) -> String {
-        let Some(base) = self.listing.base(None) else { return format!("\n  {flag}   no usable full backup") };
-        let end = self.listing.end(&base);
-        let size = ByteSize(self.listing.backup(base).size_bytes);
-        format!("\n  {flag}   {}, {size}, revision {}", end.time, end.revision)
-    }
 }
 
-impl Selection {
-    fn includes(&self, name: &Name) -> bool {
-        match self {
-            Selection::All => true,
-            Selection::Timeline { lists_manual_backups, .. } if name.kind == Kind::Manual => *lists_manual_backups,
-            Selection::Timeline { timeline, .. } => timeline.includes(name),
-        }
-    }
-
-    /// Returns the claim of the newest selected timeline.
-    fn claim<'t>(&self, timelines: &'t Timelines) -> Option<&'t Claim> {
-        match self {
-            Selection::All => timelines.claims.iter().max_by_key(|claim| claim.renewed),
-            Selection::Timeline { timeline, .. } => timelines.get(timeline.id),
-        }
-    }
-}
-
-/// Treats unreadable claims as missing. A command then lists all files, and requires `--timeline`
-/// if it finds several timelines.
+/// Treats unreadable claims as missing. A command then lists all files.
 async fn read_claims(target: &Target, cluster_id: ClusterId) -> Result<Timelines, Error> {
     match Timelines::read(target, cluster_id).await {
         Err(error) if error.is_refusal() => Ok(Timelines::default()),

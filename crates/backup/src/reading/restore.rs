@@ -13,7 +13,7 @@ use raftkv_base::counted;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
 use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};
-use raftkv_store::backup::{InvalidSnapshot, State, Store, read_revision, read_snapshot};
+use raftkv_store::backup::{InvalidSnapshot, State, Store, read_key_count, read_revision, read_snapshot};
 use raftkv_store::moment::Time;
 use tokio::task::JoinSet;
 
@@ -140,14 +140,17 @@ pub struct BackupHeader {
     /// The index of the last log entry in the backup.
     pub index: u64,
     pub revision: u64,
+    pub keys: u64,
 }
 
 impl BackupHeader {
     /// Reads the start of a backup.
     pub fn read(backup: &Path) -> Result<Self, Error> {
-        let file = offline::open_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
+        let open = || offline::open_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup);
+        let file = open()?;
         let revision = read_revision(file.data)?;
-        Ok(BackupHeader { cluster_id: file.cluster_id, index: file.position.index, revision })
+        let keys = read_key_count(open()?.data)?;
+        Ok(BackupHeader { cluster_id: file.cluster_id, index: file.position.index, revision, keys })
     }
 }
 

@@ -12,7 +12,6 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self};
 
 use crate::files::checksum::Digest;
-use crate::files::file::has_right_size;
 use crate::formats::{archive, encryption};
 use crate::listing::timeline::Timelines;
 use crate::storage::content::Content;
@@ -62,7 +61,7 @@ pub async fn find_damage_in(
     if is_intact {
         return Ok(None);
     }
-    Ok(Some(if has_right_size(file.size_bytes, file.checksum) { Damage::Corrupt } else { Damage::WrongSize }))
+    Ok(Some(if file.has_expected_size() { Damage::Corrupt } else { Damage::WrongSize }))
 }
 
 /// Returns the checksum of a file, and the result of [`check_format`].

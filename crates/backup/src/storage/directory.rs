@@ -1,6 +1,6 @@
 //! Stores backups in a directory. This is one kind of [`Target`](crate::Target).
 //!
-//! The directory may be on a network file system that hangs. So all I/O runs in short [`step`]s,
+//! The directory may be on a network file system that hangs. So all I/O runs in short [steps](Directory::step),
 //! each on a blocking thread and with a timeout.
 
 use std::ffi::OsString;
@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -42,9 +43,11 @@ const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
 /// A directory that has disappeared counts as unreachable for this long, and then as deleted.
 const ABSENCE_MAX: Duration = Duration::from_secs(20);
 
+#[derive(Clone)]
 pub struct Directory {
     path: PathBuf,
-    last_seen: parking_lot::Mutex<Option<LastSeen>>,
+    last_seen: Arc<parking_lot::Mutex<Option<LastSeen>>>,
+    turn: Arc<Mutex<()>>,
 }
 
 /// When the directory last existed, and on which device.
@@ -71,7 +74,7 @@ impl Presence {
 
 impl Directory {
     pub fn new(path: PathBuf) -> Self {
-        Directory { path, last_seen: parking_lot::Mutex::default() }
+        Directory { path, last_seen: Arc::default(), turn: Arc::default() }
     }
 
     pub fn url(&self, name: &str) -> String {
@@ -87,7 +90,7 @@ impl Directory {
             let device = fs::metadata(existing_ancestor(&path)?)?.dev();
             Ok((device, presence))
         };
-        let (device, presence) = step("open", &self.path, look).await?;
+        let (device, presence) = self.step("open", &self.path, look).await?;
 
         let mut last_seen = self.last_seen.lock();
         let why = match (presence, *last_seen) {
@@ -112,7 +115,8 @@ impl Directory {
             while names.len() > 0 {
                 let path = self.path.clone();
                 let sizes;
-                (sizes, names) = step("list", &self.path, move || Ok((next_sizes(&path, &mut names)?, names))).await?;
+                let read = move || Ok((next_sizes(&path, &mut names)?, names));
+                (sizes, names) = self.step("list", &self.path, read).await?;
                 for entry in sizes {
                     yield entry;
                 }
@@ -125,12 +129,12 @@ impl Directory {
     /// they fit into memory.
     async fn sorted_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
         let path = self.path.clone();
-        let entries = step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
+        let entries = self.step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
         let Some(mut entries) = entries else { return Ok(Vec::new()) };
         let mut names = Vec::new();
         loop {
             let batch;
-            (batch, entries) = step("list", &self.path, move || Ok((next_names(&mut entries)?, entries))).await?;
+            (batch, entries) = self.step("list", &self.path, move || Ok((next_names(&mut entries)?, entries))).await?;
             if batch.is_empty() {
                 names.sort();
                 return Ok(names);
@@ -144,7 +148,7 @@ impl Directory {
     pub async fn room(&self, log: &DiskUsage, state_bytes: u64) -> Result<Room, Error> {
         let path = self.path.clone();
         let log = log.clone();
-        step("find the free space in", &self.path, move || Room::measure(&path, &log, state_bytes)).await
+        self.step("find the free space in", &self.path, move || Room::measure(&path, &log, state_bytes)).await
     }
 
     /// Writes a file and returns its checksum. The file gets its name once it is durable and
@@ -156,7 +160,7 @@ impl Directory {
         let unfinished = if name.is_archive() { Name { index: RandomState::new().hash_one(0), ..name } } else { name };
         let directory = self.create_parent(&path).await?;
         let file_name = unfinished.file_name();
-        let mut file = step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
+        let mut file = self.step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
         let mut written = Digest::default();
         let mut sync_bytes = UNSYNCED_BYTES_MIN;
         while let Some(part) = parts.next().await {
@@ -164,28 +168,28 @@ impl Directory {
             written.add(&part);
             while !part.is_empty() {
                 let chunk = part.split_to(part.len().min(sync_bytes as usize));
-                file = step("write", &path, move || file.write_all(&chunk).map(|()| file)).await?;
+                file = self.step("write", &path, move || file.write_all(&chunk).map(|()| file)).await?;
                 if file.unsynced_bytes() >= sync_bytes {
                     let began = Instant::now();
-                    file = step("sync", &path, move || file.sync().map(|()| file)).await?;
+                    file = self.step("sync", &path, move || file.sync().map(|()| file)).await?;
                     sync_bytes = if began.elapsed() < SYNC_TIME_GOAL { 2 * sync_bytes } else { sync_bytes / 2 };
                     sync_bytes = sync_bytes.clamp(UNSYNCED_BYTES_MIN, UNSYNCED_BYTES_MAX);
                 }
             }
         }
-        let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
+        let file = self.step("sync", &path, move || file.sync().map(|()| file)).await?;
 
         let partial = format!("{unfinished}{PARTIAL}");
         let (_, content) = self.get(&partial).await?.ok_or_else(|| Error::Missing(self.path.join(&partial)))?;
         let checksum = written.checksum().read_back(content, path.display().to_string()).await?;
         let published = path.clone();
-        step("rename", &path, move || file.publish(&published)).await?;
+        self.step("rename", &path, move || file.publish(&published)).await?;
         Ok(checksum)
     }
 
     pub async fn check_writable(&self) -> Result<(), Error> {
         let path = self.path.clone();
-        step("write to", &self.path, move || Ok(rustix::fs::access(path, Access::WRITE_OK)?)).await
+        self.step("write to", &self.path, move || Ok(rustix::fs::access(path, Access::WRITE_OK)?)).await
     }
 
     pub async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
@@ -197,7 +201,7 @@ impl Directory {
             file.write_all(&content)?;
             file.publish(&published)
         };
-        step("write", &path, write).await
+        self.step("write", &path, write).await
     }
 
     /// Creates the directory of a file if it is missing, and returns it.
@@ -211,7 +215,7 @@ impl Directory {
             }
             Ok(directory)
         };
-        step("create", path, create).await
+        self.step("create", path, create).await
     }
 
     /// Returns the size and the content of a file, or `None` if it does not exist.
@@ -226,12 +230,14 @@ impl Directory {
             raftkv_wal::disk::drop_from_page_cache(&file, size_bytes)?;
             Ok(Some((size_bytes, read_chunks(file))))
         };
-        let Some((size_bytes, mut chunks)) = step("read", &path, open).await? else { return Ok(None) };
+        let Some((size_bytes, mut chunks)) = self.step("read", &path, open).await? else { return Ok(None) };
+        let directory = self.clone();
         let content = async_stream::try_stream! {
             loop {
                 // Each step runs on another thread, so it takes the reader and gives it back.
                 let chunk;
-                (chunk, chunks) = step("read", &path, move || Ok((chunks.next().transpose()?, chunks))).await?;
+                let read = move || Ok((chunks.next().transpose()?, chunks));
+                (chunk, chunks) = directory.step("read", &path, read).await?;
                 let Some(chunk) = chunk else { break };
                 yield chunk;
             }
@@ -241,7 +247,7 @@ impl Directory {
 
     pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
         let path = self.path.join(name);
-        let metadata = step("read", &path.clone(), move || if_exists(fs::metadata(path))).await?;
+        let metadata = self.step("read", &path.clone(), move || if_exists(fs::metadata(path))).await?;
         self.check_reachable().await?;
         Ok(metadata.map(|metadata| metadata.len()))
     }
@@ -259,7 +265,28 @@ impl Directory {
                 other => if_exists(other).map(drop),
             }
         };
-        step("delete", &path, delete).await
+        self.step("delete", &path, delete).await
+    }
+
+    /// Runs blocking work with a timeout. Steps take turns, so a hung disk holds only one thread.
+    async fn step<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        path: &Path,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let run = async {
+            let guard = Arc::clone(&self.turn).lock_owned().await;
+            blocking::run(move || {
+                // The thread holds the lock until the work ends, even after a timeout.
+                let _guard = guard;
+                work()
+            })
+            .await
+        };
+        let hung = |_| Err(io::Error::other(format!("the disk did not respond within {STEP_TIMEOUT:?}")));
+        let result = timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung);
+        result.map_err(|error| Error::file(operation, path, error))
     }
 }
 
@@ -269,7 +296,7 @@ fn next_names(entries: &mut ReadDir) -> io::Result<Vec<OsString>> {
 }
 
 /// Returns the sizes of the next few files in a directory. For the subdirectory of an hour, it
-/// returns all files in there.
+/// returns all files in there. Version 0.2 named those subdirectories without the final `Z`.
 fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
     let mut sizes = Vec::new();
     while sizes.len() < STEP_NAMES
@@ -279,7 +306,7 @@ fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io:
         let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
         if !metadata.is_dir() {
             sizes.push((name, metadata.len()));
-        } else if is_hour_directory(&name) {
+        } else if is_hour_directory(&name) || is_hour_directory(&format!("{name}Z")) {
             for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 let nested = format!("{name}/{}", entry.file_name().to_string_lossy());
@@ -296,25 +323,4 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
     }
-}
-
-/// Runs blocking work with a timeout. Steps take turns, so a hung disk holds only one thread.
-async fn step<T: Send + 'static>(
-    operation: &'static str,
-    path: &Path,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Error> {
-    static LOCK: Mutex<()> = Mutex::const_new(());
-    let run = async {
-        let guard = LOCK.lock().await;
-        blocking::run(move || {
-            // The thread holds the lock until the work ends, even after a timeout.
-            let _guard = guard;
-            work()
-        })
-        .await
-    };
-    let hung = |_| Err(io::Error::other(format!("the disk did not respond within {STEP_TIMEOUT:?}")));
-    let result = timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung);
-    result.map_err(|error| Error::file(operation, path, error))
 }

@@ -120,7 +120,12 @@ impl Target {
     }
 
     pub(crate) async fn remove_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
-        dispatch!(self, |storage| storage.delete(&marker.path(name)).await)
+        self.delete_path(&marker.path(name)).await
+    }
+
+    /// Deletes one file or marker, if it exists.
+    pub(crate) async fn delete_path(&self, path: &str) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.delete(path).await)
     }
 
     /// Returns the size and the content of a file, or `None` if it does not exist.
@@ -135,13 +140,13 @@ impl Target {
 
     /// Removes `NAME.partial`, and never the complete file. If a writer still uses it, that fails.
     pub(crate) async fn discard(&self, name: Name) -> Result<(), Error> {
-        dispatch!(self, |storage| storage.delete(&format!("{name}{PARTIAL}")).await)
+        self.delete_path(&format!("{name}{PARTIAL}")).await
     }
 
     /// Deletes a file, and then the markers that its condition reveals. The next listing shows any
     /// others.
     pub(crate) async fn delete(&self, file: ListedFile) -> Result<(), Error> {
-        dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)?;
+        self.delete_path(&file.name.to_string()).await?;
         if let (None, Some(checksum)) = (file.name.checksum, file.checksum) {
             self.remove_marker(file.name, Marker::Checksum(checksum)).await?;
         }

@@ -10,7 +10,7 @@ const TIME: &str = "2026-03-01T14:00:00.250Z";
 
 fn timeline() -> Value {
     let ancestor = json!({ "id": "00000000", "archive_index": 9, "backup_index": 5 });
-    json!({ "id": "5e1f09c2", "began": 2, "ancestors": [ancestor] })
+    json!({ "id": "5e1f09c2", "ancestors": [ancestor] })
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn record_keeps_its_field_names() {
         "damaged": [damaged("missing"), damaged("wrong_size"), damaged("corrupt")],
         "last_loss": TIME,
         "timeline": timeline(),
-        "other_timelines": [{ "id": "00000000", "is_live": true }],
+        "other_histories": [{ "id": "00000000000000aa-00000000", "is_live": true }],
         "receipts": [{ "name": "file", "clock_millis": 100 }],
         "tokens": [{ "number": 1, "nonce": 2 }],
         "round": { "number": 1, "clock_millis": 100 },
@@ -49,7 +49,10 @@ fn record_keeps_its_field_names() {
 #[test]
 fn timelines_keep_their_field_names() {
     let token = json!({ "number": 1, "nonce": 2 });
-    let claim = json!({ "timeline": timeline(), "token": token, "renewed": 3, "oldest": "file", "newest_since": TIME });
+    let claim = json!({
+        "timeline": timeline(), "token": token, "renewed": 3, "oldest": "file", "newest_since": TIME,
+        "machines": ["kv1"], "last_write": { "revision": 7, "time": TIME }, "is_deleted": true,
+    });
     let written = json!({ "claims": [claim] });
     let timelines: Timelines = serde_json::from_value(written.clone()).unwrap();
     assert_eq!(json!(timelines), written);

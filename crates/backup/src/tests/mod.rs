@@ -7,7 +7,7 @@ mod json;
 mod restores;
 mod retention;
 mod storage;
-mod timelines;
+pub mod timelines;
 
 use std::fs;
 
@@ -23,7 +23,7 @@ use crate::files::name::Hash;
 use crate::formats::archive;
 use crate::reading::fetch::Fetch;
 use crate::storage::directory::Directory;
-use crate::{Checksum, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId};
+use crate::{Checksum, HistoryId, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId};
 
 const MINUTE: u64 = 60_000;
 
@@ -85,7 +85,7 @@ impl Files {
     fn backup_of(&self, state: JournalPosition, minute: u64) -> Name {
         let kind = Kind::Scheduled { hash: Hash::of(state) };
         let name = Name::new(cluster_id(), Time(minute * MINUTE), minute, state.revision, kind);
-        self.add_backup(Name { timeline: self.timeline, ..name })
+        self.add_backup(Name { timeline: self.timeline, keys: Some(state.revision), ..name })
     }
 
     fn manual(&self, minute: u64) -> Name {
@@ -112,6 +112,7 @@ impl Files {
         let parts = archive::encode(&serde_json::from_value::<Journal>(journal).unwrap(), previous);
         let name = Name {
             timeline: self.timeline,
+            keys: Some(end.revision),
             checksum: self.has_checksums.then(|| Checksum::of(&parts)),
             ..archive::name(cluster_id(), start, end)
         };
@@ -133,7 +134,7 @@ impl Files {
 
     fn fetch(&self, until: Option<Moment>) -> Fetch<'_> {
         let directory = self.directory.path();
-        Fetch { until, cluster_id: None, timeline: None, identities: Identities::default(), directory, notify: drop }
+        Fetch { until, history: None, identities: Identities::default(), directory, notify: drop }
     }
 
     /// Returns the revisions of the backup and of the archive files that a restore uses.

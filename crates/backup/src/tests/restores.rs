@@ -62,7 +62,7 @@ async fn recent_history_lists_no_old_files() {
     files.write(files.archives(9000..=9002)[1], "");
     announce_newest(&files, 9002).await;
     forbid_listing(&files, 10).await;
-    let fetch = Fetch { cluster_id: Some(cluster_id()), ..files.fetch(None) };
+    let fetch = Fetch { history: Some(HistoryId::new(cluster_id(), TimelineId::default())), ..files.fetch(None) };
     let location = files.location();
     let mut changes = pin!(fetch.changes(&location, Some(Moment::Revision(9000)), &|_| true));
     assert!(matches!(changes.try_next().await.unwrap(), Some(Archived::Gap { first: 9002, last: 9002 })));

@@ -22,7 +22,7 @@ fn filled() -> (Files, Vec<Receipt>) {
 
 async fn expired(files: &Files, unix_minute: u64, clock_minute: u64) -> Vec<u64> {
     let listing = files.listing().await;
-    let retention = Retention::new(&listing, TimelineId::default());
+    let retention = Retention::new(&listing, [TimelineId::default()].into());
     let (_, mut receipts) = filled();
     let kept = retention.expire(&mut receipts, &POLICY, Time(unix_minute * MINUTE), clock_minute * MINUTE);
     kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|segment| segment.first.index).collect()

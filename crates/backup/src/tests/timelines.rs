@@ -2,12 +2,22 @@
 
 use super::*;
 use crate::listing::timeline::{Claim, Head, Timeline, Timelines, Tokens};
+use crate::{delete_history, histories};
 
 const FIRST: TimelineId = TimelineId(0);
 const SECOND: TimelineId = TimelineId(7);
 
 pub fn claim(timeline: Timeline, renewed: u64) -> Claim {
-    Claim { timeline, token: Tokens::default().issue(0), renewed, oldest: None, newest_since: Time(0) }
+    Claim {
+        timeline,
+        token: Tokens::default().issue(0),
+        renewed,
+        oldest: None,
+        newest_since: Time(0),
+        machines: vec![format!("kv{renewed}")],
+        last_write: None,
+        is_deleted: false,
+    }
 }
 
 /// Returns a target whose first timeline goes from minute 10 to 14. A copy from minute 11 starts the
@@ -21,7 +31,7 @@ async fn with_copy(first_renewed: u64) -> (Files, Vec<Name>) {
     let changed = JournalPosition { revision: 12, index: 12, ..at(21) };
     let start = JournalPosition { revision: 11, index: 11, ..at(20) };
     let names = vec![files.backup_of(start, 20), files.archive(start, changed, None)];
-    let second = Timeline::default().branch(Head { id: FIRST, archive_index: 11, backup_index: 10 }, SECOND, 5);
+    let second = Timeline::default().branch(Head { id: FIRST, archive_index: 11, backup_index: 10 }, SECOND);
     let mut timelines = Timelines::default();
     for (timeline, renewed) in [(Timeline::default(), 1), (second, 5), (Timeline::default(), first_renewed)] {
         timelines.set(claim(timeline, renewed));
@@ -30,30 +40,64 @@ async fn with_copy(first_renewed: u64) -> (Files, Vec<Name>) {
     (files, names)
 }
 
-#[tokio::test]
-async fn timeline_that_ended_first_needs_no_question() {
-    let (files, _) = with_copy(4).await;
-    assert_eq!(files.plan_newest().await.unwrap(), [11, 12]);
-    assert_eq!(files.plan_revision(11).await.unwrap(), [10, 11]);
-    assert_fails(files.plan_revision(13).await, "does not cover");
-    assert_eq!(files.plan_before(13).await.unwrap(), [10, 11, 12, 13]);
+fn id(timeline: TimelineId) -> HistoryId {
+    HistoryId::new(cluster_id(), timeline)
 }
 
 #[tokio::test]
-async fn concurrent_timelines_need_the_flag() {
-    let (files, second_files) = with_copy(6).await;
-    // Either cluster may have written it.
-    let manual = files.manual(30);
-    let all = crate::Catalog::open(&files.target, cluster_id()).await.unwrap();
-    assert_eq!(all.manual_backup_outside(&all.select(FIRST).await.unwrap()), Some(manual));
-    assert_fails(files.plan_newest().await, "--timeline 00000000   1970-01-01T00:14:00.000Z, 6 B, revision 14");
-    assert_fails(files.plan_before(11).await, "--timeline 00000007   1970-01-01T00:21:00.000Z, 6 B, revision 12");
-    let plan = async |id| files.plan(Fetch { timeline: Some(id), ..files.fetch(None) }).await;
-    assert_eq!((plan(FIRST).await.unwrap(), plan(SECOND).await.unwrap()), (vec![14], vec![11, 12]));
-    assert_fails(plan(TimelineId(8)).await, "no backups of timeline 00000008");
+async fn several_histories_always_need_the_flag() {
+    let (files, _) = with_copy(4).await;
+    let list = "
 
-    second_files.iter().for_each(|name| files.remove(name));
-    assert_eq!(files.plan_newest().await.unwrap(), [14]);
+  --history 00000000000000aa-00000000
+      machines    kv4
+      time span   1970-01-01T00:10:00.000Z to 1970-01-01T00:14:00.000Z
+      keys        14
+      last write  1970-01-01T00:14:00.000Z (revision 14)
+
+  --history 00000000000000aa-00000007
+      machines    kv5
+      time span   1970-01-01T00:10:00.000Z to 1970-01-01T00:21:00.000Z
+      keys        12
+      last write  1970-01-01T00:21:00.000Z (revision 12)";
+    assert_fails(files.plan_newest().await, list);
+    assert_fails(files.plan_before(13).await, list);
+    let plan = async |id, until| files.plan(Fetch { history: Some(id), ..files.fetch(until) }).await;
+    assert_fails(plan(HistoryId { timeline: None, ..id(FIRST) }, None).await, list);
+    assert_fails(plan(id(TimelineId(8)), None).await, list);
+
+    files.manual(30);
+    assert_eq!(plan(id(FIRST), None).await.unwrap(), [30]);
+    assert_eq!(plan(id(SECOND), None).await.unwrap(), [11, 12]);
+    assert_eq!(plan(id(SECOND), Some(Moment::Revision(11))).await.unwrap(), [10, 11]);
+    assert_fails(plan(id(SECOND), Some(Moment::Revision(13))).await, "does not cover");
+}
+
+#[tokio::test]
+async fn rollback_between_manual_backups_is_no_guess() {
+    let files = Files::new();
+    let earlier = files.manual(30);
+    files.add_backup(Name { revision: 5, ..Files::new().manual(40) });
+    assert_fails(files.plan_newest().await, format!("{earlier}, which has writes"));
+    assert_eq!(files.plan_revision(30).await.unwrap(), [30]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_keeps_only_what_another_history_needs() {
+    let (files, _) = with_copy(4).await;
+    let delete = async |timeline| {
+        let history = histories::choose(&files.target, Some(id(timeline))).await.unwrap();
+        delete_history(&history, drop).await.map(|deleted| (deleted.files, deleted.shared_files)).unwrap()
+    };
+    assert_eq!(delete(FIRST).await, (5, 3));
+    assert_eq!(files.plan_revision(11).await.unwrap(), [10, 11]);
+
+    // Files that come back count again.
+    files.add_backup(Files::new().backup(14));
+    assert_fails(files.plan_newest().await, "has 2 histories");
+    assert_eq!(delete(FIRST).await, (2, 3));
+    assert_eq!(delete(SECOND).await, (6, 0));
+    assert_eq!(files.directory.path().read_dir().unwrap().count(), 0);
 }
 
 #[tokio::test]

@@ -68,14 +68,15 @@ impl Receipt {
 /// The files that the writer of a timeline may delete.
 pub struct Retention<'a> {
     listing: &'a Listing,
-    timeline: TimelineId,
+    /// The writer's timeline, and its ancestors that an operator has deleted.
+    timelines: BTreeSet<TimelineId>,
     /// The usable scheduled backups, from old to new. Some may be from an ancestor of the timeline.
     scheduled: Vec<Name>,
 }
 
 impl<'a> Retention<'a> {
-    pub fn new(listing: &'a Listing, timeline: TimelineId) -> Self {
-        Retention { listing, timeline, scheduled: listing.scheduled_backups().collect() }
+    pub fn new(listing: &'a Listing, timelines: BTreeSet<TimelineId>) -> Self {
+        Retention { listing, timelines, scheduled: listing.scheduled_backups().collect() }
     }
 
     /// Returns the backup of a receipt, if the target has it.
@@ -117,7 +118,7 @@ impl<'a> Retention<'a> {
             let is_older = obsolete.contains(&segment.previous()) || segment.first.precedes(&first_kept);
             is_older && !needed.contains(&segment.previous())
         }));
-        segments.retain(|segment| segment.first.is_scheduled_on(self.timeline));
+        segments.retain(|segment| self.timelines.iter().any(|id| segment.first.is_scheduled_on(*id)));
         segments
     }
 

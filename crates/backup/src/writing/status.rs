@@ -6,15 +6,16 @@
 use std::fmt;
 
 use raftkv_base::counted;
+use raftkv_log::ClusterId;
 use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;
 use crate::listing::timeline::{Timeline, Tokens};
-use crate::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span, TimelineId};
+use crate::{Checksum, Coverage, DamagedFiles, Gap, HistoryId, Name, RestorePoint, Span};
 
-/// The record names at most this many damaged files and other timelines.
+/// The record names at most this many damaged files, other timelines and other clusters.
 const NAMED_MAX: usize = 8;
 
 const STOP_THE_CLONE: &str = "stop the clone, or give it another --backup-to";
@@ -51,7 +52,7 @@ pub struct Record {
     /// When the leader last found a new gap or a new damaged file.
     pub last_loss: Option<Time>,
     pub timeline: Timeline,
-    pub other_timelines: Vec<OtherTimeline>,
+    pub other_histories: Vec<OtherHistory>,
 
     // The status omits the following fields.
     /// The proofs of this cluster's backups, from old to new. The retention needs them.
@@ -75,23 +76,22 @@ pub(crate) struct Round {
     pub clock_millis: u64,
 }
 
-/// Another history of this cluster ID in the target.
+/// Another timeline of this cluster in the target, or another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OtherTimeline {
-    pub id: TimelineId,
-    /// Whether a cluster has written it within the last minute.
+pub struct OtherHistory {
+    pub id: HistoryId,
+    /// Whether a clone has written it within the last minute.
     pub is_live: bool,
 }
 
-impl fmt::Display for OtherTimeline {
+impl fmt::Display for OtherHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id;
         if self.is_live {
-            write!(f, "another cluster with this ID writes timeline {id} to the backup target; ")?;
+            write!(f, "another cluster with this ID writes history {id} to the backup target; ")?;
             write!(f, "{STOP_THE_CLONE}")
         } else {
-            write!(f, "the backup target also has timeline {id}, from a rollback or a clone; ")?;
-            write!(f, "its files never expire, and may include this cluster's past")
+            write!(f, "the backup target also has history {id}, which stays until `raftkv delete-backups` removes it")
         }
     }
 }
@@ -220,10 +220,18 @@ impl Record {
         losses
     }
 
-    pub(crate) fn set_other_timelines(&mut self, mut others: Vec<OtherTimeline>) {
-        others.sort_by_key(|other| (!other.is_live, other.id));
+    pub(crate) fn set_other_timelines(&mut self, mut others: Vec<OtherHistory>) {
+        others.sort_by_key(|other| (!other.is_live, other.id.timeline));
         others.truncate(NAMED_MAX);
-        self.other_timelines = others;
+        others.extend(self.other_histories.iter().filter(|other| other.id.timeline.is_none()));
+        self.other_histories = others;
+    }
+
+    pub(crate) fn set_other_clusters(&mut self, clusters: impl Iterator<Item = ClusterId>) {
+        self.other_histories.retain(|other| other.id.timeline.is_some());
+        for cluster_id in clusters.take(NAMED_MAX) {
+            self.other_histories.push(OtherHistory { id: HistoryId { cluster_id, timeline: None }, is_live: false });
+        }
     }
 
     /// Returns the first backup that the retention keeps. The target may have lost it.
@@ -257,6 +265,8 @@ impl Record {
 #[derive(Debug, Clone, Serialize)]
 pub struct BackupStatus {
     pub to: String,
+    /// The value of `--history` for these backups.
+    pub history: Option<HistoryId>,
     pub interval_seconds: u64,
     pub retention_seconds: u64,
     pub encrypted: bool,
@@ -273,7 +283,7 @@ pub struct BackupStatus {
 impl BackupStatus {
     /// Returns the problems for the verdict. `id` is the member that has this status.
     pub(crate) fn problems(&self, id: u64) -> Vec<Problem> {
-        let Record { error, gaps, other_timelines, .. } = &self.record;
+        let Record { error, gaps, other_histories, .. } = &self.record;
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
@@ -284,8 +294,8 @@ impl BackupStatus {
             let action = "run `raftkv backup FILE` to be safe until the leader's next full backup";
             problems.push(Problem::new(ProblemKind::BackupDamaged, None, format!("the backups have a {gap}"), action));
         }
-        if let Some(other) = other_timelines.iter().find(|other| other.is_live) {
-            let cause = format!("another cluster with this ID writes timeline {} to the backup target", other.id);
+        if let Some(other) = other_histories.iter().find(|other| other.is_live) {
+            let cause = format!("another cluster with this ID writes history {} to the backup target", other.id);
             problems.push(Problem::new(ProblemKind::BackupTargetShared, None, cause, STOP_THE_CLONE));
         }
         if self.log_lacks_space {

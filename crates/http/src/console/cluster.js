@@ -199,20 +199,20 @@ function backup({ backup, cluster_id }, result, report) {
 }
 
 // Returns what the backups can restore, and what they have lost.
-function coverage({ spans, gaps, damaged, damaged_files, other_timelines, verify_error }) {
+function coverage({ spans, gaps, damaged, damaged_files, other_histories, verify_error }) {
   const bound = (word, point) => (point ? ` ${word} ${dateTime(point.time)}` : '');
   const describeGap = ({ after, until, reason }) =>
     notice(until ? 'warning' : 'error', `The backups have a gap${bound('from', after)}${bound('until', until)}: ${reason}.`);
-  const describeTimeline = ({ id, is_live }) =>
+  const describeHistory = ({ id, is_live }) =>
     is_live
-      ? notice('error', `A clone of this cluster writes timeline ${id} to the same target.`)
-      : h('p.muted', {}, `The target also has timeline ${id}, from a rollback or a clone.`);
+      ? notice('error', `A clone of this cluster writes history ${id} to the same target.`)
+      : h('p.muted', {}, `The target also has history ${id}, from another cluster, a rollback or a clone.`);
   return [
     ...spans.map(({ from, to }) => h('p.muted', {}, `Restorable${bound('from', from)}${bound('to', to)}.`)),
     ...gaps.map(describeGap),
     damaged_files > 0 && notice('warning', `Damaged files: ${integer(damaged_files)}, such as ${damaged.at(-1).name}.`),
     verify_error && notice('warning', `The leader could not verify a file: ${verify_error.message}`),
-    ...other_timelines.map(describeTimeline),
+    ...other_histories.map(describeHistory),
   ];
 }
 

@@ -7,15 +7,15 @@
 use std::io;
 
 use bytes::Bytes;
-use raftkv_log::ClusterId;
 use raftkv_log::verdict::Problem;
+use raftkv_log::{ClusterId, PeerUrl};
 use tokio::sync::mpsc;
 
 use super::{Error, Service};
 use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
-use crate::state::{HISTORY_BYTES_MIN, Journal, JournalExtent};
+use crate::state::{HISTORY_BYTES_MIN, JournalCopy, JournalExtent};
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///
@@ -34,6 +34,17 @@ impl BackupSource {
     /// Returns the ID of this member.
     pub fn member(&self) -> u64 {
         self.0.id()
+    }
+
+    /// Returns the name and the peer address of each member, for operators.
+    pub async fn machines(&self) -> Result<Vec<String>, Error> {
+        let mut machines = Vec::new();
+        for member in self.0.node_status().await?.members {
+            let name = member.profile.name;
+            let address = member.urls.first().map(PeerUrl::authority).unwrap_or_default();
+            machines.push(if name.is_empty() { address } else { format!("{name} ({address})") });
+        }
+        Ok(machines)
     }
 
     /// Replaces the problems of the backups in this member's health report.
@@ -78,8 +89,8 @@ impl BackupSource {
     }
 
     /// Returns those changes. Fails while this member loads a snapshot.
-    pub fn read_journal(&self) -> Result<Journal, Error> {
-        self.0.log.read_stale(|store| Ok(store.loaded()?.journal().clone()))
+    pub fn read_journal(&self) -> Result<JournalCopy, Error> {
+        self.0.log.read_stale(|store| Ok(store.loaded()?.copy_journal()))
     }
 
     /// Returns the limit with which to start the journal. It may grow as large as the history.
@@ -140,7 +151,7 @@ impl BackupSource {
     ///
     /// If the reader is so slow that the copy of the store takes too much memory, the copy is
     /// released and the parts end with an error.
-    pub async fn snapshot(&self) -> Result<(mpsc::Receiver<io::Result<Bytes>>, Journal), Error> {
+    pub async fn snapshot(&self) -> Result<(mpsc::Receiver<io::Result<Bytes>>, JournalCopy), Error> {
         let (backup, journal) = self.0.begin_backup().await?;
         Ok((backup.value.parts(), journal))
     }

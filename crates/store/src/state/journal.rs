@@ -66,6 +66,15 @@ pub struct Journal {
     pub(super) open: Arc<Vec<u8>>,
 }
 
+/// A journal as of one state.
+#[derive(Debug, Clone, PartialEq)]
+pub struct JournalCopy {
+    /// The records.
+    pub journal: Journal,
+    /// The number of keys after them, which is unknown if the journal has stopped.
+    pub keys: Option<u64>,
+}
+
 /// Where a journal starts and ends, without its records.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs, reason = "the methods of `Journal` describe the fields")]

@@ -62,14 +62,14 @@ pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
 pub(crate) use self::copies::snapshot::SnapshotCopy;
 pub use self::copies::snapshot::{
-    InvalidSnapshot, check_snapshot, read_corrupt, read_revision, read_snapshot, write_snapshot,
+    InvalidSnapshot, check_snapshot, read_corrupt, read_key_count, read_revision, read_snapshot, write_snapshot,
 };
 pub use self::cost::{Cost, WorkLimit};
 use self::deletions::Deletions;
 use self::history::History;
 pub use self::history::{Author, Change, Origin, Version};
 pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};
-pub use self::journal::{Journal, JournalExtent};
+pub use self::journal::{Journal, JournalCopy, JournalExtent};
 pub use self::leases::Lease;
 pub(crate) use self::leases::Leases;
 use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES};

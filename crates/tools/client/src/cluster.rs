@@ -151,6 +151,18 @@ impl Client {
         self.field(Request::new(Method::GET, "/status"), "cluster_id").await
     }
 
+    /// Returns the ID that selects this cluster's backups in a target. It is the cluster ID if the
+    /// member takes no scheduled backups.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn backup_history(&self) -> Result<String, Error> {
+        let status: Value = self.send(Request::new(Method::GET, "/status")).await?.json()?;
+        let id = status["backup"]["history"].as_str().or(status["cluster_id"].as_str());
+        id.map(str::to_owned).ok_or_else(|| Error::unexpected("no cluster ID"))
+    }
+
     /// Returns how many bytes the store can grow before it reaches its quota.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ use super::{Catalog, Fetch, Plan, take_through};
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
 use crate::listing::segment::Segment;
+use crate::reading::histories;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
 use crate::{Error, Retries};
@@ -49,7 +50,7 @@ impl Fetch<'_> {
     ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
             let target = Target::open(location, Retries::Long(self.notify)).await?;
-            let mut catalog = self.open_catalog(&target).await?;
+            let mut catalog = histories::choose(&target, self.history).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             let listing = &catalog.listing;
             let newest = listing.archives_in_order().pop();

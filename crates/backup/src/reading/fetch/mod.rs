@@ -11,13 +11,13 @@ mod verification;
 
 use std::path::Path;
 
-use raftkv_log::ClusterId;
 use raftkv_store::moment::{self, Moment};
 
 pub use self::download::progress;
 pub use self::history::Archived;
 pub use self::verification::Verification;
-use super::catalog::{Catalog, Choice};
+use super::catalog::Catalog;
+use super::histories;
 use super::local::{LocalBackup, LocalFile};
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
@@ -27,16 +27,14 @@ use crate::listing::segment::Segment;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, ListedFile, Retries, TimelineId, explain_flat_target};
+use crate::{Error, HistoryId, ListedFile, Retries, explain_flat_target};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
     /// The moment to restore, or `None` for the last one.
     pub until: Option<Moment>,
-    /// Chooses among the backups of several clusters.
-    pub cluster_id: Option<ClusterId>,
-    /// Chooses among the histories of that cluster.
-    pub timeline: Option<TimelineId>,
+    /// Without it, a target must have only one history.
+    pub history: Option<HistoryId>,
     pub identities: Identities,
     /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
     pub directory: &'a Path,
@@ -76,7 +74,7 @@ impl Fetch<'_> {
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
         match Source::resolve(location, self.notify).await? {
-            Source::Target(target) => self.fetch_chain(&mut self.open_catalog(&target).await?).await,
+            Source::Target(target) => self.fetch_chain(&mut histories::choose(&target, self.history).await?).await,
             Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             Source::Object(bucket, key) => {
                 let file = self.download_object(&bucket, &key).await?;
@@ -85,33 +83,21 @@ impl Fetch<'_> {
         }
     }
 
-    /// Chooses the cluster and its timeline, and lists their recent files. A *timeline* is one
-    /// history of a cluster: a clone or a rollback starts another.
-    async fn open_catalog<'a>(&self, target: &'a Target) -> Result<Catalog<'a>, Error> {
-        let catalog = Catalog::choose_cluster(target, self.cluster_id).await?;
-        let Choice { timeline, abandoned } = catalog.choose_timeline(self.timeline).await?;
-        if catalog.has_only(timeline) {
-            return Ok(catalog.select_only(timeline));
-        }
-
-        if !abandoned.is_empty() {
+    /// Tells the operator if a target has other histories besides the selected one.
+    pub async fn mention_other_histories(&self, location: &Location) -> Result<(), Error> {
+        let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(()) };
+        let is_selected = |history: &Catalog<'_>| self.history.is_some_and(|id| id.includes(history.id()));
+        let (selected, others): (Vec<_>, Vec<_>) =
+            histories::find(target, None).await?.into_iter().partition(is_selected);
+        // In the other cases, the error of the fetch lists them.
+        if selected.len() == 1 && !others.is_empty() {
             (self.notify)(format!(
-                "the cluster was rolled back or cloned, and is now on timeline {timeline}. These flags select the \
-                 earlier timelines, which may have writes that it lacks:{abandoned}"
-            ));
-            // Only one timeline was written at any time, so a time selects it.
-            if matches!(self.until, Some(Moment::UnixMillis(_))) {
-                return Ok(catalog);
-            }
-        }
-        let selected = catalog.select(timeline).await?;
-        if let Some(manual) = catalog.manual_backup_outside(&selected) {
-            (self.notify)(format!(
-                "ignoring manual backups such as {}, because their timeline is unknown; to use one, pass its file",
-                target.url_of(manual)
+                "using the running cluster's history, {}. If it lacks your data, add one of these flags:{}\n",
+                selected[0].id(),
+                histories::describe(&others)
             ));
         }
-        Ok(selected)
+        Ok(())
     }
 
     /// Returns a backup from the target, and the archive files that lead from it to the moment. It
@@ -153,6 +139,7 @@ impl Fetch<'_> {
         // A file that is missing after the moment does no harm.
         if self.until.is_none() {
             self.check_nothing_missing(catalog, base).await?;
+            check_no_rollback(catalog, base)?;
         }
 
         self.report_base(catalog, base);
@@ -179,7 +166,7 @@ impl Fetch<'_> {
         if let Some(other) = listing.later_branch() {
             (self.notify)(format!(
                 "warning: {} has a later time, but does not lead to the newest state. Check the restored data: a file \
-                 is missing, a clock was wrong, or two clusters have written one timeline",
+                 is missing, a clock was wrong, or two clusters have written one history",
                 scan.target.url_of(other)
             ));
         }
@@ -304,6 +291,16 @@ impl Fetch<'_> {
         let content = file.read(&self.identities)?;
         let (header, _) = archive::decode(&first.name, &content).map_err(|why| file.unusable(why))?;
         Ok(header.previous.map(|previous| catalog.scan.target.url(&previous)))
+    }
+}
+
+/// Fails if an earlier backup has a higher revision than the newest state. A cluster that takes
+/// only manual backups cannot notice a rollback, so they stay in one history.
+fn check_no_rollback(Catalog { scan, listing, .. }: &Catalog<'_>, base: Name) -> Result<(), Error> {
+    let revision = listing.end(&base).revision;
+    match listing.backup_names().rfind(|old| old.index < base.index && old.revision > revision) {
+        Some(old) => Err(Error::RolledBack { earlier: scan.target.url_of(old), later: scan.target.url_of(base) }),
+        None => Ok(()),
     }
 }
 

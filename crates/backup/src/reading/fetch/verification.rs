@@ -5,7 +5,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::download::DOWNLOADS_MAX;
 use super::{Fetch, Source, progress};
 use crate::files::file::Condition;
-use crate::reading::verify;
+use crate::reading::{histories, verify};
 use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Name, Scan, Target};
 
 /// The result of reading all files of one cluster and timeline.
@@ -27,7 +27,7 @@ impl Fetch<'_> {
     /// Verifies all files of a directory or a prefix. Returns `None` if `location` is one file.
     pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
         let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(None) };
-        let mut catalog = self.open_catalog(target).await?;
+        let mut catalog = histories::choose(target, self.history).await?;
         let mut verification = Verification::default();
 
         let progress = progress("verifying", 0);

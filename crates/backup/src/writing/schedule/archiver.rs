@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raftkv_base::{Backoff, blocking};
 use raftkv_log::ClusterId;
-use raftkv_store::backup::{Journal, JournalChange};
+use raftkv_store::backup::{Journal, JournalChange, JournalCopy};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
@@ -111,11 +111,11 @@ impl<'a> Archiver<'a> {
         let target = scheduler.target().await?;
         let guard = self.lock_uploads().await;
         self.writer.claim(target).await?;
-        let journal = self.leader.read_journal()?;
+        let copy @ JournalCopy { journal, .. } = &self.leader.read_journal()?;
         let record = self.leader.record.lock().clone();
         // A missing file is a loss only if the last backup is still the same. A backup that has
         // completed meanwhile may have made the file expire.
-        if lacks_predecessor(target, &record, &journal).await? && self.leader.record.lock().last == record.last {
+        if lacks_predecessor(target, &record, journal).await? && self.leader.record.lock().last == record.last {
             self.leader.report_lost_files();
         }
 
@@ -126,7 +126,7 @@ impl<'a> Archiver<'a> {
             let bytes = journal.size_bytes() + scheduler.source.size_bytes();
             scheduler.check_room(target, Space { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
         }
-        self.upload(&guard, target, &journal).await?;
+        self.upload(&guard, target, copy).await?;
         Ok(has_changes)
     }
 
@@ -173,11 +173,12 @@ impl<'a> Archiver<'a> {
     }
 
     /// Uploads a journal. The caller must have read it while holding the guard.
-    pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, journal: &Journal) -> Result<(), Error> {
+    pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, copy: &JournalCopy) -> Result<(), Error> {
         let leader = self.leader;
+        let journal = &copy.journal;
         if journal.size_bytes() > 0 {
             let record = leader.record.lock().clone();
-            let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, &record, journal).await?;
+            let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, &record, copy).await?;
             let checksum = file.put(leader.scheduler, target).await?;
             let success = leader.success(target, file.name, checksum);
             debug!(success.url, success.size_bytes, "archived the latest changes");
@@ -194,7 +195,7 @@ impl<'a> Archiver<'a> {
 /// they cannot know whether a leader will outlive them.
 pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     // A member that loads a snapshot has no change that the leader lacks.
-    let Ok(journal) = scheduler.source.read_journal() else { return Ok(()) };
+    let Ok(copy @ JournalCopy { journal, .. }) = &scheduler.source.read_journal() else { return Ok(()) };
     if journal.size_bytes() == 0 {
         return Ok(());
     }
@@ -202,9 +203,9 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
 
     let record = scheduler.read_record();
     let target = scheduler.target().await?;
-    let file = ArchiveFile::new(scheduler, target, cluster_id, &record, &journal).await?;
+    let file = ArchiveFile::new(scheduler, target, cluster_id, &record, copy).await?;
     let attempt = || async {
-        if lacks_predecessor(target, &record, &journal).await? {
+        if lacks_predecessor(target, &record, journal).await? {
             warn!("cannot archive the last writes: {FILES_MISSING}");
         } else if target.size(file.name).await?.is_none() {
             scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
@@ -250,11 +251,12 @@ impl ArchiveFile {
         target: &Target,
         cluster_id: ClusterId,
         record: &Record,
-        journal: &Journal,
+        JournalCopy { journal, keys }: &JournalCopy,
     ) -> Result<Self, Error> {
         let mut name = Name {
             is_encrypted: scheduler.requires_encryption(),
             timeline: record.timeline.id,
+            keys: *keys,
             ..archive::name(cluster_id, journal.start(), journal.end())
         };
         let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
@@ -295,8 +297,9 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::listing::timeline::{Claim, Timeline, Tokens};
+    use crate::listing::timeline::{Claim, Timeline};
     use crate::storage::directory::Directory;
+    use crate::tests::timelines::claim;
     use crate::{Kind, TimelineId};
 
     #[tokio::test]
@@ -307,10 +310,8 @@ mod tests {
         let ids = [TimelineId(0), TimelineId(7)];
         let claims = ids.map(|id| Claim {
             timeline: Timeline { id, ..Timeline::default() },
-            token: Tokens::default().issue(0),
-            renewed: 1,
-            oldest: None,
             newest_since: Time(2000),
+            ..claim(Timeline::default(), 1)
         });
         Timelines { claims: claims.to_vec() }.write(&target, cluster_id).await.unwrap();
 

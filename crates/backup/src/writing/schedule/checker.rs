@@ -86,7 +86,9 @@ impl Checker<'_> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
         let target = leader.scheduler.target().await?;
-        self.writer.examine(target).await?;
+        let timelines = self.writer.examine(target).await?;
+        let clusters = target.clusters().await?;
+        leader.record.lock().set_other_clusters(clusters.into_iter().filter(|id| *id != leader.cluster_id));
 
         // A listing is not atomic. It may have a later file without its predecessor, so it ignores
         // all files after the head, which is the newest file that the leader has verified so far.
@@ -96,20 +98,26 @@ impl Checker<'_> {
         // The journal holds the unarchived changes, so the archive must reach its start.
         let archived = if journal.is_recording { Some(Hash::of(journal.start)) } else { None };
         let time = leader.now();
-        // Start with all timelines that are no longer written. `select` removes those that have a
-        // file.
-        let mut empty_timelines =
-            BTreeSet::from_iter(before.other_timelines.iter().filter(|other| !other.is_live).map(|other| other.id));
+        // `select` removes the deleted timelines that have more files than this one has inherited:
+        // the deletion has not happened yet, or the files are back.
+        let mut deleted = BTreeSet::from_iter(timelines.claims.iter().map(|claim| claim.timeline.id));
+        deleted.retain(|id| timelines.is_deleted(*id));
+        // Of all timelines that are no longer written, it removes those that have a file.
+        let idle = before.other_histories.iter().filter(|other| !other.is_live).filter_map(|other| other.id.timeline);
+        let mut empty_timelines = BTreeSet::from_iter(idle.chain(deleted.clone()));
         let select = |mut file: ListedFile| {
             *files += 1;
+            empty_timelines.remove(&file.name.timeline);
             if file.name.kind == Kind::Manual {
                 return None;
             }
-            empty_timelines.remove(&file.name.timeline);
             if file.condition == Condition::Absent && before.has_receipt(file.name) {
                 file.condition = Condition::Damaged(Damage::Missing);
             }
             let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
+            if !is_own {
+                deleted.remove(&file.name.timeline);
+            }
             (is_own || file.condition == Condition::Unfinished).then_some(file)
         };
         let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
@@ -124,7 +132,7 @@ impl Checker<'_> {
         // leader, and the policies of all voters are known.
         let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
         let policy = if is_settled { source.read_settings(Policy::agreed) } else { None };
-        let retention = Retention::new(&listing, head.id);
+        let retention = Retention::new(&listing, deleted.into_iter().chain([head.id]).collect());
         let first_kept = policy.and_then(|policy| {
             retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
         });
@@ -183,7 +191,9 @@ impl Checker<'_> {
         leader.confirm().await?;
 
         let id = leader.timeline_id();
-        segments.retain(|segment| segment.first.timeline == id && !timelines.is_inherited(&segment.first));
+        segments.retain(|Segment { first, .. }| {
+            (first.timeline == id || timelines.is_deleted(first.timeline)) && !timelines.is_inherited(first)
+        });
         if segments.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
             return Ok(());
         }

@@ -44,6 +44,7 @@ struct Snapshot {
     parts: mpsc::Receiver<io::Result<Bytes>>,
     time: Time,
     position: JournalPosition,
+    keys: Option<u64>,
     /// Whether it was taken after the open gap began.
     ends_gap: bool,
 }
@@ -184,13 +185,14 @@ impl FullBackups<'_> {
         leader.scheduler.check_room(target, Space { bytes, files: BACKUP_FILES }).await?;
 
         let head = leader.head();
-        let Snapshot { mut parts, time, position, ends_gap } = self.snapshot(target).await?;
+        let Snapshot { mut parts, time, position, keys, ends_gap } = self.snapshot(target).await?;
         let index = listing.next_index(position.index.max(head.backup_index + 1));
         let kind = Kind::Scheduled { hash: Hash::of(position) };
         let is_encrypted = leader.scheduler.requires_encryption();
         let name = Name {
             is_encrypted,
             timeline: head.id,
+            keys,
             ..Name::new(leader.cluster_id, time, index, position.revision, kind)
         };
         let content = async_stream::try_stream! {
@@ -246,12 +248,13 @@ impl FullBackups<'_> {
             leader.record.lock().has_diverged = false;
         }
 
-        let (parts, journal) = match source.snapshot().await {
+        let (parts, copy) = match source.snapshot().await {
             Ok(snapshot) => snapshot,
             Err(ServiceError::BackupRuns) => return Err(leader.backup_error(LeaderError::ClientDownloads)),
             Err(error) => return Err(leader.backup_error(error)),
         };
         let time = leader.now();
+        let journal = &copy.journal;
         if !journal.is_recording() {
             return Err(leader.backup_error(LeaderError::JournalStopped));
         }
@@ -259,9 +262,9 @@ impl FullBackups<'_> {
             // No file precedes these records, and the backup has their effects.
             leader.replicate(JournalChange::Release(journal.end())).await?;
         } else {
-            self.archiver.upload(&guard, target, &journal).await?;
+            self.archiver.upload(&guard, target, &copy).await?;
         }
-        Ok(Snapshot { parts, time, position: journal.end(), ends_gap })
+        Ok(Snapshot { parts, time, position: journal.end(), keys: copy.keys, ends_gap })
     }
 }
 

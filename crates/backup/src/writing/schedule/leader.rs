@@ -6,7 +6,7 @@
 
 use parking_lot::Mutex;
 use raftkv_log::ClusterId;
-use raftkv_store::backup::{Journal, JournalChange};
+use raftkv_store::backup::{JournalChange, JournalCopy};
 use raftkv_store::moment::Time;
 use tracing::{debug, warn};
 
@@ -174,7 +174,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Returns the changes that are waiting for the archive.
-    pub fn read_journal(&self) -> Result<Journal, Error> {
+    pub fn read_journal(&self) -> Result<JournalCopy, Error> {
         self.scheduler.source.read_journal().map_err(|error| self.backup_error(error))
     }
 }

@@ -47,13 +47,14 @@ use self::full_backups::FullBackups;
 use self::leader::Leader;
 use self::poller::{Flag, Poller};
 use self::probe::Probe;
+pub(crate) use self::writer::TAKEOVER_DELAY;
 use self::writer::Writer;
 use super::policy::find_disagreements;
 use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::Tokens;
 use crate::storage::room::Space;
-use crate::{Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
+use crate::{Error, HistoryId, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
 
 /// The limit for archiving at a clean stop. The whole stop may take 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -150,6 +151,7 @@ impl Schedule {
         let policy = source.read_settings(Policy::in_effect);
         BackupStatus {
             to: self.location.to_string(),
+            history: source.known_cluster_id().map(|cluster_id| HistoryId::new(cluster_id, record.timeline.id)),
             interval_seconds: self.interval.as_secs(),
             retention_seconds: policy.retention.as_secs(),
             encrypted: !self.recipients.is_empty(),

@@ -19,8 +19,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::leader::Leader;
 use crate::files::name::Hash;
 use crate::listing::timeline::{Claim, Timelines, Token};
-use crate::writing::status::OtherTimeline;
-use crate::{Error, Scan, Target, TimelineId};
+use crate::writing::status::OtherHistory;
+use crate::{Error, HistoryId, RestorePoint, Scan, Target, TimelineId};
 
 /// A leader that archives changes replaces its token this often, because a clone of a running
 /// machine has the current token, too.
@@ -31,9 +31,9 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The previous writer of a timeline notices a new token within this time, if it still runs.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(12);
+pub const TAKEOVER_DELAY: Duration = Duration::from_secs(12);
 
-const DIVERGED: &str = "the cluster was rolled back or cloned, and the archive has another history";
+const DIVERGED: &str = "the cluster was rolled back or cloned, and the target has other changes";
 
 pub struct Writer<'a> {
     leader: &'a Leader<'a>,
@@ -65,8 +65,9 @@ struct Comparison {
 
 impl<'a> Writer<'a> {
     pub fn new(leader: &'a Leader<'a>) -> Self {
-        let others = leader.record.lock().other_timelines.clone();
-        let heard = others.iter().filter(|other| other.is_live).map(|other| (other.id, Instant::now())).collect();
+        let others = leader.record.lock().other_histories.clone();
+        let live = others.iter().filter(|other| other.is_live).filter_map(|other| other.id.timeline);
+        let heard = live.map(|id| (id, Instant::now())).collect();
         Writer { leader, state: Mutex::new(State { heard, ..State::default() }) }
     }
 
@@ -81,12 +82,18 @@ impl<'a> Writer<'a> {
         let mut state = self.state.lock().await;
         let stored = self.examine_locked(&mut state, target).await?;
         let token = state.token.expect("the examination has issued a token");
+        let source = &self.leader.scheduler.source;
+        let machines = source.machines().await.map_err(|error| self.leader.backup_error(error))?;
         let record = self.leader.record.lock().clone();
         let mut claim = Claim {
             token,
             renewed: stored.next_sequence() - 1,
             oldest: record.oldest_backup().map(|name| name.to_string()),
             newest_since: self.leader.scheduler.newest_since(&record),
+            machines,
+            // A new write is no reason to renew the claim, because the archive shows it.
+            last_write: stored.get(record.timeline.id).and_then(|claim| claim.last_write),
+            is_deleted: false,
             timeline: record.timeline,
         };
         // Nothing needs to be written if this claim is unchanged, and is the most recent of all.
@@ -96,7 +103,9 @@ impl<'a> Writer<'a> {
             return Ok(());
         }
 
-        claim.renewed = stored.next_sequence().max(claim.timeline.began);
+        claim.renewed = stored.next_sequence();
+        let end = source.journal().end;
+        claim.last_write = Some(RestorePoint { revision: end.revision, time: Time(end.revision_millis) });
         let mut timelines = stored;
         timelines.claims.retain(|claim| !state.deleted.contains(&claim.timeline.id));
         timelines.set(claim);
@@ -129,7 +138,7 @@ impl<'a> Writer<'a> {
             if is_taken || self.is_archive_ahead(target).await? {
                 // A deposed leader would mistake its successor for a clone.
                 leader.confirm().await?;
-                self.diverge(&timelines);
+                self.diverge();
             }
             state.compared = Some(Comparison { time: Instant::now(), offset });
             state.token = None;
@@ -166,13 +175,14 @@ impl<'a> Writer<'a> {
     }
 
     /// Leaves the timeline to the other history. A full backup then starts the new one.
-    fn diverge(&self, timelines: &Timelines) {
+    fn diverge(&self) {
         let leader = self.leader;
         let head = leader.head();
         // The ID 0 belongs to the first timeline.
         let id = TimelineId(self.nonce().max(1));
-        warn!(old = %head.id, new = %id, "{DIVERGED}: the backups continue on a new timeline");
-        let timeline = leader.record.lock().timeline.branch(head, id, timelines.next_sequence());
+        let [old, new] = [head.id, id].map(|timeline| HistoryId::new(leader.cluster_id, timeline));
+        warn!(%old, %new, "{DIVERGED}: the backups continue as a new history");
+        let timeline = leader.record.lock().timeline.branch(head, id);
         leader.record.lock().timeline = timeline;
         leader.record.lock().has_diverged = true;
         leader.open_gap(DIVERGED);
@@ -190,14 +200,16 @@ impl<'a> Writer<'a> {
     fn observe(&self, state: &mut State, timelines: &Timelines) {
         let mut record = self.leader.record.lock();
         let mut others = Vec::new();
-        for claim in timelines.claims.iter().filter(|claim| claim.timeline.id != record.timeline.id) {
+        for claim in
+            timelines.claims.iter().filter(|claim| claim.timeline.id != record.timeline.id && !claim.is_deleted)
+        {
             let id = claim.timeline.id;
             if state.seen.as_ref().is_some_and(|seen| seen.get(id) != Some(claim)) {
                 state.heard.insert(id, Instant::now());
             }
             let is_live = state.heard.get(&id).is_some_and(|time| time.elapsed() < SILENCE_MAX);
-            let other = OtherTimeline { id, is_live };
-            if is_live && !record.other_timelines.contains(&other) {
+            let other = OtherHistory { id: HistoryId::new(self.leader.cluster_id, id), is_live };
+            if is_live && !record.other_histories.contains(&other) {
                 warn!("{other}");
             }
             others.push(other);

@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::service::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
-use crate::state::{Journal, Requirement};
+use crate::state::{JournalCopy, Requirement};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
 const CHUNKS_MAX: usize = 4;
@@ -58,7 +58,7 @@ impl Session<'_> {
 
 impl Service {
     /// Returns a backup, and the journal at the same position.
-    pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, Journal), Error> {
+    pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, JournalCopy), Error> {
         let permit = timeout(PERMIT_TIMEOUT, self.backups.clone().acquire_owned()).await;
         let permit = permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed");
         self.caught_up().await?;
@@ -67,7 +67,7 @@ impl Service {
             let content = state.for_backup();
             Ok::<_, Error>((
                 self.header(store),
-                state.journal().clone(),
+                state.copy_journal(),
                 content.snapshot_bytes(),
                 store.copies.add(content),
             ))

@@ -8,7 +8,7 @@ use std::iter;
 use crate::command::{self, Command, JournalChange, JournalPosition};
 use crate::state::State;
 use crate::state::history::{Author, History, Origin};
-use crate::state::journal::{Journal, Record};
+use crate::state::journal::{Journal, JournalCopy, Record};
 use crate::state::leases::Leases;
 use crate::state::map::value::{Value, try_unpack};
 use crate::state::queries::past::{Moment, PastChange};
@@ -30,6 +30,10 @@ impl State {
     /// Returns the changes that are waiting for the archive.
     pub fn journal(&self) -> &Journal {
         &self.journal
+    }
+
+    pub(crate) fn copy_journal(&self) -> JournalCopy {
+        JournalCopy { journal: self.journal.clone(), keys: self.journal.is_recording().then_some(self.len() as u64) }
     }
 
     pub(crate) fn change_journal(&mut self, change: JournalChange) {

@@ -12,16 +12,17 @@ use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{
-    Bucket, Catalog, Kind, Location, Name, PartialFile, Recipients, Retries, S3Url, Target, read_parts,
+    Bucket, Catalog, HistoryId, Kind, Location, Name, PartialFile, Recipients, Retries, S3Url, Target, read_parts,
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
-use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
+use raftkv_log::SNAPSHOT_MAGIC;
 use raftkv_store::moment::Time;
 use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::error::warn;
+use crate::source::own_history;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
@@ -224,8 +225,7 @@ async fn download_named(
     directory: Option<&Path>,
     recipients: &Recipients,
 ) -> Result<(PartialFile, BackupHeader, String)> {
-    let cluster_id = ClusterId::parse(&client.cluster_id().await?);
-    let cluster_id = cluster_id.ok_or_else(|| CommandError::File("the cluster has no ID yet".to_owned()))?;
+    let HistoryId { cluster_id, timeline } = own_history(client).await?;
     let earlier = Catalog::open(target, cluster_id).await?.listing;
     let (file, header) = download(client, directory, recipients).await?;
     if header.cluster_id != Some(cluster_id) {
@@ -233,6 +233,8 @@ async fn download_named(
     }
     let index = earlier.next_index(header.index);
     let mut name = Name::new(cluster_id, Time::now(), index, header.revision, Kind::Manual);
+    name.timeline = timeline.unwrap_or_default();
+    name.keys = Some(header.keys);
     name.is_encrypted = !recipients.is_empty();
     Ok((file, header, name.to_string()))
 }

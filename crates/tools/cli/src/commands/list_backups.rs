@@ -1,14 +1,10 @@
 //! `raftkv list-backups`.
-//!
-//! It groups the backups by cluster and by *timeline*. A timeline is one history of a cluster: a
-//! clone or a rollback starts another.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{DamagedFiles, ListedFile, Listing, Location, Retries, Scan, Target, TimelineId};
+use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Listing, Location, Retries, Target, histories};
 use serde_json::json;
 
 use super::{CommandError, Printer, Result};
@@ -16,15 +12,14 @@ use crate::client::{Local, block_on};
 use crate::error::warn;
 
 const EXAMPLES: &str = "\
-Each line has a backup's cluster, the first and the last moment that can be restored from it and the archive, its size
+Each line has a backup's history, the first and the last moment that can be restored from it and the archive, its size
 and its URL. Listing needs no key. It reads only the names and sizes of the files; `raftkv inspect` verifies their content.
 
 Examples:
   raftkv list-backups s3://backups/prod
   raftkv list-backups /var/backups/raftkv -o table";
 
-const COLUMNS: &[&str] =
-    &["cluster_id", "timeline", "from", "to", "from_revision", "to_revision", "bytes", "encrypted"];
+const COLUMNS: &[&str] = &["history", "from", "to", "from_revision", "to_revision", "bytes", "encrypted"];
 
 /// List backups with the time spans that they cover
 #[derive(Debug, Args)]
@@ -46,39 +41,32 @@ impl ListBackups {
 
 async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     let target = Target::open(location, Retries::Long(warn)).await?;
-    let mut has_backups = false;
-    for cluster_id in target.clusters().await? {
-        let scan = Scan::all(&target, cluster_id);
-        // As a filter, `Some` keeps every file.
-        let all = scan.list(Some).await?;
-        let timelines = BTreeSet::from_iter(all.backups.iter().map(|backup| backup.name.timeline));
-        has_backups |= !timelines.is_empty();
-        if timelines.len() == 1 {
-            print(&target, &all, out)?;
-        } else {
-            for &id in &timelines {
-                let listing = scan.list(|file| (file.name.timeline == id).then_some(file)).await?;
-                print(&target, &listing, out)?;
-            }
-        }
-        warn_of_problems(&target, &all, &timelines);
+    let mut histories = histories::find(&target, None).await?;
+    for history in &mut histories {
+        history.list_all().await?;
+        print(&target, history, out)?;
+        warn_of_problems(&target, &history.listing);
     }
-    if has_backups {
+    if histories.len() > 1 {
+        out.flush()?;
+        warn(format_args!("these backups are from several histories:{}", histories::describe(&histories)));
+    }
+    if histories.iter().any(|history| !history.listing.backups.is_empty()) {
         Ok(())
     } else {
         Err(CommandError::File(format!("{location} has no usable backups; check the URL")))
     }
 }
 
-fn print(target: &Target, listing: &Listing, out: &mut Printer) -> Result<()> {
+fn print(target: &Target, history: &Catalog<'_>, out: &mut Printer) -> Result<()> {
+    let listing = &history.listing;
+    let id = history.id();
     for ListedFile { name, size_bytes: bytes, .. } in &listing.backups {
         let end = listing.end(name);
         let url = target.url_of(*name);
-        let cluster_id = name.cluster_id.to_string();
         let span = format!("{} to {}\trevision {} to {}", name.time, end.time, name.revision, end.revision);
         let json = json!({
-            "cluster_id": cluster_id,
-            "timeline": name.timeline,
+            "history": id,
             "from": name.time,
             "to": end.time,
             "from_revision": name.revision,
@@ -87,20 +75,19 @@ fn print(target: &Target, listing: &Listing, out: &mut Printer) -> Result<()> {
             "encrypted": name.is_encrypted,
             "url": url,
         });
-        out.row(&json, COLUMNS, &format!("{cluster_id}\t{span}\t{}\t{url}", ByteSize(*bytes)))?;
+        out.row(&json, COLUMNS, &format!("{id}\t{span}\t{}\t{url}", ByteSize(*bytes)))?;
     }
     Ok(())
 }
 
-fn warn_of_problems(target: &Target, listing: &Listing, timelines: &BTreeSet<TimelineId>) {
+fn warn_of_problems(target: &Target, listing: &Listing) {
     for orphan in listing.orphans() {
         warn(format_args!("the file before {} is missing", target.url_of(orphan.first)));
     }
     for damaged in listing.damaged.iter().map(DamagedFiles::of) {
         warn(damaged);
     }
-    if timelines.len() > 1 {
-        let ids = Vec::from_iter(timelines.iter().map(ToString::to_string)).join(", ");
-        warn(format_args!("these backups are from several histories, listed in the order of their timelines: {ids}"));
+    for backup in listing.backups.iter().filter(|backup| !backup.has_expected_size()) {
+        warn(format_args!("{} may be truncated; run `raftkv inspect`", target.url_of(backup.name)));
     }
 }

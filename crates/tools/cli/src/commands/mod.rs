@@ -8,6 +8,7 @@ mod compact;
 mod completions;
 mod config;
 mod del;
+mod delete_backups;
 mod export;
 mod export_etcd;
 mod get;
@@ -80,6 +81,7 @@ pub enum Command {
     Auth(Remote<Group<auth::Command>>),
     Backup(Remote<backup::Backup>),
     ListBackups(list_backups::ListBackups),
+    DeleteBackups(delete_backups::DeleteBackups),
     Restore(restore::Restore),
     Export(Remote<export::Export>),
     Import(Remote<import::Import>),
@@ -124,6 +126,7 @@ impl Command {
             Command::Auth(command) => command.run(),
             Command::Backup(command) => command.run(),
             Command::ListBackups(command) => command.run(),
+            Command::DeleteBackups(command) => command.run(),
             Command::Restore(command) => command.run(),
             Command::Export(command) => command.run(),
             Command::Import(command) => command.run(),

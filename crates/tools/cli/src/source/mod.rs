@@ -16,12 +16,12 @@ use std::pin::pin;
 use clap::Args;
 use futures_util::TryStreamExt;
 use raftkv_backup::fetch::{Archived, Fetch};
-use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot, restore};
+use raftkv_backup::{HistoryId, Identities, LocalBackup, Location, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_config::kind::Declare;
 use raftkv_etcd_proto::mvccpb;
-use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
+use raftkv_log::{SNAPSHOT_MAGIC, offline};
 use raftkv_store::backup::{State, Store};
 use raftkv_store::moment::{self, Time};
 use raftkv_store::{KeyValue, Moment, PastChange};
@@ -141,16 +141,12 @@ pub struct BackupAccess {
     #[arg(long)]
     allow_plaintext: bool,
 
-    /// Use the backups of this cluster, if there are several
+    /// Use this history, if a new cluster, a clone or a rollback has left several in the target
     ///
-    /// For `revert` and `undo`, the default is the running cluster.
+    /// Without this flag, the command lists them and fails. `revert` and `undo` use that of the
+    /// running cluster. A cluster ID is enough if the cluster has only one.
     #[arg(long, value_name = "ID")]
-    #[arg(value_parser = |text: &str| ClusterId::parse(text).ok_or("use the 16 digits that `raftkv list-backups` shows"))]
-    cluster_id: Option<ClusterId>,
-
-    /// Use this history of the cluster, if a clone or a rollback has left several
-    #[arg(long, value_name = "ID")]
-    timeline: Option<TimelineId>,
+    history: Option<HistoryId>,
 }
 
 impl BackupAccess {
@@ -162,14 +158,7 @@ impl BackupAccess {
     /// Returns a fetch with these flags.
     pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
         let until = until.map(|until| until.moment);
-        Ok(Fetch {
-            until,
-            cluster_id: self.cluster_id,
-            timeline: self.timeline,
-            identities: self.identities()?,
-            directory,
-            notify: warn,
-        })
+        Ok(Fetch { until, history: self.history, identities: self.identities()?, directory, notify: warn })
     }
 
     /// Visits up to `limit` archived changes of the wanted keys after a moment, the newest first.
@@ -309,12 +298,12 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// Selects the running cluster's own backups, unless `--cluster-id` names others.
+    /// Selects the running cluster's own backups, unless `--history` names others.
     pub async fn select_own_backups(&mut self, client: &Client) -> Result<()> {
-        if self.from.is_some() && self.access.cluster_id.is_none() {
-            self.access.cluster_id = ClusterId::parse(&client.cluster_id().await?);
-        }
-        Ok(())
+        let (Some(url), None) = (&self.from, self.access.history) else { return Ok(()) };
+        self.access.history = Some(own_history(client).await?);
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        Ok(self.access.prepare(None, &std::env::temp_dir())?.mention_other_histories(&location).await?)
     }
 
     /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
@@ -349,6 +338,13 @@ impl SourceArgs {
         }
         if empty.len() == selected { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
     }
+}
+
+/// Returns the history to which the backups of the running cluster belong.
+pub async fn own_history(client: &Client) -> Result<HistoryId> {
+    let id = client.backup_history().await?;
+    id.parse()
+        .map_err(|_| CommandError::File(format!("the cluster's history {id:?} is invalid; use its version of raftkv")))
 }
 
 /// Like [`list`], but returns all keys at once.

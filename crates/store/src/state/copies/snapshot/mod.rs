@@ -9,7 +9,7 @@ mod write;
 
 use raftkv_base::rare_paths::Threshold;
 
-pub use self::read::{InvalidSnapshot, check_snapshot, read_corrupt, read_revision, read_snapshot};
+pub use self::read::{InvalidSnapshot, check_snapshot, read_corrupt, read_key_count, read_revision, read_snapshot};
 pub use self::write::{SnapshotCopy, write_snapshot};
 
 /// The first byte of a snapshot. Lower formats were never released.

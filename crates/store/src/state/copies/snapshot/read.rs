@@ -74,6 +74,13 @@ pub fn read_revision(data: impl Read) -> Result<u64, InvalidSnapshot> {
     read_start(&mut HashedReader::new(data)).map(|(_, revision)| revision)
 }
 
+/// Reads the number of keys near the start of a snapshot, without checking the rest.
+pub fn read_key_count(data: impl Read) -> Result<u64, InvalidSnapshot> {
+    let mut input = HashedReader::new(data);
+    read_before_keys(&mut input, &mut State::bootstrapped(0))?;
+    input.number()
+}
+
 /// Returns the applied index and the revision.
 fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
     match input.array()? {
@@ -82,14 +89,20 @@ fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), Invalid
     }
 }
 
-fn read_into(state: &mut State, data: impl Read, mode: Mode) -> Result<(), InvalidSnapshot> {
-    let mut input = HashedReader::new(data);
-    (state.applied, state.revision) = read_start(&mut input)?;
+/// Returns the hash that the keys must have.
+fn read_before_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<u64, InvalidSnapshot> {
+    (state.applied, state.revision) = read_start(input)?;
     [state.compacted, state.next_compaction, state.clock_millis, state.history_bytes_max] = input.numbers()?;
     let content_hash = input.number()?;
     state.log_hash = input.number()?;
     ensure(state.compacted <= state.revision, "its revisions are not in order")?;
-    state.auth = read_auth(&mut input)?;
+    state.auth = read_auth(input)?;
+    Ok(content_hash)
+}
+
+fn read_into(state: &mut State, data: impl Read, mode: Mode) -> Result<(), InvalidSnapshot> {
+    let mut input = HashedReader::new(data);
+    let content_hash = read_before_keys(&mut input, state)?;
     let used_leases = read_keys(&mut input, state, mode)?;
 
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };

@@ -106,7 +106,8 @@ fn backup_target(status: &Value) -> Option<String> {
         Some(url) => (url.rsplitn(3, '/').last()?, last["recipients"].is_string()),
         None => (backup["to"].as_str()?, backup["encrypted"] == true),
     };
-    Some(format!("backups go to {target}, {}", if is_encrypted { "encrypted" } else { "not encrypted" }))
+    let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
+    Some(format!("backups go to {target}, {encryption}, as history {}", backup["history"].as_str()?))
 }
 
 /// Describes what the backups can restore.
@@ -131,9 +132,6 @@ fn backups(record: &Record) -> Vec<String> {
     if let Some(error) = &record.verify_error {
         notes.push(format!("the leader could not verify a backup: {}", error.message));
     }
-    if !record.other_timelines.is_empty() {
-        notes.push(format!("this cluster's backups are on timeline {}", record.timeline.id));
-    }
-    notes.extend(record.other_timelines.iter().filter(|other| !other.is_live).map(ToString::to_string));
+    notes.extend(record.other_histories.iter().filter(|other| !other.is_live).map(ToString::to_string));
     notes
 }

@@ -1,0 +1,63 @@
+//! The ID by which an operator selects the backups of one cluster and timeline.
+
+use std::fmt;
+use std::str::FromStr;
+
+use raftkv_log::ClusterId;
+use serde::{Deserialize, Serialize};
+
+use super::timeline_id::TimelineId;
+
+/// `CLUSTER-TIMELINE`, or only `CLUSTER` for all timelines of that cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct HistoryId {
+    pub cluster_id: ClusterId,
+    pub timeline: Option<TimelineId>,
+}
+
+impl HistoryId {
+    pub fn new(cluster_id: ClusterId, timeline: TimelineId) -> Self {
+        HistoryId { cluster_id, timeline: Some(timeline) }
+    }
+
+    pub fn includes(self, other: HistoryId) -> bool {
+        self == other || (self.cluster_id == other.cluster_id && self.timeline.is_none())
+    }
+}
+
+impl fmt::Display for HistoryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.timeline {
+            Some(timeline) => write!(f, "{}-{timeline}", self.cluster_id),
+            None => write!(f, "{}", self.cluster_id),
+        }
+    }
+}
+
+impl FromStr for HistoryId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const INVALID: &str = "use an ID from the first column of `raftkv list-backups`";
+        let (cluster_id, timeline) = match text.split_once('-') {
+            Some((cluster_id, timeline)) => (cluster_id, Some(timeline.parse().map_err(|_| INVALID)?)),
+            None => (text, None),
+        };
+        Ok(HistoryId { cluster_id: ClusterId::parse(cluster_id).ok_or(INVALID)?, timeline })
+    }
+}
+
+impl From<HistoryId> for String {
+    fn from(id: HistoryId) -> Self {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for HistoryId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}

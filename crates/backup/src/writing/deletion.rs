@@ -1,0 +1,87 @@
+//! Deletes a history that an operator no longer wants.
+
+use std::future::ready;
+
+use futures_util::TryStreamExt;
+use raftkv_log::ClusterId;
+use tokio::time::sleep;
+
+use super::schedule::TAKEOVER_DELAY;
+use crate::files::file::subject_of;
+use crate::listing::timeline::{Claim, Timelines};
+use crate::reading::fetch::progress;
+use crate::{Catalog, Error, HistoryId, Target, TimelineId};
+
+const CONCURRENT_DELETIONS: usize = 16;
+
+/// The outcome of a deletion. Markers count as files.
+#[derive(Debug, Default)]
+pub struct Deleted {
+    pub files: u64,
+    pub size_bytes: u64,
+    /// The files that stay because another history began with them. Its retention removes them.
+    pub shared_files: u64,
+}
+
+/// Deletes the scheduled and the manual backups of a history. If it is interrupted, it can be
+/// repeated. Fails with [`Error::HistoryInUse`] if a running cluster writes the history.
+pub async fn delete_history(history: &Catalog<'_>, notify: fn(String)) -> Result<Deleted, Error> {
+    let target = history.scan.target;
+    let cluster_id = history.scan.cluster_id;
+    let timeline = history.timeline();
+    let timelines = end_claim(target, cluster_id, timeline.id, notify).await?;
+    let mut heirs = timelines.clone();
+    heirs.claims.retain(|claim| !claim.is_deleted);
+
+    let mut deleted = Deleted::default();
+    let progress = &progress("deleting", 0);
+    let mut must_delete = |path: &str, size_bytes: u64| {
+        let Some(name) = subject_of(path) else { return false };
+        let is_own = name.timeline == timeline.id || (timeline.inherits(&name) && timelines.is_deleted(name.timeline));
+        if !is_own || name.cluster_id != cluster_id {
+            return false;
+        }
+        if heirs.is_inherited(&name) {
+            deleted.shared_files += 1;
+            return false;
+        }
+        deleted.files += 1;
+        deleted.size_bytes += size_bytes;
+        progress.inc_length(size_bytes);
+        true
+    };
+    let delete = |(path, size_bytes): (String, u64)| async move {
+        target.delete_path(&path).await.inspect(|()| progress.inc(size_bytes))
+    };
+    let entries = target.list(format!("raftkv-{cluster_id}-")..format!("raftkv-{cluster_id}-~"));
+    let selected = entries.try_filter(|(path, size_bytes)| ready(must_delete(path, *size_bytes)));
+    selected.try_for_each_concurrent(CONCURRENT_DELETIONS, delete).await?;
+
+    // Otherwise the leader of another timeline drops the claim, once its last file has expired.
+    if heirs.claims.is_empty() {
+        Timelines::delete(target, cluster_id).await?;
+    }
+    Ok(deleted)
+}
+
+/// Marks the claim of a timeline as deleted, and returns all claims. A running leader repeats its
+/// claim within seconds, even while it is idle, and so reveals itself.
+async fn end_claim(
+    target: &Target,
+    cluster_id: ClusterId,
+    id: TimelineId,
+    notify: fn(String),
+) -> Result<Timelines, Error> {
+    let mut timelines = Timelines::read(target, cluster_id).await?;
+    let Some(claim) = timelines.get(id).cloned() else { return Ok(timelines) };
+    timelines.set(Claim { is_deleted: true, ..claim });
+    timelines.write(target, cluster_id).await?;
+
+    notify(format!("waiting {TAKEOVER_DELAY:?} to see whether a running cluster writes this history"));
+    sleep(TAKEOVER_DELAY).await;
+    let timelines = Timelines::read(target, cluster_id).await?;
+    if timelines.get(id).is_some_and(|claim| !claim.is_deleted) {
+        return Err(Error::HistoryInUse(HistoryId::new(cluster_id, id)));
+    }
+    Ok(timelines)
+}

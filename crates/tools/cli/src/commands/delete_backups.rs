@@ -1,0 +1,60 @@
+//! `raftkv delete-backups`.
+
+use std::ffi::OsString;
+use std::slice;
+
+use bytesize::ByteSize;
+use clap::Args;
+use raftkv_backup::{Deleted, HistoryId, Location, Retries, Target, delete_history, histories};
+use raftkv_base::counted;
+
+use crate::client::block_on;
+use crate::confirm::Confirmation;
+use crate::error::{CommandError, Result, succeed, warn};
+
+const EXAMPLES: &str = "\
+It shows the history, asks, and deletes its scheduled and manual backups. It refuses if a running cluster writes that
+history. Files that another history shares stay until they leave its retention. If the command fails, run it again.
+
+Examples:
+  raftkv list-backups s3://backups/prod
+  raftkv delete-backups s3://backups/prod --history 5f0c2a9be1d34c77-00000000";
+
+/// Delete the backups of a former cluster, a clone or a rollback
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct DeleteBackups {
+    /// A directory or s3://BUCKET/PREFIX
+    url: OsString,
+
+    /// The history to delete, as `raftkv list-backups` shows it
+    #[arg(long, value_name = "ID")]
+    history: HistoryId,
+
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+impl DeleteBackups {
+    pub fn run(self) -> Result<()> {
+        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        block_on(self.delete(&location))
+    }
+
+    async fn delete(&self, location: &Location) -> Result<()> {
+        let target = Target::open(location, Retries::Long(warn)).await?;
+        let history = histories::choose(&target, Some(self.history)).await?;
+        warn(format_args!("this deletes all backups of:{}\n", histories::describe(slice::from_ref(&history))));
+        if histories::find(&target, None).await?.len() == 1 {
+            warn(format_args!("warning: {location} has no other backups"));
+        }
+        self.confirmation.ask("the deletion")?;
+
+        let Deleted { files, size_bytes, shared_files } =
+            delete_history(&history, warn).await.map_err(CommandError::failed)?;
+        if shared_files > 0 {
+            warn(format_args!("kept {} that another history needs", counted(shared_files, "file")));
+        }
+        succeed(format_args!("deleted {}, {}", counted(files, "file"), ByteSize(size_bytes)))
+    }
+}
