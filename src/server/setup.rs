@@ -161,8 +161,10 @@ impl Setup {
             .map_err(Error::Runtime)?;
         let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
         let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
+        let backups = self.backup_metrics.clone();
+        let has_backups = Box::new(move || backups.status().is_some_and(|status| status.record.is_working()));
         let backup_status = Box::new(move || serde_json::json!(self.backup_metrics.status()));
-        let options = http::options::Options { origins, backup_status };
+        let options = http::options::Options { origins, backup_status, has_backups };
         let clients = ports.serve(api.clone(), options, self.tls, addresses.redis_address.clone());
 
         let data_dir = self.config.data_dir();

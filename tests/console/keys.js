@@ -84,6 +84,14 @@ story(async ({ page, see, click, check }) => {
   assert.equal(await get('app/k'), 'v');
 
   await page.goto(`${members[0]}/#/keys?prefix=user/`);
+  // A deletion that could not be undone needs a second confirmation.
+  const json = { detail: 'not applied: this deletion could not be undone', outcome: 'not_applied' };
+  await page.route(/if_reversible=true/, (route) => route.fulfill({ status: 412, json }), { times: 1 });
+  await click('Delete prefix');
+  await click('Delete 120 keys');
+  await see('This deletion could not be undone.');
+  await click('Cancel');
+
   await click('Delete prefix');
   await see('Delete 120 keys?');
   await check('delete-prefix');

@@ -5,6 +5,7 @@ mod checks;
 mod clones;
 mod disaster_recovery;
 mod from_0_2;
+mod large_deletions;
 mod lost_files;
 mod s3;
 mod voters;

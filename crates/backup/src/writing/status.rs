@@ -142,6 +142,11 @@ impl Record {
         self.gaps.last().is_some_and(Gap::is_open)
     }
 
+    /// Whether there is a backup, and new changes reach the archive.
+    pub fn is_working(&self) -> bool {
+        self.last.is_some() && self.error.is_none() && !self.has_open_gap()
+    }
+
     /// Returns the moments that can be restored.
     pub fn spans(&self) -> Vec<Span> {
         let (Some(from), Some(to)) = (self.oldest, self.newest) else { return Vec::new() };

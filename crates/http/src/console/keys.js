@@ -71,10 +71,25 @@ async function deletePrefix(prefix, onUndone) {
     return notice('error', `Not applied. Cannot count the keys. ${error.message}`);
   }
   try {
-    const { deleted, revision } = await api.call('DELETE', 'v1/kv', { query: { prefix } });
+    const { deleted, revision } = await api.call('DELETE', 'v1/kv', { query: { prefix, if_reversible: true } });
     const text = `Deleted ${count(deleted, 'key')}.`;
     return deleted > 0 ? deletedNotice(text, { prefix }, revision, onUndone) : notice('ok', text);
   } catch (error) {
-    return api.writeFailure(error, 'The keys may still be deleted later.');
+    return error.status === 412 ? deletePermanently(prefix, error.message) : deletionFailure(error);
   }
+}
+
+/** Asks again, because the deletion cannot be undone for this `reason`. */
+async function deletePermanently(prefix, reason) {
+  if (!(await confirm('Delete these keys permanently?', reason, 'Delete permanently'))) return null;
+  try {
+    const { deleted } = await api.call('DELETE', 'v1/kv', { query: { prefix } });
+    return notice('ok', `Deleted ${count(deleted, 'key')}.`);
+  } catch (error) {
+    return deletionFailure(error);
+  }
+}
+
+function deletionFailure(error) {
+  return api.writeFailure(error, 'The keys may still be deleted later.');
 }

@@ -89,7 +89,7 @@ pub use self::stored_results::KEPT_MILLIS;
 use self::stored_results::StoredResults;
 pub use self::summary::Summary;
 use crate::command;
-use crate::command::{Command, Identity, LeaseOption, Op};
+use crate::command::{Command, Identity, KeyRange, LeaseOption, Op};
 
 /// The history keeps at least this much, whatever its limit is.
 pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
@@ -103,6 +103,9 @@ const KEY_SLOT_BYTES: u64 = 48;
 
 /// Memory that the deletion of a key takes besides its name, until the history drops it.
 const DELETION_BYTES: u64 = 96;
+
+/// What a deleted key counts toward the limit of the history at most, besides its name and value.
+const DELETED_KEY_BYTES: u64 = 60;
 
 /// Bytes per key in a snapshot, besides its name and its value.
 const KEY_SNAPSHOT_BYTES: u64 = 40;
@@ -296,6 +299,22 @@ impl State {
     /// Returns how much the history can grow before it drops a change after `revision`.
     pub fn history_room_bytes(&self, revision: u64) -> u64 {
         self.history_bytes_max.max(self.history_bytes_min()).saturating_sub(self.history.bytes_after(revision))
+    }
+
+    /// Returns whether the history would keep a deletion of these keys, so that it can be undone.
+    pub fn history_holds_deletion(&self, keys: &KeyRange<'_>, work_limit: &WorkLimit) -> Result<bool, ApplyError> {
+        let limit_bytes = self.history_bytes_max.max(HISTORY_BYTES_MIN.get());
+        // A sixteenth stays free for the next writes, which would otherwise displace it at once.
+        let room_bytes = limit_bytes - limit_bytes / 16;
+        let mut bytes = 0;
+        for found in self.range_at(keys, self.revision, work_limit) {
+            let (key, version) = found?;
+            bytes += DELETED_KEY_BYTES + (key.len() + version.packed().map_or(0, <[u8]>::len)) as u64;
+            if bytes > room_bytes {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Drops old chunks until the history is within its limit. It stops early at a chunk with more

@@ -30,6 +30,10 @@ impl Default for Metrics {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { origins: Default::default(), backup_status: Box::new(|| serde_json::Value::Null) }
+        Self {
+            origins: Default::default(),
+            backup_status: Box::new(|| serde_json::Value::Null),
+            has_backups: Box::new(|| false),
+        }
     }
 }

@@ -14,6 +14,11 @@ pub struct Confirmation {
 }
 
 impl Confirmation {
+    /// Whether `--yes` is set.
+    pub fn is_given(&self) -> bool {
+        self.yes
+    }
+
     /// Asks on the terminal whether `action` may happen, unless `--yes` is set.
     pub fn ask(&self, action: &str) -> Result<()> {
         if self.yes {

@@ -174,6 +174,22 @@ impl Client {
         self.field(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true"), "deleted").await
     }
 
+    /// Deletes a range, or every key if it is `None`, provided that the history or the scheduled
+    /// backups could bring the keys back. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Condition`] if the deletion could not be undone.
+    /// - The [common errors](Error#common-errors).
+    pub async fn delete_if_reversible(&self, range: Option<&Range>) -> Result<u64, Error> {
+        let request = Request::new(Method::DELETE, "/v1/kv").parameter("if_reversible", "true");
+        let request = match range {
+            Some(range) => request.range(range),
+            None => request.parameter("all", "true"),
+        };
+        self.field(request, "deleted").await
+    }
+
     /// Adds to a number, and returns the new one. A missing key counts as 0.
     ///
     /// # Errors

@@ -46,10 +46,9 @@ impl<'a> Probe<'a> {
         let Scheduler { source, schedule, needs_check, .. } = self.scheduler;
         let id = source.member();
         let record = self.scheduler.read_record();
-        // While the leader's own backups fail, the verdict already has a problem.
-        let has_working_backups = record.error.is_none() && !record.has_open_gap();
         let is_one_of_several = source.read_settings(|all| all.voters.len() > 1 && all.voters.contains_key(&id));
-        if !has_working_backups || !is_one_of_several {
+        // While the leader's own backups fail, the verdict already has a problem.
+        if !record.is_working() || !is_one_of_several {
             return None;
         }
 

@@ -109,6 +109,9 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
 }
 
+const IRREVERSIBLE: &str = "not applied: this deletion could not be undone, because the keys do not fit into the \
+                            history, and the cluster has no working scheduled backups";
+
 /// `DELETE /v1/kv?prefix=`
 async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
@@ -121,8 +124,16 @@ async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     };
     let preconditions =
         Preconditions { idempotency_key: request.headers.idempotency_key()?, ..Preconditions::default() };
+    let must_be_reversible = request.parameters.flag("if_reversible")?;
     request.reject_unused()?;
-    let delete = Op::Delete { keys: keys_to_delete(range, all)?, prev: false };
+    let keys = keys_to_delete(range, all)?;
+    if must_be_reversible && !(request.client.options.has_backups)() {
+        let holds = request.kv.history_holds_deletion(keys.clone()).await.map_err(ApiError::write)?;
+        if !holds.value {
+            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, IRREVERSIBLE).header(holds.header));
+        }
+    }
+    let delete = Op::Delete { keys, prev: false };
     // `transact` needs a key only to report a failed condition, and this request has none.
     let Revisioned { header, value } = transact(request.kv, b"", preconditions, delete).await?;
     let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };

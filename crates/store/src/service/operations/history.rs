@@ -37,6 +37,15 @@ impl Session<'_> {
         found.split()
     }
 
+    /// Returns whether the history would keep a deletion of `keys`, so that it can be undone.
+    pub async fn history_holds_deletion(&self, keys: KeyRange<'static>) -> Result<bool> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            state.require(Requirement::Write(&keys))?.history_holds_deletion(&keys, work_limit)
+        })
+        .await
+    }
+
     /// Returns a page of changes from the newest to the oldest, and where the history begins.
     pub async fn history(&self, query: HistoryQuery, consistency: Consistency) -> Result<(HistoryPage, OldestMoment)> {
         self.wait_for(consistency).await?;

@@ -8,4 +8,6 @@ pub struct Options {
     pub origins: OriginPolicy,
     /// Returns the field `backup` of `/status`, which is `null` without scheduled backups.
     pub backup_status: Box<dyn Fn() -> serde_json::Value + Send + Sync>,
+    /// Returns whether scheduled backups work, and so could bring deleted keys back.
+    pub has_backups: Box<dyn Fn() -> bool + Send + Sync>,
 }

@@ -1,14 +1,18 @@
 //! `raftkv del`.
 
 use clap::Args;
-use raftkv_client::{Client, Range};
+use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
 use super::put::When;
 use super::{CommandError, Printer, Request, Result};
+use crate::confirm::Confirmation;
+use crate::error::warn;
 use crate::keys;
 
 /// Delete a key, or all keys with a prefix
+///
+/// It asks first if neither the history nor the scheduled backups could bring the keys back.
 #[derive(Debug, Args)]
 #[command(aliases = ["delete", "rm"])]
 pub struct Del {
@@ -26,17 +30,20 @@ pub struct Del {
 
     #[command(flatten)]
     when: When,
+
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl Request for Del {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let deleted = match self.key.clone() {
             // clap accepts a missing key only with `--all`.
-            None => client.delete_all().await?,
+            None => self.delete_many(client, None).await?,
             Some(key) if key.is_empty() => {
                 return Err(CommandError::usage("KEY is empty; to delete every key, use --all"));
             }
-            Some(prefix) if self.prefix => client.delete_range(&Range::Prefix(prefix.into_bytes())).await?,
+            Some(prefix) if self.prefix => self.delete_many(client, Some(&Range::Prefix(prefix.into_bytes()))).await?,
             Some(key) => {
                 let has_existed = client.delete(&key, self.when.condition()).await?;
                 if !has_existed {
@@ -50,5 +57,22 @@ impl Request for Del {
             keys::warn_no_match(self.key.unwrap_or_default().as_bytes(), suggests_prefix);
         }
         out.result(&json!({ "deleted": deleted }), &deleted.to_string())
+    }
+}
+
+impl Del {
+    /// Deletes a range, or every key, and returns the number of keys.
+    async fn delete_many(&self, client: &Client, range: Option<&Range>) -> Result<u64> {
+        if !self.confirmation.is_given() {
+            match client.delete_if_reversible(range).await {
+                Err(Error::Condition(why)) => warn(format_args!("{why}. To keep a copy, run `raftkv backup FILE`")),
+                other => return Ok(other?),
+            }
+            self.confirmation.ask("a deletion that cannot be undone")?;
+        }
+        Ok(match range {
+            Some(range) => client.delete_range(range).await?,
+            None => client.delete_all().await?,
+        })
     }
 }
