@@ -43,11 +43,20 @@ pub struct Storage {
     pub written: Vec<Name>,
     /// The files that members have deleted, in order.
     pub deleted: Vec<Name>,
+    /// What a copy that receives no deletions has besides `files`, including unfinished files.
+    pub removed: BTreeMap<String, Vec<u8>>,
     /// How often members have begun to upload a full backup.
     pub backup_attempts: u64,
     uploads: u64,
     pub latency: Duration,
     pub outage: Option<Outage>,
+}
+
+impl Storage {
+    /// Returns the files of a copy that receives no deletions.
+    pub fn replica(&self) -> BTreeMap<String, Vec<u8>> {
+        self.removed.clone().into_iter().chain(self.files.clone()).collect()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,6 +140,7 @@ impl MemoryTarget {
     fn publish(&self, partial: &str, name: Name, content: Vec<u8>) -> Result<(), Error> {
         let mut storage = self.lock();
         storage.files.remove(partial).ok_or_else(|| error("rename", partial, ErrorKind::NotFound))?;
+        storage.removed.insert(partial.to_owned(), content[..content.len() / 2].to_vec());
         storage.files.insert(name.to_string(), content);
         storage.written.push(name);
         Ok(())
@@ -159,7 +169,8 @@ impl MemoryTarget {
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
         self.request("delete", name).await?;
         let mut storage = self.lock();
-        if storage.files.remove(name).is_some() {
+        if let Some(content) = storage.files.remove(name) {
+            storage.removed.insert(name.to_owned(), content);
             storage.deleted.extend(Name::parse(name));
         }
         Ok(())

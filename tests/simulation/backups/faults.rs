@@ -31,6 +31,8 @@ pub enum Fault {
     /// Deletes a file, truncates it, or flips a bit in it.
     DamagedFile,
     ForeignFiles,
+    /// Brings back all files and markers that members have deleted.
+    Undelete,
     /// Sets the clocks of all members forward or back, and corrects them later.
     ClockJump,
     Leader(LeaderFault),
@@ -48,13 +50,14 @@ pub enum LeaderFault {
 impl Fault {
     /// Returns the faults of one run.
     pub fn choose(rng: &mut Rng) -> Vec<Fault> {
-        let mut faults = vec![Fault::DamagedFile, Fault::ForeignFiles, Fault::ClockJump, Fault::ClockJump];
+        let mut faults =
+            vec![Fault::DamagedFile, Fault::ForeignFiles, Fault::Undelete, Fault::ClockJump, Fault::ClockJump];
         faults.extend([Outage::Failing, Outage::Hung, Outage::Full, Outage::OverQuota].map(Fault::Target));
         faults.extend(
             [LeaderFault::Kill, LeaderFault::Stop, LeaderFault::Freeze, LeaderFault::Isolate].map(Fault::Leader),
         );
         rng.shuffle(&mut faults);
-        faults.truncate(pick(rng, &[3, 6, 12]));
+        faults.truncate(pick(rng, &[3, 6, 13]));
         faults
     }
 }
@@ -74,6 +77,11 @@ impl Scenario {
             Fault::ForeignFiles => {
                 self.foreign = FOREIGN_FILES.map(String::from).into();
                 self.target.lock().files.extend(self.foreign.iter().map(|name| (name.clone(), vec![0; 100])));
+            }
+            Fault::Undelete => {
+                let mut storage = self.target.lock();
+                storage.files = storage.replica();
+                self.full_check.restart();
             }
             Fault::ClockJump => {
                 let micros = pick(&mut self.rng, &[5 * MINUTE_MICROS, -5 * MINUTE_MICROS, MONTH_MICROS, -MONTH_MICROS]);

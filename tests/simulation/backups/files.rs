@@ -1,6 +1,6 @@
 //! Finds the revisions that the files of a target cover, and checks each deletion.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::RangeInclusive;
 
@@ -8,6 +8,9 @@ use raftkv_backup::Name;
 
 use super::{Checked, Scenario};
 use crate::world::lock;
+
+/// The content of a target, by path.
+pub type Files = BTreeMap<String, Vec<u8>>;
 
 /// The revisions that each backup covers with its archive files. Unlike the shipped listing, this
 /// follows all branches and ignores all times.
@@ -46,8 +49,11 @@ impl Coverage {
 impl Scenario {
     /// Returns the cluster's complete and intact files in the target.
     pub(super) fn files(&self) -> Vec<Name> {
-        let storage = self.target.lock();
-        let own = storage.files.iter().filter(|(name, _)| !self.foreign.contains(name));
+        self.intact_files(&self.target.lock().files)
+    }
+
+    pub(super) fn intact_files(&self, files: &Files) -> Vec<Name> {
+        let own = files.iter().filter(|(name, _)| !self.foreign.contains(name));
         let intact = own.filter(|(name, content)| self.damaged.get(*name) != Some(content));
         intact.filter_map(|(name, _)| Name::parse(name)).collect()
     }

@@ -5,8 +5,10 @@
 //! schedules.rs  runs the schedule of each process   files.rs     which revisions the files cover
 //! faults.rs     faults of target, clocks, leaders   restores.rs  restores random moments
 //! timeline.rs   the model's past                    status.rs    compares the status with them
+//! clone.rs      a second cluster on the same target
 //! ```
 
+mod clone;
 mod faults;
 mod files;
 mod restores;
@@ -69,6 +71,17 @@ struct Scenario {
 
 /// Runs one seed, like [`crate::run::run`].
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
+    let result =
+        run_story(seed, keep_events, async |scenario, parameters| scenario.run(parameters, fault_millis).await);
+    if result.failure.is_some() { result } else { clone::find_failure(seed, keep_events).unwrap_or(result) }
+}
+
+/// Runs a story in a new world on this thread.
+fn run_story(
+    seed: u64,
+    keep_events: bool,
+    story: impl AsyncFnOnce(&mut Scenario, &Parameters) -> Checked,
+) -> RunResult {
     let mut rng = Rng::with_seed(seed);
     let parameters = parameters(&mut rng);
     timeline::start();
@@ -84,7 +97,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             full_check: FullCheck::default(),
             foreign: Vec::new(),
         };
-        if let Err(why) = scenario.run(&parameters, fault_millis).await {
+        if let Err(why) = story(&mut scenario, &parameters).await {
             let files = Vec::from_iter(scenario.target.lock().files.keys().cloned());
             let mut world = lock(world);
             files.iter().for_each(|name| world.note(format_args!("the target has {name}")));
@@ -114,11 +127,16 @@ fn parameters(rng: &mut Rng) -> Parameters {
 }
 
 impl Scenario {
-    async fn run(&mut self, parameters: &Parameters, fault_millis: Millis) -> Checked {
+    /// Starts the cluster, and clients that write until a time.
+    fn start(&mut self, parameters: &Parameters, until: Millis) {
         self.target.lock().latency = Duration::from_millis(pick(&mut self.rng, &[1, 20, 100]));
         bootstrap_cluster(&mut lock(&self.world), parameters);
         (1..=parameters.initial_members).for_each(|id| faults::choose_flags(&mut lock(&self.world), id));
-        clients::start(&self.world, parameters.client_load, fault_millis);
+        clients::start(&self.world, parameters.client_load, until);
+    }
+
+    async fn run(&mut self, parameters: &Parameters, fault_millis: Millis) -> Checked {
+        self.start(parameters, fault_millis);
         operations::start(&self.world, parameters.operations, fault_millis);
         expiry::start(&self.world, fault_millis);
         self.run_faults(parameters.pause_millis, fault_millis).await?;
@@ -174,14 +192,19 @@ impl Scenario {
     }
 
     async fn step(&mut self) -> Checked {
+        self.advance().await?;
+        self.observe_statuses()?;
+        self.check_deletions()
+    }
+
+    /// Like [`Scenario::step`], without the checks that assume a single writer.
+    async fn advance(&mut self) -> Checked {
         run_for(&self.world, STEP_MILLIS).await;
         if let Some(failure) = lock(&self.world).oracle.failure() {
             return Err(failure.to_owned());
         }
         lock(&self.world).backup_attempts = self.target.lock().backup_attempts;
-        self.schedules.supervise(&mut lock(&self.world))?;
-        self.observe_statuses()?;
-        self.check_deletions()
+        self.schedules.supervise(&mut lock(&self.world))
     }
 
     async fn wait_until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Checked {

@@ -1,5 +1,6 @@
 //! Restores moments from a copy of the target with the shipped code, and compares them with the model.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::{fs, thread};
 
@@ -9,7 +10,7 @@ use raftkv_store::Moment;
 use raftkv_store::state::State;
 use tempfile::TempDir;
 
-use super::files::Coverage;
+use super::files::{Coverage, Files};
 use super::{Checked, Scenario, timeline};
 use crate::reached::count_exempt;
 use crate::world::lock;
@@ -49,11 +50,32 @@ impl Scenario {
             }
         }
         if !self.foreign.is_empty() {
-            let error = restore(copy.path(), None, Some(Moment::Revision(newest))).err();
-            let error = error.ok_or("a restore has chosen among several clusters")?;
-            let own = self.files().into_iter().find(|name| !name.is_archive());
-            if own.is_some_and(|own| !error.contains(&format!("--history {}", own.cluster_id))) {
-                return Err(format!("a restore does not say how to choose the cluster: {error}"));
+            let has_backup = self.files().iter().any(|name| !name.is_archive());
+            self.check_question(self.history().filter(|_| has_backup), newest)?;
+        }
+        self.check_replica(first..=newest)
+    }
+
+    /// Checks that a restore does not choose a history, and offers the `expected` one.
+    pub(super) fn check_question(&self, expected: Option<HistoryId>, revision: u64) -> Checked {
+        let error = restore(self.copy_target().path(), None, Some(Moment::Revision(revision))).err();
+        let error = error.ok_or("a restore has chosen among several histories")?;
+        match expected {
+            Some(id) if !error.contains(&format!("--history {id}")) => Err(format!("a restore lacks {id}: {error}")),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Checks that a copy that has received no deletions restores even the expired revisions.
+    fn check_replica(&mut self, revisions: RangeInclusive<u64>) -> Checked {
+        let replica = self.target.lock().replica();
+        let coverage = Coverage::of(&self.intact_files(&replica));
+        let copy = copy_to_disk(&replica);
+        for revision in [*revisions.end(), self.rng.u64(revisions)] {
+            if self.lost.is_empty() || coverage.has(&(revision..=revision)) {
+                let restored = restore(copy.path(), self.history(), Some(Moment::Revision(revision)));
+                let compared = restored.and_then(|restored| self.compare(&restored, revision));
+                compared.map_err(|why| format!("a replica cannot restore revision {revision}: {why}"))?;
             }
         }
         Ok(())
@@ -131,14 +153,18 @@ impl Scenario {
     }
 
     fn copy_target(&self) -> TempDir {
-        let copy = TempDir::new().expect("the temporary directory is writable");
-        for (name, content) in &self.target.lock().files {
-            let path = copy.path().join(name);
-            fs::create_dir_all(path.parent().expect("it is in the copy")).expect("the temporary directory is writable");
-            fs::write(path, content).expect("the temporary directory is writable");
-        }
-        copy
+        copy_to_disk(&self.target.lock().files)
     }
+}
+
+fn copy_to_disk(files: &Files) -> TempDir {
+    let copy = TempDir::new().expect("the temporary directory is writable");
+    for (name, content) in files {
+        let path = copy.path().join(name);
+        fs::create_dir_all(path.parent().expect("it is in the copy")).expect("the temporary directory is writable");
+        fs::write(path, content).expect("the temporary directory is writable");
+    }
+    copy
 }
 
 /// Restores a moment on another thread, with real files and real time. The simulation stands still.

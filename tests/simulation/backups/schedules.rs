@@ -95,6 +95,12 @@ impl Schedules {
         world.running().into_iter().for_each(|id| self.stop(world, id));
     }
 
+    /// Ends all processes at once, and does not restart them.
+    pub fn kill_all(&mut self, world: &mut World) {
+        self.is_shut_down = true;
+        world.running().into_iter().for_each(|id| self.kill(world, id));
+    }
+
     pub fn is_any_stopping(&self) -> bool {
         self.by_host.values().any(|running| running.is_stopping)
     }
