@@ -187,10 +187,12 @@ impl LocalFile {
             None => fs::read(&self.url),
         };
         let stored = stored.map_err(|why| self.unusable(why))?;
-        let Some(mut plaintext) = self.decrypt(&stored[..], identities)? else { return Ok(stored.clone()) };
-        let mut content = Vec::new();
-        plaintext.read_to_end(&mut content).map_err(|why| Error::file("decrypt", &self.url, why))?;
-        Ok(content)
+        if let Some(mut plaintext) = self.decrypt(&stored[..], identities)? {
+            let mut content = Vec::with_capacity(stored.len());
+            plaintext.read_to_end(&mut content).map_err(|why| Error::file("decrypt", &self.url, why))?;
+            return Ok(content);
+        }
+        Ok(stored)
     }
 
     pub fn unusable(&self, why: impl Display) -> Error {

@@ -142,6 +142,19 @@ impl Journal {
         found
     }
 
+    /// Visits each changed key in `records` with its revision. Returns `None` at an invalid record.
+    pub fn visit_keys(mut records: &[u8], mut visit: impl FnMut(&[u8], u64)) -> Option<()> {
+        let mut revision = 0;
+        while !records.is_empty() {
+            match command::take_compact(&mut records)? {
+                Record::Revision(next, _) => revision = next,
+                Record::Key { key, .. } => visit(key, revision),
+                Record::Time { .. } | Record::Lease { .. } | Record::LeaseEnd(_) | Record::Auth(_) => {}
+            }
+        }
+        Some(())
+    }
+
     /// Returns an empty journal that is stopped at `position`.
     pub(super) fn at(position: JournalPosition) -> Self {
         Journal { start: position, end: position, step_back: position.step_back, ..Journal::default() }

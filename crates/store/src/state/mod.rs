@@ -408,6 +408,18 @@ impl State {
         self.keys.iter().map(|(key, value)| (&key[..], value.read()))
     }
 
+    /// Visits all keys in order, and frees each one afterward. So a caller that copies them does
+    /// not hold the store twice.
+    pub fn drain(mut self, mut visit: impl FnMut(&[u8], KeyValue)) {
+        let mut keys = mem::take(&mut self.keys);
+        drop(self);
+        while let Some((key, value)) = keys.nth(0) {
+            let key = key.clone();
+            visit(&key, value.read());
+            keys.remove(&key);
+        }
+    }
+
     /// Returns the approximate size of a snapshot.
     pub fn snapshot_bytes(&self) -> u64 {
         self.live_bytes + self.keys.len() as u64 * KEY_SNAPSHOT_BYTES + self.history.bytes() + self.journal.size_bytes()

@@ -19,7 +19,7 @@ use crate::listing::segment::Segment;
 use crate::reading::histories;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, Retries};
+use crate::{Error, ListedFile, Retries};
 
 /// A part of the archive's history.
 pub enum Archived {
@@ -88,6 +88,38 @@ impl Fetch<'_> {
                 yield Archived::Gap { first: after + 1, last: next };
             }
         }
+    }
+
+    /// Visits the keys that have changed after a revision, each with the revision of its change.
+    /// Returns the revision at which the archive ends or has a gap. Unlike [`Fetch::changes`], it
+    /// loads no backup.
+    pub async fn visit_later_keys(
+        &self,
+        location: &Location,
+        after: u64,
+        mut visit: impl FnMut(&[u8], u64),
+    ) -> Result<u64, Error> {
+        let target = Target::open(location, Retries::Long(self.notify)).await?;
+        let mut catalog = histories::choose(&target, self.history).await?;
+        self.list_since(&mut catalog, Moment::Revision(after)).await?;
+        let Some(base) = catalog.listing.scheduled_backups().rfind(|base| base.revision <= after) else {
+            return Ok(after);
+        };
+        let mut visit_if_later = |key: &[u8], revision| {
+            if revision > after {
+                visit(key, revision);
+            }
+        };
+        for segment in catalog.listing.chain(&base).filter(|segment| segment.last.name.revision > after) {
+            let listed = catalog.scan.files_of(&[segment]).await?;
+            for (ListedFile { name, .. }, file) in listed.iter().zip(self.download(&target, &listed).await?) {
+                let content = file.read(&self.identities)?;
+                let (_, records) = archive::decode(name, &content).map_err(|why| file.unusable(why))?;
+                Journal::visit_keys(records, &mut visit_if_later)
+                    .ok_or_else(|| file.unusable("it has an invalid record"))?;
+            }
+        }
+        Ok(catalog.listing.end(&base).revision.max(after))
     }
 
     /// Extends the catalog until it has a backup from before a moment. Returns that moment's

@@ -17,7 +17,7 @@ pub struct Difference<'s> {
     /// The key in the source.
     pub wanted: Option<&'s Entry>,
     /// The key in the cluster.
-    pub found: Option<Entry>,
+    pub found: Option<Box<Entry>>,
 }
 
 /// Returns the differences in key order, and the cluster's revision. `wanted` is in key order, too.
@@ -36,7 +36,7 @@ pub async fn compare<'s>(
             }
             let same_key = wanted.next_if(|entry| entry.key == found.key);
             if !same_key.is_some_and(|entry| is_equal(entry, &found)) {
-                differences.push(Difference { wanted: same_key, found: Some(found) });
+                differences.push(Difference { wanted: same_key, found: Some(Box::new(found)) });
             }
         }
         Ok::<_, Error>(())
@@ -55,7 +55,7 @@ fn is_equal(wanted: &Entry, found: &Entry) -> bool {
 
 impl Difference<'_> {
     pub fn key(&self) -> &[u8] {
-        let entry = self.wanted.or(self.found.as_ref());
+        let entry = self.wanted.or(self.found.as_deref());
         &entry.expect("one side has the key").key
     }
 
@@ -75,12 +75,12 @@ impl Difference<'_> {
     /// Whether the key has a lease or a TTL on either side.
     pub fn has_lease(&self) -> bool {
         let is_leased = |entry: &Entry| entry.lease != 0;
-        self.wanted.is_some_and(is_leased) || self.found.as_ref().is_some_and(is_leased)
+        self.wanted.is_some_and(is_leased) || self.found.as_deref().is_some_and(is_leased)
     }
 
     /// Returns the revision of the key in the cluster, or 0 if it is missing there.
     pub fn found_revision(&self) -> u64 {
-        self.found.as_ref().map_or(0, |found| found.mod_revision)
+        self.found.as_deref().map_or(0, |found| found.mod_revision)
     }
 
     /// Returns how much the condition and the operation add to a transaction.
@@ -91,13 +91,13 @@ impl Difference<'_> {
 
     /// Returns about how much the write adds to the history, which keeps both values.
     pub fn history_bytes(&self) -> u64 {
-        (CHANGE_BYTES + self.size_bytes() + self.found.as_ref().map_or(0, |found| found.value.len())) as u64
+        (CHANGE_BYTES + self.size_bytes() + self.found.as_deref().map_or(0, |found| found.value.len())) as u64
     }
 
     /// Returns by how much the write makes the keys and values of the store grow.
     pub fn growth_bytes(&self) -> i64 {
         let size = |entry: &Entry| (entry.key.len() + entry.value.len()) as i64 + KEY_OVERHEAD_BYTES.cast_signed();
-        self.wanted.map_or(0, size) - self.found.as_ref().map_or(0, size)
+        self.wanted.map_or(0, size) - self.found.as_deref().map_or(0, size)
     }
 
     /// Whether the cluster accepts the sizes of the key and the value.

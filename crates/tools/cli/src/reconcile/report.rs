@@ -31,7 +31,7 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
             plain += &format!("\tnot {action}d: {why}");
         } else if is_dry_run || out.is_terminal() {
             // Values stay out of the log of a script, because they may be secrets.
-            let values = difference.found.iter().chain(difference.wanted).map(preview);
+            let values = difference.found.as_deref().into_iter().chain(difference.wanted).map(preview);
             plain += &format!("\t{}", Vec::from_iter(values).join(" -> "));
         }
         out.row(&json, &["action", "key", "skipped"], &plain)?;

@@ -61,7 +61,7 @@ struct Plan<'r> {
 /// Checks all keys, shows the differences, asks, and writes them.
 pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, options: &UndoOptions) -> Result<()> {
     let is_dry_run = options.common.dry_run;
-    options.common.check_excludes(revision.keys.keys().map(Vec::as_slice))?;
+    options.common.check_excludes(revision.keys.iter().map(ChangedKey::key))?;
     revision.refresh(client).await?;
     let limits = read_limits(client, &revision.range, revision.number - 1).await?;
     let mut plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
@@ -83,7 +83,7 @@ pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, opt
     options.common.confirm(Counts::of(&writes))?;
     plan.block_forbidden(client).await?;
     plan.check(out, is_dry_run)?;
-    drop(plan);
+    drop((plan, writes));
 
     // Check all keys again. The confirmation may have taken minutes, and each transaction checks
     // only its own keys.
@@ -104,17 +104,17 @@ impl<'r> Plan<'r> {
         // `found` is the key as the revision left it, not as it is now. So the write's condition
         // fails if the key has another version by then.
         let inverse =
-            |changed: &'r ChangedKey| Difference { wanted: changed.before.as_ref(), found: changed.after.clone() };
-        let differences = Vec::from_iter(revision.keys.values().map(inverse));
+            |changed: &'r ChangedKey| Difference { wanted: changed.before.as_deref(), found: changed.after.clone() };
+        let differences = Vec::from_iter(revision.keys.iter().map(inverse));
         let ended_leases =
             if options.common.include_leased { ended_leases(client, &differences).await? } else { BTreeSet::new() };
         let is_left_out = |difference: &Difference<'_>| {
             options.common.excludes(difference.key()) || (options.exclude_leased && difference.has_lease())
         };
-        let written = written_by_earlier_run(&Vec::from_iter(revision.keys.values()), &differences, is_left_out);
+        let written = written_by_earlier_run(&revision.keys, &differences, is_left_out);
 
         let mut plan = Plan::default();
-        for (position, (changed, difference)) in revision.keys.values().zip(differences).enumerate() {
+        for (position, (changed, difference)) in revision.keys.iter().zip(differences).enumerate() {
             if is_left_out(&difference) {
                 if options.exclude_leased && difference.has_lease() {
                     plan.leased += 1;
@@ -231,14 +231,14 @@ async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
 /// in one later revision, the result is 128. If only the first 100 did, another client wrote them,
 /// and the result is 0.
 fn written_by_earlier_run(
-    keys: &[&ChangedKey],
+    keys: &[ChangedKey],
     differences: &[Difference<'_>],
     is_left_out: impl Fn(&Difference<'_>) -> bool,
 ) -> usize {
     let needs_write = |position: &usize| is_write(&differences[*position]) && !is_left_out(&differences[*position]);
     let writes = Vec::from_iter((0..keys.len()).filter(needs_write));
     // Consecutive keys whose next change has the same revision were written by one transaction.
-    let next_change = |position: usize| (has_changed_again(keys[position]), keys[position].later_revisions.first());
+    let next_change = |position: usize| (has_changed_again(&keys[position]), keys[position].next_revision);
     let mut transactions = writes.chunk_by(|one, other| next_change(*one) == next_change(*other)).peekable();
 
     let mut written = 0;
@@ -248,7 +248,7 @@ fn written_by_earlier_run(
             Some(next) => batches(&differences[written..=next[0]]).len() > 1,
             None => true,
         };
-        if !was_full || !has_changed_again(keys[transaction[0]]) {
+        if !was_full || !has_changed_again(&keys[transaction[0]]) {
             break;
         }
         written = transaction[transaction.len() - 1] + 1;
@@ -262,7 +262,7 @@ fn state(entry: Option<&Entry>) -> Option<(&[u8], u64)> {
 }
 
 fn is_write(difference: &Difference<'_>) -> bool {
-    state(difference.wanted) != state(difference.found.as_ref())
+    state(difference.wanted) != state(difference.found.as_deref())
 }
 
 fn writes_of<'r>(differences: &[Difference<'r>]) -> Vec<Difference<'r>> {
@@ -270,14 +270,13 @@ fn writes_of<'r>(differences: &[Difference<'r>]) -> Vec<Difference<'r>> {
 }
 
 fn has_changed_again(changed: &ChangedKey) -> bool {
-    let mod_revision = |entry: &Entry| entry.mod_revision;
-    !changed.later_revisions.is_empty()
-        || changed.current.as_ref().map(mod_revision) != changed.after.as_ref().map(mod_revision)
+    changed.next_revision != 0
+        || changed.current_revision != changed.after.as_ref().map_or(0, |after| after.mod_revision)
 }
 
 /// Whether a key is back in its earlier state, and no other change of it is known.
 fn is_restored(changed: &ChangedKey) -> bool {
-    changed.later_revisions.len() <= 1 && state(changed.current.as_ref()) == state(changed.before.as_ref())
+    changed.is_as_before && !changed.has_more_changes
 }
 
 /// Returns the lease that the revision has taken from a key.
@@ -326,7 +325,7 @@ mod tests {
         let mut pending = Vec::from_iter(entries.iter().map(|entry| Difference { wanted: Some(entry), found: None }));
         // Even a key that needs no write must be unchanged.
         let mod_revision = client.put("300", "").await.unwrap();
-        pending[200].found = Some(Entry { mod_revision, ..entries[200].clone() });
+        pending[200].found = Some(Box::new(Entry { mod_revision, ..entries[200].clone() }));
         let revision = client.put("300", "").await.unwrap();
 
         let mut out = Printer::with_writer(Output::Plain, io::sink());

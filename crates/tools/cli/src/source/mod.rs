@@ -162,7 +162,6 @@ impl BackupAccess {
     }
 
     /// Visits up to `limit` archived changes of the wanted keys after a moment, the newest first.
-    /// Returns whether the archive has a gap among them.
     pub async fn visit_changes(
         &self,
         url: &OsStr,
@@ -170,13 +169,12 @@ impl BackupAccess {
         limit: usize,
         is_wanted: &dyn Fn(&[u8]) -> bool,
         mut visit: impl FnMut(PastChange) -> Result<()>,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let location = Location::parse(url).map_err(CommandError::Usage)?;
         let directory = std::env::temp_dir();
         let fetch = self.prepare(None, &directory)?;
         let mut history = pin!(fetch.changes(&location, since, is_wanted));
         let mut visited = 0;
-        let mut has_gap = false;
         while visited < limit
             && let Some(archived) = history.try_next().await?
         {
@@ -187,11 +185,10 @@ impl BackupAccess {
                 }
                 Archived::Gap { first, last } => {
                     warn(format_args!("the archive lacks revisions {first} to {last}; see `raftkv list-backups`"));
-                    has_gap = true;
                 }
             }
         }
-        Ok(has_gap)
+        Ok(())
     }
 
     fn identities(&self) -> Result<Identities> {

@@ -2,16 +2,16 @@
 //!
 //! The changes come from the cluster's history, or from the backups and their archive of changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::slice;
 
+use raftkv_backup::Location;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Change, Client, Entry, Error, Range};
-use raftkv_store::{Moment, PastChange};
+use xxhash_rust::xxh3::xxh3_128;
 
-use super::{BackupAccess, MomentArg};
-use crate::error::Result;
+use super::{BackupAccess, MomentArg, entry};
+use crate::error::{CommandError, Result};
 
 const PAGE_CHANGES: Threshold = Threshold { normal: 10_000, tiny: 1 };
 
@@ -22,7 +22,8 @@ const SINGLE_READS_MAX: Threshold = Threshold { normal: 128, tiny: 1 };
 pub struct Revision {
     pub number: u64,
     pub range: Range,
-    pub keys: BTreeMap<Vec<u8>, ChangedKey>,
+    /// In key order.
+    pub keys: Vec<ChangedKey>,
     /// Whether it was read from the cluster's history, and not from backups.
     pub is_from_history: bool,
     /// Whether some later revisions were found neither in the history nor in the archive.
@@ -32,15 +33,36 @@ pub struct Revision {
 }
 
 /// The versions of a key around a revision. `None` means that the key did not exist.
+///
+/// A deletion can have millions of these, so they are small, and hold each value only once.
 #[derive(Default)]
 pub struct ChangedKey {
-    pub before: Option<Entry>,
-    pub after: Option<Entry>,
-    /// As of the last [`Revision::refresh`].
-    pub current: Option<Entry>,
-    /// The later revisions that have changed the key. `current` cannot show that a deleted key was
-    /// created and deleted again.
-    pub later_revisions: BTreeSet<u64>,
+    pub before: Option<Box<Entry>>,
+    pub after: Option<Box<Entry>>,
+    /// The key's revision as of the last [`Revision::refresh`], or 0 if it did not exist.
+    pub current_revision: u64,
+    /// Whether it then had the value and the lease of `before`.
+    pub is_as_before: bool,
+    /// The first later revision that has changed the key, or 0. `current_revision` cannot show that
+    /// a deleted key was created and deleted again.
+    pub next_revision: u64,
+    /// Whether another later revision has changed it, too.
+    pub has_more_changes: bool,
+}
+
+impl ChangedKey {
+    pub fn key(&self) -> &[u8] {
+        &self.before.as_ref().or(self.after.as_ref()).expect("the key has a version").key
+    }
+
+    /// The changes may come in any order, and more than once.
+    fn add_later_change(&mut self, revision: u64) {
+        if self.next_revision == 0 {
+            self.next_revision = revision;
+        }
+        self.has_more_changes |= revision != self.next_revision;
+        self.next_revision = self.next_revision.min(revision);
+    }
 }
 
 impl Revision {
@@ -52,20 +74,21 @@ impl Revision {
             read_until = read_until.max(revision);
             let changed = keys.entry(entry.key.clone()).or_default();
             if revision == number {
-                changed.before = prev.map(|prev| Entry { key: entry.key.clone(), ..prev });
+                changed.before = prev.map(|prev| Box::new(Entry { key: entry.key.clone(), ..prev }));
                 let is_deletion = entry.version == 0;
-                changed.after = if is_deletion { None } else { Some(entry) };
+                changed.after = if is_deletion { None } else { Some(Box::new(entry)) };
             } else {
-                changed.later_revisions.insert(revision);
+                changed.add_later_change(revision);
             }
         };
         visit_history(client, &range, number - 1, add).await?;
         // Drop the keys that only later revisions have changed.
-        keys.retain(|_, changed| changed.before.is_some() || changed.after.is_some());
+        let keys = keys.into_values().filter(|changed| changed.before.is_some() || changed.after.is_some()).collect();
         Ok(Revision { number, range, keys, is_from_history: true, has_gap: false, read_until })
     }
 
-    /// Compares the states before and after the revision.
+    /// Reads the revision `number` from the backups, and the later changes from there, too, if the
+    /// history lacks them.
     pub async fn from_backups(
         client: &Client,
         access: &BackupAccess,
@@ -73,22 +96,11 @@ impl Revision {
         range: Range,
         number: u64,
     ) -> Result<Self> {
-        let ranges = slice::from_ref(&range);
-        let mut keys = BTreeMap::<_, ChangedKey>::new();
-        for entry in access.read(url, Some(&MomentArg::revision(number - 1)), ranges).await?.entries {
-            let changed = keys.entry(entry.key.clone()).or_default();
-            changed.before = Some(entry);
-        }
-        for entry in access.read(url, Some(&MomentArg::revision(number)), ranges).await?.entries {
-            let changed = keys.entry(entry.key.clone()).or_default();
-            changed.after = Some(entry);
-        }
-        keys.retain(|_, changed| changed.before != changed.after);
-
+        let keys = compare_states(access, url, &range, number).await?;
         let mut revision = Revision { number, range, keys, is_from_history: false, has_gap: false, read_until: number };
         // Only deleted keys need the archive. Other keys show a later change in their
         // `mod_revision`.
-        let has_deletions = revision.keys.values().any(|changed| changed.after.is_none());
+        let has_deletions = revision.keys.iter().any(|changed| changed.after.is_none());
         if has_deletions && !revision.history_continues(client).await? {
             revision.read_archive(access, url).await?;
         }
@@ -106,33 +118,32 @@ impl Revision {
         Ok(client.history(&self.range, None, 1, None).await?.oldest.revision <= self.read_until)
     }
 
-    /// Adds the later changes up to the end of the archive.
+    /// Adds the later changes up to the end of the archive, or up to its next gap.
     async fn read_archive(&mut self, access: &BackupAccess, url: &OsStr) -> Result<()> {
-        // Without ranges, this returns only the last revision of the backups.
-        self.read_until = access.read(url, None, &[]).await?.revision;
-        let mut later = Vec::new();
-        let add = |change: PastChange| {
-            later.push((change.key, change.revision));
-            Ok(())
-        };
-        let since = Some(Moment::Revision(self.number));
-        self.has_gap = access.visit_changes(url, since, usize::MAX, &|key| self.keys.contains_key(key), add).await?;
-        for (key, revision) in later {
-            self.add_later_change(&key, revision);
-        }
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        let directory = std::env::temp_dir();
+        let fetch = access.prepare(None, &directory)?;
+        let number = self.number;
+        let add = |key: &[u8], revision| self.add_later_change(key, revision);
+        self.read_until = fetch.visit_later_keys(&location, number, add).await?;
         Ok(())
     }
 
     /// Reads the current versions of the keys, and their changes since the last call.
     pub async fn refresh(&mut self, client: &Client) -> Result<(), Error> {
         let ranges = self.key_ranges();
-        for changed in self.keys.values_mut() {
-            changed.current = None;
+        for changed in &mut self.keys {
+            changed.current_revision = 0;
+            changed.is_as_before = changed.before.is_none();
         }
         let set_current = |page: Vec<Entry>| {
             for entry in page {
-                if let Some(changed) = self.keys.get_mut(&entry.key) {
-                    changed.current = Some(entry);
+                if let Some(changed) = self.find(&entry.key) {
+                    changed.current_revision = entry.mod_revision;
+                    changed.is_as_before = changed
+                        .before
+                        .as_ref()
+                        .is_some_and(|before| before.value == entry.value && before.lease == entry.lease);
                 }
             }
             Ok::<_, Error>(())
@@ -148,21 +159,60 @@ impl Revision {
     }
 
     fn add_later_change(&mut self, key: &[u8], revision: u64) {
-        if let Some(changed) = self.keys.get_mut(key) {
-            changed.later_revisions.insert(revision);
+        if let Some(changed) = self.find(key) {
+            changed.add_later_change(revision);
         }
+    }
+
+    fn find(&mut self, key: &[u8]) -> Option<&mut ChangedKey> {
+        let position = self.keys.binary_search_by(|changed| changed.key().cmp(key)).ok()?;
+        Some(&mut self.keys[position])
     }
 
     /// Returns ranges that contain all changed keys.
     fn key_ranges(&self) -> Vec<Range> {
-        match (self.keys.keys().next(), self.keys.keys().next_back()) {
+        match (self.keys.first(), self.keys.last()) {
             (Some(first), Some(last)) if self.keys.len() > SINGLE_READS_MAX.get() => {
                 // The end is exclusive. Appending a zero byte gives the first key after `last`.
-                vec![Range::Between { start: first.clone(), end: Some([&last[..], &[0]].concat()) }]
+                vec![Range::Between { start: first.key().to_vec(), end: Some([last.key(), &[0]].concat()) }]
             }
-            _ => self.keys.keys().cloned().map(Range::Key).collect(),
+            _ => self.keys.iter().map(|changed| Range::Key(changed.key().to_vec())).collect(),
         }
     }
+}
+
+/// Returns the keys that differ between the states before and after a revision. Only one of them
+/// is in memory at a time.
+async fn compare_states(access: &BackupAccess, url: &OsStr, range: &Range, number: u64) -> Result<Vec<ChangedKey>> {
+    let mut written = BTreeMap::new();
+    // The hashes of the keys that the revision has left alone, in key order.
+    let mut unchanged = Vec::new();
+    let after = access.read_state(url, Some(&MomentArg::revision(number))).await?;
+    for (key, found) in after.iter().filter(|(key, _)| range.contains(key)) {
+        if found.revisions.modify == number {
+            written.insert(key.to_vec(), Box::new(entry(key, &found)));
+        } else {
+            unchanged.push(xxh3_128(key));
+        }
+    }
+    drop(after);
+
+    let mut keys = Vec::new();
+    let mut unchanged = unchanged.into_iter().peekable();
+    access.read_state(url, Some(&MomentArg::revision(number - 1))).await?.drain(|key, found| {
+        if range.contains(key) && unchanged.next_if_eq(&xxh3_128(key)).is_none() {
+            let before = Some(Box::new(entry(key, &found)));
+            keys.push(ChangedKey { before, after: written.remove(key), ..ChangedKey::default() });
+        }
+    });
+    if unchanged.next().is_some() {
+        return Err(CommandError::File(format!(
+            "the backups of revision {number} do not continue those of the revision before it; use `raftkv revert`"
+        )));
+    }
+    keys.extend(written.into_values().map(|created| ChangedKey { after: Some(created), ..ChangedKey::default() }));
+    keys.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+    Ok(keys)
 }
 
 /// Visits the changes after the revision `since`.
@@ -188,7 +238,8 @@ mod tests {
     fn only_many_keys_are_read_as_one_range() {
         let few = SINGLE_READS_MAX.normal;
         for (count, ranges) in [(few, few), (few + 1, 1)] {
-            let keys = (0..count).map(|nth| (nth.to_string().into_bytes(), ChangedKey::default())).collect();
+            let keys =
+                (0..count).map(|_| ChangedKey { before: Some(Box::default()), ..ChangedKey::default() }).collect();
             let range = Range::Prefix(Vec::new());
             let revision = Revision { number: 2, range, keys, is_from_history: true, has_gap: false, read_until: 2 };
             assert_eq!(revision.key_ranges().len(), ranges);
