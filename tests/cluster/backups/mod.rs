@@ -8,6 +8,7 @@ mod from_0_2;
 mod large_deletions;
 mod lost_files;
 mod s3;
+mod timer;
 mod voters;
 
 use std::collections::BTreeSet;
