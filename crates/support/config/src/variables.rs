@@ -8,8 +8,11 @@ use std::ffi::{OsStr, OsString};
 
 const PREFIX: &str = "RAFTKV_";
 
-/// One typo is tolerated for this many characters of a setting's name.
-const CHARS_PER_TYPO: usize = 3;
+/// A variable is similar to a setting if it has at most one typo for this many characters.
+const CHARS_PER_TYPO: usize = 4;
+
+/// The end of a setting's name identifies it from this length on: RECIPIENTS does, VERSION does not.
+const SUFFIX_CHARS_MIN: usize = 9;
 
 /// The environment, by name.
 pub type Variables = HashMap<OsString, OsString>;
@@ -19,7 +22,8 @@ pub type Variables = HashMap<OsString, OsString>;
 pub fn reject_typos(variables: &Variables, settings: &[String], known: &[String]) -> Result<(), String> {
     for (name, value) in variables {
         let name = name.to_string_lossy().into_owned();
-        if known.contains(&name) || is_service_link(&name, value) {
+        // An empty variable counts as unset.
+        if value.is_empty() || known.contains(&name) || is_service_link(&name, value) {
             continue;
         }
         let candidates = settings.iter().filter_map(|setting| Some((distance(&name, setting)?, setting)));
@@ -36,9 +40,9 @@ fn distance(variable: &str, setting: &str) -> Option<usize> {
     let variable = variable.strip_prefix(PREFIX)?;
     let setting = setting.strip_prefix(PREFIX)?;
     let distance = strsim::damerau_levenshtein(variable, setting);
-    // For example, RECIPIENTS instead of BACKUP_RECIPIENTS.
-    let lacks_first_word = setting.split_once('_').is_some_and(|(_, rest)| rest == variable && rest.len() > distance);
-    (distance <= setting.len() / CHARS_PER_TYPO || lacks_first_word).then_some(distance)
+    let is_suffix = variable.len() >= SUFFIX_CHARS_MIN && setting.ends_with(variable);
+    let adds_file = variable.strip_suffix("_FILE") == Some(setting);
+    (distance <= setting.len() / CHARS_PER_TYPO || is_suffix || adds_file).then_some(distance)
 }
 
 /// Whether Kubernetes injected this variable for a Service whose name starts with `raftkv`, like

@@ -251,7 +251,8 @@ fn variable_that_nearly_matches_is_rejected() {
 #[test]
 fn variables_of_scripts_and_services_are_harmless() {
     let mut names = Vec::from(
-        ["BIN", "HOST", "URL", "PID", "VERSION", "PASSWORD", "TOKEN", "LOCK_KEY"].map(|name| format!("RAFTKV_{name}")),
+        ["BIN", "HOST", "URL", "PID", "VERSION", "PASSWORD", "TOKEN", "LOCK_KEY", "SECRET_NAME"]
+            .map(|name| format!("RAFTKV_{name}")),
     );
     // A Service may even have the name of a setting.
     for service in ["RAFTKV", "RAFTKV_0", "RAFTKV_PEER", "RAFTKV_LISTEN", "RAFTKV_BACKUP_RECIPIENTS"] {
