@@ -149,7 +149,7 @@ impl Scenario {
     }
 
     fn history(&self) -> Option<HistoryId> {
-        lock(&self.world).oracle.cluster_id.map(|cluster_id| HistoryId { cluster_id, timeline: None })
+        lock(&self.world).oracle.cluster_id.map(HistoryId::of_cluster)
     }
 
     fn copy_target(&self) -> TempDir {

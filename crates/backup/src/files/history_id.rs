@@ -21,6 +21,10 @@ impl HistoryId {
         HistoryId { cluster_id, timeline: Some(timeline) }
     }
 
+    pub fn of_cluster(cluster_id: ClusterId) -> Self {
+        HistoryId { cluster_id, timeline: None }
+    }
+
     pub fn includes(self, other: HistoryId) -> bool {
         self == other || (self.cluster_id == other.cluster_id && self.timeline.is_none())
     }

@@ -18,7 +18,7 @@ use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Name, RestorePoint, Target, TimelineId};
+use crate::{Error, Kind, Name, RestorePoint, Target, TimelineId};
 
 /// A deposed leader may still write its token, so the cluster remembers this many.
 const TOKENS_MAX: usize = 8;
@@ -127,7 +127,7 @@ pub struct Claim {
     #[serde(default)]
     pub last_write: Option<RestorePoint>,
     /// Whether an operator has deleted the history. Only files that others have inherited are left,
-    /// and those may let them expire.
+    /// and those may let them expire. The claim stays in case the files come back.
     #[serde(default)]
     pub is_deleted: bool,
 }
@@ -179,8 +179,8 @@ impl Timelines {
     /// Whether another timeline has inherited a file, and still retains it. Its cluster may be
     /// down, and need the file for a restore.
     pub fn is_inherited(&self, name: &Name) -> bool {
-        let mut heirs = self.claims.iter().filter(|claim| claim.timeline.inherits(name));
-        heirs.any(|claim| name.is_retained(claim.oldest_backup()))
+        let mut heirs = self.claims.iter().filter(|claim| !claim.is_deleted && claim.timeline.inherits(name));
+        heirs.any(|claim| name.kind == Kind::Manual || name.is_retained(claim.oldest_backup()))
     }
 
     /// Whether another cluster has taken over a timeline from the one that has these tokens.

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::{StreamExt, TryStreamExt};
 use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 
@@ -42,20 +43,26 @@ impl<'a> Catalog<'a> {
         Catalog::list_recent(Scan::all(target, cluster_id), timelines, None).await
     }
 
-    /// Returns a catalog for each history of a cluster. It includes the past that it shares with
+    /// Returns a catalog for each history that `wanted` includes, with the past that it shares with
     /// others.
-    pub(crate) async fn open_histories(target: &'a Target, cluster_id: ClusterId) -> Result<Vec<Self>, Error> {
-        let all = Catalog::open(target, cluster_id).await?;
-        let mut ids = BTreeSet::from_iter(all.timelines.claims.iter().map(|claim| claim.timeline.id));
-        ids.extend(all.listing.names().map(|name| name.timeline));
+    pub(crate) async fn open_histories(target: &'a Target, wanted: HistoryId) -> Result<Vec<Self>, Error> {
+        let all = Catalog::open(target, wanted.cluster_id).await?;
+        let ids = match wanted.timeline {
+            Some(id) => BTreeSet::from([id]),
+            None => all.timeline_ids().await?,
+        };
         let selection = |id: TimelineId| match all.timelines.get(id) {
             Some(claim) => Some(claim.timeline.clone()),
             None => Some(Timeline { id, ..Timeline::default() }),
         };
 
         let mut histories = Vec::new();
-        if let [only] = Vec::from_iter(&ids)[..] {
-            histories.push(Catalog { selection: selection(*only), ..all });
+        if let [&id] = Vec::from_iter(&ids)[..]
+            && all.timelines.claims.len() <= 1
+            && all.listing.names().all(|name| name.timeline == id)
+        {
+            // The usual case needs no second listing.
+            histories.push(Catalog { selection: selection(id), ..all });
         } else {
             for id in ids {
                 histories.push(Catalog::list_recent(all.scan, all.timelines.clone(), selection(id)).await?);
@@ -65,11 +72,31 @@ impl<'a> Catalog<'a> {
         Ok(histories)
     }
 
+    /// Returns the timelines that may have files.
+    async fn timeline_ids(&self) -> Result<BTreeSet<TimelineId>, Error> {
+        let mut ids = BTreeSet::from_iter(self.listing.names().map(|name| name.timeline));
+        for Claim { timeline, is_deleted, newest_since, .. } in &self.timelines.claims {
+            // If the file with the claims was lost, only its heirs know of a timeline.
+            let ancestors = timeline.ancestors.iter().map(|ancestor| ancestor.id);
+            ids.extend(ancestors.filter(|id| self.timelines.get(*id).is_none()));
+            if *is_deleted {
+                // A replica or an undeleted bucket still has the files. The first hours suffice.
+                let files = Scan { since: *newest_since, ..self.scan }.hours().take(2).try_concat().await?;
+                ids.extend(files.iter().map(|file| file.name.timeline));
+            } else {
+                ids.insert(timeline.id);
+            }
+        }
+        Ok(ids)
+    }
+
     /// Whether the history has files, apart from those that its deletion has left to others.
     fn exists(&self) -> bool {
-        let is_deleted = self.timelines.is_deleted(self.timeline().id);
-        let is_shared = |name: &Name| self.timelines.claims.iter().any(|claim| claim.timeline.inherits(name));
-        self.listing.names().any(|name| !is_deleted || !is_shared(&name))
+        let id = self.timeline().id;
+        let mut heirs = Vec::from_iter(&self.timelines.claims);
+        heirs.retain(|claim| !claim.is_deleted);
+        let is_own = |name: &Name| name.timeline == id && !heirs.iter().any(|heir| heir.timeline.inherits(name));
+        self.listing.names().any(|name| !self.timelines.is_deleted(id) || is_own(&name))
     }
 
     pub fn id(&self) -> HistoryId {

@@ -8,15 +8,14 @@ use crate::{Error, HistoryId, Name, RestorePoint, Target};
 
 /// Returns the histories that `wanted` includes, or all of them. The one that ends last is last.
 pub async fn find(target: &Target, wanted: Option<HistoryId>) -> Result<Vec<Catalog<'_>>, Error> {
-    let cluster_ids = match wanted {
-        Some(id) => vec![id.cluster_id],
-        None => target.clusters().await?,
+    let ids = match wanted {
+        Some(id) => vec![id],
+        None => target.clusters().await?.into_iter().map(HistoryId::of_cluster).collect(),
     };
     let mut histories = Vec::new();
-    for cluster_id in cluster_ids {
-        histories.extend(Catalog::open_histories(target, cluster_id).await?);
+    for id in ids {
+        histories.extend(Catalog::open_histories(target, id).await?);
     }
-    histories.retain(|history| wanted.is_none_or(|id| id.includes(history.id())));
     histories.sort_by_key(|history| newest_file(history).map(|name| name.time));
     Ok(histories)
 }

@@ -101,6 +101,19 @@ async fn deletion_keeps_only_what_another_history_needs() {
 }
 
 #[tokio::test]
+async fn old_history_is_found_without_a_live_claim() {
+    let (files, _) = with_copy(4).await;
+    files.backup(9000);
+    let stored = Timelines::read(&files.target, cluster_id()).await.unwrap();
+    let current = Claim { newest_since: Time(9000 * MINUTE), ..stored.get(SECOND).unwrap().clone() };
+    let deleted = Claim { is_deleted: true, ..claim(Timeline::default(), 1) };
+    for claims in [vec![current.clone()], vec![current, deleted]] {
+        Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
+        assert_fails(files.plan_newest().await, "has 2 histories");
+    }
+}
+
+#[tokio::test]
 async fn timelines_without_claims_need_the_flag() {
     let (files, _) = with_copy(4).await;
     files.write(format!("raftkv-{}.timelines", cluster_id()), "{corrupt");
@@ -115,6 +128,7 @@ async fn shared_past_stays_while_a_timeline_retains_it() {
     for (oldest, is_retained) in [(shared, true), (second_files[0], false)] {
         timelines.set(Claim { oldest: Some(oldest.to_string()), ..timelines.get(SECOND).unwrap().clone() });
         assert_eq!([shared, own].map(|name| timelines.is_inherited(&name)), [is_retained, false]);
+        assert!(timelines.is_inherited(&Files::new().manual(5)));
     }
 }
 

@@ -19,7 +19,7 @@ const CONCURRENT_DELETIONS: usize = 16;
 pub struct Deleted {
     pub files: u64,
     pub size_bytes: u64,
-    /// The files that stay because another history began with them. Its retention removes them.
+    /// The files that stay because another history began with them.
     pub shared_files: u64,
 }
 
@@ -30,8 +30,6 @@ pub async fn delete_history(history: &Catalog<'_>, notify: fn(String)) -> Result
     let cluster_id = history.scan.cluster_id;
     let timeline = history.timeline();
     let timelines = end_claim(target, cluster_id, timeline.id, notify).await?;
-    let mut heirs = timelines.clone();
-    heirs.claims.retain(|claim| !claim.is_deleted);
 
     let mut deleted = Deleted::default();
     let progress = &progress("deleting", 0);
@@ -41,7 +39,7 @@ pub async fn delete_history(history: &Catalog<'_>, notify: fn(String)) -> Result
         if !is_own || name.cluster_id != cluster_id {
             return false;
         }
-        if heirs.is_inherited(&name) {
+        if timelines.is_inherited(&name) {
             deleted.shared_files += 1;
             return false;
         }
@@ -57,8 +55,7 @@ pub async fn delete_history(history: &Catalog<'_>, notify: fn(String)) -> Result
     let selected = entries.try_filter(|(path, size_bytes)| ready(must_delete(path, *size_bytes)));
     selected.try_for_each_concurrent(CONCURRENT_DELETIONS, delete).await?;
 
-    // Otherwise the leader of another timeline drops the claim, once its last file has expired.
-    if heirs.claims.is_empty() {
+    if timelines.claims.iter().all(|claim| claim.is_deleted) {
         Timelines::delete(target, cluster_id).await?;
     }
     Ok(deleted)
@@ -73,9 +70,10 @@ async fn end_claim(
     notify: fn(String),
 ) -> Result<Timelines, Error> {
     let mut timelines = Timelines::read(target, cluster_id).await?;
-    let Some(claim) = timelines.get(id).cloned() else { return Ok(timelines) };
-    timelines.set(Claim { is_deleted: true, ..claim });
-    timelines.write(target, cluster_id).await?;
+    if let Some(claim) = timelines.get(id).cloned() {
+        timelines.set(Claim { is_deleted: true, ..claim });
+        timelines.write(target, cluster_id).await?;
+    }
 
     notify(format!("waiting {TAKEOVER_DELAY:?} to see whether a running cluster writes this history"));
     sleep(TAKEOVER_DELAY).await;

@@ -235,7 +235,7 @@ impl Record {
     pub(crate) fn set_other_clusters(&mut self, clusters: impl Iterator<Item = ClusterId>) {
         self.other_histories.retain(|other| other.id.timeline.is_some());
         for cluster_id in clusters.take(NAMED_MAX) {
-            self.other_histories.push(OtherHistory { id: HistoryId { cluster_id, timeline: None }, is_live: false });
+            self.other_histories.push(OtherHistory { id: HistoryId::of_cluster(cluster_id), is_live: false });
         }
     }
 

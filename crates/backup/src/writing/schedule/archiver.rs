@@ -95,6 +95,20 @@ impl<'a> Archiver<'a> {
         }
     }
 
+    /// Repeats the claim while an upload holds up [`Archiver::run`]. On a slow link, the cluster
+    /// would otherwise seem dead to a clone and to `raftkv delete-backups`.
+    pub async fn claim_during_uploads(&self) {
+        loop {
+            sleep(INTERVAL).await;
+            let claim = async { self.writer.claim(self.leader.scheduler.target().await?).await };
+            if self.uploads.try_lock().is_err()
+                && let Err(error) = claim.await
+            {
+                debug!(%error, "cannot repeat the claim; the next upload reports why");
+            }
+        }
+    }
+
     fn needs_upload(&self, due: Instant) -> bool {
         let bytes = self.leader.scheduler.source.journal().size_bytes;
         bytes >= FILE_BYTES || (bytes > 0 && Instant::now() >= due)

@@ -104,7 +104,7 @@ impl Checker<'_> {
         deleted.retain(|id| timelines.is_deleted(*id));
         // Of all timelines that are no longer written, it removes those that have a file.
         let idle = before.other_histories.iter().filter(|other| !other.is_live).filter_map(|other| other.id.timeline);
-        let mut empty_timelines = BTreeSet::from_iter(idle.chain(deleted.clone()));
+        let mut empty_timelines = BTreeSet::from_iter(idle);
         let select = |mut file: ListedFile| {
             *files += 1;
             empty_timelines.remove(&file.name.timeline);

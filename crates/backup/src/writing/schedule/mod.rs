@@ -370,6 +370,7 @@ impl Scheduler {
         tokio::join!(
             Box::pin(full_backups.run()),
             Box::pin(archiver.run()),
+            Box::pin(archiver.claim_during_uploads()),
             archiver.discard_stuck_journal(),
             Box::pin(checker.run()),
             Box::pin(verifier::run(&leader)),

@@ -49,7 +49,7 @@ struct State {
     seen: Option<Timelines>,
     /// When the claim of each other timeline last changed.
     heard: BTreeMap<TimelineId, Instant>,
-    /// The timelines whose claims the next write removes.
+    /// The timelines whose claims the next write marks as deleted.
     deleted: BTreeSet<TimelineId>,
     /// Until then, the writer from before this term may not have noticed the takeover.
     settles_at: Option<Instant>,
@@ -107,7 +107,9 @@ impl<'a> Writer<'a> {
         let end = source.journal().end;
         claim.last_write = Some(RestorePoint { revision: end.revision, time: Time(end.revision_millis) });
         let mut timelines = stored;
-        timelines.claims.retain(|claim| !state.deleted.contains(&claim.timeline.id));
+        for other in &mut timelines.claims {
+            other.is_deleted |= state.deleted.contains(&other.timeline.id);
+        }
         timelines.set(claim);
         timelines.write(target, self.leader.cluster_id).await?;
         state.deleted.clear();
@@ -120,7 +122,7 @@ impl<'a> Writer<'a> {
         self.state.lock().await.settles_at
     }
 
-    /// Drops the claims of timelines that no longer have files.
+    /// Marks the claims of timelines that no longer have files as deleted.
     pub async fn forget(&self, deleted: BTreeSet<TimelineId>) {
         self.state.lock().await.deleted = deleted;
     }

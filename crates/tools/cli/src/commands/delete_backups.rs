@@ -13,8 +13,11 @@ use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, succeed, warn};
 
 const EXAMPLES: &str = "\
-It shows the history, asks, and deletes its scheduled and manual backups. It refuses if a running cluster writes that
-history. Files that another history shares stay until they leave its retention. If the command fails, run it again.
+It shows the history, asks, and deletes its scheduled and manual backups. The files from before a clone or a rollback
+stay for as long as the other history needs them. If the command fails, run it again.
+
+It refuses if it sees a running cluster write the history. It cannot see one that has no leader or no connection, so
+compare the ID with the one in `raftkv status`.
 
 Examples:
   raftkv list-backups s3://backups/prod
@@ -44,7 +47,10 @@ impl DeleteBackups {
     async fn delete(&self, location: &Location) -> Result<()> {
         let target = Target::open(location, Retries::Long(warn)).await?;
         let history = histories::choose(&target, Some(self.history)).await?;
-        warn(format_args!("this deletes all backups of:{}\n", histories::describe(slice::from_ref(&history))));
+        warn(format_args!(
+            "this deletes all scheduled and manual backups of:{}\n",
+            histories::describe(slice::from_ref(&history))
+        ));
         if histories::find(&target, None).await?.len() == 1 {
             warn(format_args!("warning: {location} has no other backups"));
         }
