@@ -127,11 +127,16 @@ fn no_marker_overrules_an_intact_backup() {
 }
 
 #[test]
-fn deleted_backup_is_reported_without_a_gap() {
+fn lost_backup_is_reported_without_a_gap() {
     let mut cluster = Cluster::start(1);
     schedule(&mut cluster, &["--backup-interval=1s"]);
     let node = &cluster.nodes[0];
     let [[_, backup], _] = ["2", "3"].map(|value| put_backed_up(node, value));
+    fs::write(&backup, "cut").unwrap();
+    let shell = Shell::new(&cluster);
+    assert_eq!(shell.must_run("history k --from backups").lines().count(), 2);
+    assert!(shell.run("list-backups backups").2.contains("may be corrupt or truncated"));
+
     fs::remove_file(backup).unwrap();
     wait_status(node, "damaged", |damaged| damaged[0]["damage"] == "missing");
     wait_spans(node, json!([[1, 3]]));

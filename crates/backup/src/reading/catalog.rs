@@ -27,6 +27,8 @@ const GROWTH: u64 = 8;
 pub struct Catalog<'a> {
     pub(crate) scan: Scan<'a>,
     pub listing: Listing,
+    /// The listed files that a marker calls damaged. Only their content can tell.
+    pub suspect: BTreeSet<String>,
     timelines: Timelines,
     /// `None` lists the files of all timelines.
     selection: Option<Timeline>,
@@ -119,6 +121,7 @@ impl<'a> Catalog<'a> {
         let mut catalog = Catalog {
             scan,
             listing: Listing::default(),
+            suspect: BTreeSet::new(),
             timelines,
             selection,
             step_millis: FIRST_RANGE_MILLIS,
@@ -165,7 +168,16 @@ impl<'a> Catalog<'a> {
     }
 
     pub(crate) async fn list(&mut self) -> Result<(), Error> {
-        self.listing = self.scan.list(|file| self.view(file)).await?;
+        let mut suspect = BTreeSet::new();
+        let select = |file: ListedFile| {
+            let viewed = self.view(file)?;
+            if file.damage().is_some() && viewed.damage().is_none() {
+                suspect.insert(file.name.to_string());
+            }
+            Some(viewed)
+        };
+        self.listing = self.scan.list(select).await?;
+        self.suspect = suspect;
         Ok(())
     }
 

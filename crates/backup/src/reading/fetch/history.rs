@@ -60,7 +60,8 @@ impl Fetch<'_> {
             // The hashes of the backups whose chains are done. An older chain stops at them.
             let mut replayed = Vec::new();
 
-            for base in listing.backup_names().rev() {
+            let mut bases = Vec::from_iter(listing.backup_names());
+            while let Some(base) = bases.pop() {
                 if base.kind == Kind::Manual {
                     // A manual backup has no archive, but proves that its revision has existed.
                     if replayed.is_empty() {
@@ -68,13 +69,22 @@ impl Fetch<'_> {
                     }
                     continue;
                 }
-                let chain = listing.chain(&base).take_while(|segment| !replayed.contains(&segment.previous()));
+                let chain = catalog.listing.chain(&base).take_while(|segment| !replayed.contains(&segment.previous()));
                 let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
                 let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
+                let local = match self.download_plan(&catalog, Plan { base, archives }).await {
+                    Ok(local) => local,
+                    Err(error) => {
+                        self.avoid_damage(&mut catalog, error).await?;
+                        self.list_since(&mut catalog, Moment::Revision(after)).await?;
+                        bases = catalog.listing.backup_names().filter(|name| name.index <= base.index).collect();
+                        continue;
+                    }
+                };
                 if reached < next {
                     yield Archived::Gap { first: reached + 1, last: next };
                 }
-                let changes = self.download_plan(&catalog, Plan { base, archives }).await?.changes(is_wanted)?;
+                let changes = local.changes(is_wanted)?;
                 for change in changes.into_iter().rev().take_while(|change| change.revision > after) {
                     yield Archived::Change(change);
                 }
@@ -92,7 +102,7 @@ impl Fetch<'_> {
 
     /// Visits the keys that have changed after a revision, each with the revision of its change.
     /// Returns the revision at which the archive ends or has a gap. Unlike [`Fetch::changes`], it
-    /// loads no backup.
+    /// loads no backup. After a damaged file, it may visit a change twice.
     pub async fn visit_later_keys(
         &self,
         location: &Location,
@@ -102,6 +112,20 @@ impl Fetch<'_> {
         let target = Target::open(location, Retries::Long(self.notify)).await?;
         let mut catalog = histories::choose(&target, self.history).await?;
         self.list_since(&mut catalog, Moment::Revision(after)).await?;
+        loop {
+            match self.visit_chain(&catalog, after, &mut visit).await {
+                Err(error) => self.avoid_damage(&mut catalog, error).await?,
+                reached => return reached,
+            }
+        }
+    }
+
+    async fn visit_chain(
+        &self,
+        catalog: &Catalog<'_>,
+        after: u64,
+        mut visit: impl FnMut(&[u8], u64),
+    ) -> Result<u64, Error> {
         let Some(base) = catalog.listing.scheduled_backups().rfind(|base| base.revision <= after) else {
             return Ok(after);
         };
@@ -112,7 +136,8 @@ impl Fetch<'_> {
         };
         for segment in catalog.listing.chain(&base).filter(|segment| segment.last.name.revision > after) {
             let listed = catalog.scan.files_of(&[segment]).await?;
-            for (ListedFile { name, .. }, file) in listed.iter().zip(self.download(&target, &listed).await?) {
+            for (ListedFile { name, .. }, file) in listed.iter().zip(self.download(catalog.scan.target, &listed).await?)
+            {
                 let content = file.read(&self.identities)?;
                 let (_, records) = archive::decode(name, &content).map_err(|why| file.unusable(why))?;
                 Journal::visit_keys(records, &mut visit_if_later)
@@ -131,6 +156,10 @@ impl Fetch<'_> {
                 Moment::UnixMillis(millis) => match self.locate(catalog, millis).await {
                     // No backup has revision 0, so the catalog is extended.
                     Err(Error::AmbiguousTime(_)) if !catalog.is_complete() => 0,
+                    Err(error @ Error::Damaged { .. }) => {
+                        self.avoid_damage(catalog, error).await?;
+                        continue;
+                    }
                     located => located?.map_or(1, |stop| stop.revision),
                 },
             };

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Listing, Location, Retries, Target, histories};
+use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Location, Retries, Target, histories};
 use serde_json::json;
 
 use super::{CommandError, Printer, Result};
@@ -45,7 +45,7 @@ async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     for history in &mut histories {
         history.list_all().await?;
         print(&target, history, out)?;
-        warn_of_problems(&target, &history.listing);
+        warn_of_problems(&target, history);
     }
     if histories.len() > 1 {
         out.flush()?;
@@ -80,14 +80,14 @@ fn print(target: &Target, history: &Catalog<'_>, out: &mut Printer) -> Result<()
     Ok(())
 }
 
-fn warn_of_problems(target: &Target, listing: &Listing) {
+fn warn_of_problems(target: &Target, Catalog { listing, suspect, .. }: &Catalog<'_>) {
     for orphan in listing.orphans() {
         warn(format_args!("the file before {} is missing", target.url_of(orphan.first)));
     }
     for damaged in listing.damaged.iter().map(DamagedFiles::of) {
         warn(damaged);
     }
-    for backup in listing.backups.iter().filter(|backup| !backup.has_expected_size()) {
-        warn(format_args!("{} may be truncated; run `raftkv inspect`", target.url_of(backup.name)));
+    for path in suspect {
+        warn(format_args!("{} may be corrupt or truncated; run `raftkv inspect`", target.url(path)));
     }
 }
