@@ -216,7 +216,9 @@ impl Bucket {
             drop(payload);
             part = later.next().await?;
         }
-        self.request("write", name, || self.client.complete_multipart(&key, upload, ids.clone())).await.map(drop)
+        // After a lost response, the upload no longer exists. Reading it back shows the outcome.
+        let complete = || if_exists(self.client.complete_multipart(&key, upload, ids.clone()));
+        self.request("write", name, complete).await.map(drop)
     }
 
     /// Makes one attempt. What it leaves behind is invisible, and the bucket's lifecycle rule
@@ -249,7 +251,7 @@ impl Bucket {
     }
 
     /// See [`Retrier::for_transfer`].
-    fn for_transfer(&self) -> Bucket {
+    pub(super) fn for_transfer(&self) -> Bucket {
         Bucket { retrier: self.retrier.for_transfer(), ..self.clone() }
     }
 

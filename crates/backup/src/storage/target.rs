@@ -10,7 +10,7 @@ use std::ops::Range;
 use futures_util::StreamExt;
 use raftkv_log::DiskUsage;
 
-use super::bucket::Bucket;
+use super::bucket::{Bucket, PART_BYTES_MIN};
 use super::content::{Content, Entries};
 use super::directory::Directory;
 use super::location::Location;
@@ -101,7 +101,14 @@ impl Target {
                 digest.add(&part);
                 yield part;
             }
-            self.add_marker(name, Marker::Checksum(digest.checksum())).await.map_err(io::Error::other)?;
+            let path = Marker::Checksum(digest.checksum()).path(name);
+            let written = if let Target::Bucket(bucket) = self && digest.checksum().bytes >= PART_BYTES_MIN {
+                // A failure would waste the parts that are already uploaded.
+                bucket.for_transfer().replace(&path, Vec::new()).await
+            } else {
+                self.replace(&path, Vec::new()).await
+            };
+            written.map_err(io::Error::other)?;
         })
     }
 

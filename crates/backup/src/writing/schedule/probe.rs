@@ -18,15 +18,19 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A test of the permission to write costs more on S3, so only every so many probes repeat it.
 const PROBES_PER_WRITE_TEST: u64 = 60;
 
+/// Fewer errors in a row may be a short outage.
+const ERRORS_MIN: u32 = 3;
+
 pub struct Probe<'a> {
     scheduler: &'a Scheduler,
     /// The successful probes since the last problem.
     successes: u64,
+    consecutive_errors: u32,
 }
 
 impl<'a> Probe<'a> {
     pub fn new(scheduler: &'a Scheduler) -> Self {
-        Probe { scheduler, successes: 0 }
+        Probe { scheduler, successes: 0, consecutive_errors: 0 }
     }
 
     pub async fn run(mut self) {
@@ -54,6 +58,7 @@ impl<'a> Probe<'a> {
 
         let newest @ Success { member: writer, .. } = record.newest_file()?;
         let outcome = self.look_for(newest.name()?).await;
+        self.consecutive_errors = if outcome.is_err() { self.consecutive_errors + 1 } else { 0 };
         if source.is_leader() {
             // If the target has lost the file, a check replaces it. The followers then stop
             // reporting it.
@@ -72,6 +77,7 @@ impl<'a> Probe<'a> {
                 let cause = format!("member {id} does not find the newest backups of member {writer} in {own}");
                 (cause, "compare --backup-to and the mounts of both; all voters need one shared target")
             }
+            Err(_) if self.consecutive_errors < ERRORS_MIN => return None,
             Err(error) => {
                 let cause = format!("member {id} could not take over the backups from member {writer}: {error}");
                 (cause, "compare --backup-to, the mounts and the credentials of both")
