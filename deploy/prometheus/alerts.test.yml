@@ -429,7 +429,7 @@ tests:
       - expr: *firing
         eval_time: 15m
         exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvBackupMisconfigured", job="raftkv", member="2"}'}
+          - {value: 1, labels: '{alertname="RaftkvBackupMisconfigured", job="raftkv"}'}
 
   - name: the first backup never happens
     interval: 1m

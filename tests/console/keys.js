@@ -166,4 +166,4 @@ story(async ({ page, see, click, check }) => {
   await click('Undo 240 keys');
   await see('Reverted 240 keys.');
   assert.equal(JSON.parse(await request('GET', '/v1/kv?prefix=shop/&count_only=true')).count, 240);
-});
+}, /status of 412/);

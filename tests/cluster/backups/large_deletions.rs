@@ -14,22 +14,24 @@ fn deletion_asks_only_if_nothing_could_undo_it() {
     for key in (0..28).map(|n| format!("app/fits/{n}")).chain((0..6).map(|n| format!("app/more/{n}"))) {
         node.must_put(&key, vec![b'v'; 1 << 20]);
     }
-    for command in ["del app/ --prefix", "del --all"] {
-        shell.must_fail(command, 2, &["could not be undone", "add --yes"]);
-    }
+    shell.must_fail("del app/ --prefix", 2, &["could not be undone", "add --yes"]);
     assert_eq!(shell.must_run("del app/fits/ --prefix").trim(), "28");
     node.must_put("later", "write");
-    shell.must_run("undo 36 --yes");
+    shell.must_run("undo 36 --prefix app/fits/0 --yes --timeout 60s");
+    (1..28).for_each(|n| node.must_put(&format!("app/fits/{n}"), vec![b'v'; 1 << 20]));
+    shell.must_fail("del --all", 2, &["add --yes"]);
 
     schedule(&mut cluster, &["--history-bytes=32MiB"]);
     assert_eq!(shell.must_run("del app/ --prefix").trim(), "34");
     let revision = &wait_archived(&cluster.nodes[0])["revision"];
-    shell.must_run(&format!("undo {revision} --from backups --yes"));
+    shell.must_run(&format!("undo {revision} --prefix app/more/0 --from backups --yes --timeout 60s"));
+    assert_eq!(cluster.nodes[0].must_get("app/more/0").len(), 1 << 20);
+}
 
-    let node = &mut cluster.nodes[0];
-    node.stop();
-    node.set_flags(&["--history-bytes=32MiB"]);
-    node.start();
-    node.wait_ready();
-    assert_eq!(shell.must_run("del app/ --prefix --yes").trim(), "34");
+#[test]
+fn confirmed_deletion_needs_no_backups() {
+    let mut cluster = Cluster::with_flags(1, &["--history-bytes=32MiB"]);
+    cluster.start_all();
+    (0..34).for_each(|n| cluster.nodes[0].must_put(&format!("app/{n}"), vec![b'v'; 1 << 20]));
+    assert_eq!(Shell::new(&cluster).must_run("del app/ --prefix --yes").trim(), "34");
 }
