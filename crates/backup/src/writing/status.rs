@@ -292,7 +292,7 @@ impl BackupStatus {
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
-            let action = "check the target from that member's machine, for example with `raftkv inspect`";
+            let action = "check that member's backup flags, and its access to the target with `raftkv inspect`";
             problems.push(Problem::new(ProblemKind::BackupFailing, Some(*member), cause, action));
         }
         if let Some(gap) = gaps.last().filter(|gap| gap.is_open()) {

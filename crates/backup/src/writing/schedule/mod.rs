@@ -49,6 +49,7 @@ use self::poller::{Flag, Poller};
 use self::probe::Probe;
 pub(crate) use self::writer::TAKEOVER_DELAY;
 use self::writer::Writer;
+use super::backlog::Backlog;
 use super::policy::find_disagreements;
 use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
@@ -246,6 +247,7 @@ impl Scheduler {
     /// Copies the replicated record of the backups to the status and the metrics.
     async fn observe(&self) {
         let mut poller = Poller::new();
+        let mut backlog = Backlog::default();
         loop {
             poller.tick().await;
             let mut record = self.read_record();
@@ -259,6 +261,16 @@ impl Scheduler {
             let mut problems = status.problems(self.source.member());
             problems.extend(self.source.read_settings(find_disagreements));
             problems.extend(self.target_problem.lock().clone());
+            if self.source.is_leader() {
+                // The verdict keeps the first problem of a kind, so an error takes precedence.
+                problems.extend(backlog.observe(
+                    self.source.member(),
+                    self.source.journal(),
+                    status.record.last.is_some(),
+                ));
+            } else {
+                backlog = Backlog::default();
+            }
             self.source.report_problems(problems);
             self.metrics.show(status);
         }

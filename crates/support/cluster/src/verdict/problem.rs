@@ -89,7 +89,7 @@ pub enum ProblemKind {
     CorruptionUnrepaired,
     /// A member cannot read its files to verify them.
     VerificationFailing,
-    /// The last attempt at a backup or an archive file has failed.
+    /// The last attempt at a backup or an archive file has failed, or the backups are far behind.
     BackupFailing,
     /// The newest changes cannot be restored.
     BackupDamaged,
