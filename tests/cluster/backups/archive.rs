@@ -222,6 +222,13 @@ fn encrypted_backups_need_the_private_key() {
     schedule(&mut cluster, &["--backup-recipients", &other]);
     wait_status(&cluster.nodes[0], "last", |last| last.is_object() && last["recipients"] != first["recipients"]);
     assert_eq!(shell.must_run("get second --from backups --identity wrong"), "plaintext");
+    let (code, report, _) = shell.run("inspect backups --identity wrong");
+    assert!(code == Some(1) && report.contains("lacks the key for 2 files"), "{report}");
+    shell.write(
+        "both",
+        &["key", "wrong"].map(|file| fs::read_to_string(cluster.root.path().join(file)).unwrap()).concat(),
+    );
+    shell.must_run("inspect backups --identity both");
 }
 
 #[test]

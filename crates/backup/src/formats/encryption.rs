@@ -139,6 +139,11 @@ impl Identities {
         if self.rejects_plaintext { Err(Error::Plaintext(url.to_owned())) } else { Ok(()) }
     }
 
+    /// Whether there are keys, but none for the file that begins with these bytes.
+    pub(crate) fn lacks_key_for(&self, start: &[u8]) -> bool {
+        !self.is_empty() && check(start, self).is_none()
+    }
+
     /// Returns the plaintext of a file, or `None` if the file is not encrypted. Reading the
     /// plaintext fails where the file was altered or truncated.
     pub(crate) fn decrypt<R: BufRead>(&self, mut file: R) -> io::Result<Option<impl Read + use<R>>> {

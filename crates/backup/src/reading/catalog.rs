@@ -16,7 +16,7 @@ use raftkv_store::moment::Time;
 use crate::files::file::{Condition, Damage, ListedFile};
 use crate::listing::scan::Scan;
 use crate::listing::timeline::{Claim, Timeline, Timelines};
-use crate::{Coverage, Error, HistoryId, Listing, Name, Target, TimelineId};
+use crate::{Coverage, Error, HistoryId, Listing, Name, RestorePoint, Span, Target, TimelineId};
 
 /// The first listing starts this long before the newest file. Each further one goes back
 /// [`GROWTH`] times as far.
@@ -196,6 +196,14 @@ impl<'a> Catalog<'a> {
     /// Returns what the retained files can restore. The listing must be complete.
     pub(crate) fn coverage(&self) -> Coverage {
         Coverage::of(&self.listing, self.oldest_retained())
+    }
+
+    /// Returns what the files before the retained ones can restore. They may be half deleted, so
+    /// their gaps are no damage.
+    pub(crate) fn expired_spans(&self) -> Vec<Span> {
+        let Some(oldest) = self.oldest_retained().map(RestorePoint::end_of) else { return Vec::new() };
+        let spans = Coverage::of(&self.listing, None).spans.into_iter().filter(|span| span.from < oldest);
+        spans.map(|span| Span { to: span.to.min(oldest), ..span }).collect()
     }
 
     /// Returns the backup from which all moments should be restorable, or `None` if all files

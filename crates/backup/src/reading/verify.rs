@@ -22,9 +22,19 @@ const QUEUED_PARTS_MAX: usize = 4;
 
 /// Reads a file from a target, and returns what is wrong with it.
 pub async fn find_damage(target: &Target, file: ListedFile, identities: &Identities) -> Result<Option<Damage>, Error> {
+    find_damage_and_visit(target, file, identities, |_| {}).await
+}
+
+/// Like [`find_damage`], and shows each part of the file to `visit`.
+pub async fn find_damage_and_visit(
+    target: &Target,
+    file: ListedFile,
+    identities: &Identities,
+    visit: impl FnMut(&Bytes) + Send,
+) -> Result<Option<Damage>, Error> {
     let read = async {
         let Some((_, content)) = target.get(&file.name.to_string()).await? else { return Ok(Some(Damage::Missing)) };
-        find_damage_in(file, content, identities).await
+        find_damage_in(file, Box::pin(content.inspect_ok(visit)), identities).await
     };
     match read.await {
         Err(error) if is_fault_of_file(target, file, &error).await => Ok(Some(Damage::Corrupt)),

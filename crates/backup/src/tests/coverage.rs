@@ -1,6 +1,8 @@
 //! The spans and the gaps of a target, and how the record keeps them.
 
+use super::timelines::claim;
 use super::*;
+use crate::listing::timeline::{Claim, Timeline, Timelines};
 use crate::writing::status::{Record, Success};
 use crate::{Coverage, Damage, DamagedFiles, Gap, RestorePoint, Span};
 
@@ -96,6 +98,17 @@ async fn expiring_files_are_no_gap_and_lost_ones_are() {
     later.backup(64);
     later.backup_of(at(64), 70);
     assert_eq!(minutes_of_gaps(&Coverage::of(&later.listing().await, Some(names[0])).gaps), [(0, 64)]);
+}
+
+#[tokio::test]
+async fn replica_shows_what_its_expired_files_restore() {
+    let (files, names) = filled();
+    files.remove(names[4]);
+    let claims = vec![Claim { oldest: Some(names[2].to_string()), ..claim(Timeline::default(), 1) }];
+    Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
+    let verification = files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
+    assert_eq!(minutes_of_spans(&verification.expired_spans), [(55, 56), (59, 64)]);
+    assert_eq!(verification.coverage.gaps, []);
 }
 
 /// Returns the record of a cluster whose backups go from minute 1 to 1000.

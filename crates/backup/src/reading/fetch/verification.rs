@@ -1,12 +1,16 @@
 //! Reads every file of a target, for `raftkv inspect`.
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::download::DOWNLOADS_MAX;
 use super::{Fetch, Source, progress};
 use crate::files::file::Condition;
 use crate::reading::{histories, verify};
-use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Name, Scan, Target};
+use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Name, Scan, Span, Target};
+
+/// The header of an encrypted file takes at most 2 KiB for each recipient.
+const HEADER_BYTES_MAX: usize = 64 << 10;
 
 /// The result of reading all files of one cluster and timeline.
 #[derive(Default)]
@@ -16,6 +20,10 @@ pub struct Verification {
     pub size_bytes: u64,
     /// The encrypted files without a checksum, if there is no private key to verify them with.
     pub unverified_files: u64,
+    /// The intact files that are encrypted for other keys than the given ones.
+    pub undecryptable_files: u64,
+    /// What the files from before the retention can restore. A replica may have many of them.
+    pub expired_spans: Vec<Span>,
     /// The retained backups of which only a marker exists.
     pub absent: Vec<Name>,
     /// The files for the newest moment, or `None` if they are encrypted and there is no private
@@ -36,12 +44,13 @@ impl Fetch<'_> {
             let mut files = Vec::from_iter(files.into_iter().filter_map(|file| catalog.view(file)));
             files.retain(|file| file.condition == Condition::Usable);
             progress.inc_length(files.iter().map(|file| file.size_bytes).sum());
-            let mut results = stream::iter(files).map(|file| self.find_damage(target, file)).buffered(DOWNLOADS_MAX);
-            while let Some((file, damage)) = results.try_next().await? {
+            let mut results = stream::iter(files).map(|file| self.check_file(target, file)).buffered(DOWNLOADS_MAX);
+            while let Some(Outcome { file, damage, lacks_key }) = results.try_next().await? {
                 if let Some(damage) = damage {
                     catalog.add_damage(file.name, damage);
                 }
                 verification.files += 1;
+                verification.undecryptable_files += u64::from(lacks_key);
                 verification.size_bytes += file.size_bytes;
                 verification.unverified_files += u64::from(file.needs_key_to_verify() && self.identities.is_empty());
                 progress.inc(file.size_bytes);
@@ -51,6 +60,7 @@ impl Fetch<'_> {
 
         catalog.list_all().await?;
         verification.coverage = catalog.coverage();
+        verification.expired_spans = catalog.expired_spans();
         let absent = catalog.listing.absent.iter().map(|segment| segment.first);
         verification.absent = absent.filter(|name| name.is_retained(catalog.oldest_retained())).collect();
         let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
@@ -61,7 +71,17 @@ impl Fetch<'_> {
         Ok(Some(verification))
     }
 
-    async fn find_damage(&self, target: &Target, file: ListedFile) -> Result<(ListedFile, Option<Damage>), Error> {
-        Ok((file, verify::find_damage(target, file, &self.identities).await?))
+    async fn check_file(&self, target: &Target, file: ListedFile) -> Result<Outcome, Error> {
+        let mut start = Vec::new();
+        let keep_start = |part: &Bytes| start.extend(part.iter().take(HEADER_BYTES_MAX - start.len()));
+        let damage = verify::find_damage_and_visit(target, file, &self.identities, keep_start).await?;
+        Ok(Outcome { file, damage, lacks_key: damage.is_none() && self.identities.lacks_key_for(&start) })
     }
+}
+
+/// The result of reading one file.
+struct Outcome {
+    file: ListedFile,
+    damage: Option<Damage>,
+    lacks_key: bool,
 }

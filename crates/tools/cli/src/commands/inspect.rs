@@ -75,14 +75,28 @@ impl Inspect {
             return replay(&fetch.run(location).await?);
         };
 
-        let Verification { coverage, files, size_bytes, unverified_files, absent, newest } = verification;
+        let Verification {
+            coverage,
+            files,
+            size_bytes,
+            unverified_files,
+            undecryptable_files,
+            expired_spans,
+            absent,
+            newest,
+        } = verification;
         let Coverage { spans, gaps, damaged } = coverage;
-        let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0;
+        let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0 || undecryptable_files > 0;
         let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
+        lines.extend(expired_spans.iter().map(|span| format!("expired, but still {span}")));
         lines.extend(spans.iter().map(ToString::to_string));
         lines.extend(gaps.iter().map(ToString::to_string));
         lines.extend(damaged.iter().map(ToString::to_string));
         lines.extend(absent.iter().map(|name| format!("ignored: {name} was never completed, or was deleted")));
+        if undecryptable_files > 0 {
+            let files = counted(undecryptable_files, "file");
+            lines.push(format!("--identity lacks the key for {files}; add it, or some moments cannot be restored"));
+        }
         if unverified_files > 0 {
             lines
                 .push(format!("encrypted files without a checksum: {unverified_files}; add --identity to verify them"));
