@@ -37,7 +37,7 @@ impl Location {
         let lossy = text.to_string_lossy();
         match lossy.split_once("://") {
             None if text.is_empty() => Err(format!("the URL is empty; {FORMS}")),
-            None if lossy.starts_with("s3:") => Err(format!("the URL lacks //; {FORMS}")),
+            None if lossy.starts_with("s3:") || lossy.starts_with("s3//") => Err(format!("the URL lacks ://; {FORMS}")),
             None => Ok(Location::Path(text.into())),
             Some(("file", path)) if path.starts_with('/') => {
                 let decoded = OsString::from_vec(percent_decode_str(path).collect());
@@ -111,6 +111,7 @@ mod tests {
             "",
             "s3://",
             "s3:/hunter2",
+            "s3//hunter2",
             "s3://id:hunter2@b/p",
             "s3://id:hun/ter2@b",
             "s3://id:hunter2",

@@ -42,7 +42,9 @@ fn distance(variable: &str, setting: &str) -> Option<usize> {
     let distance = strsim::damerau_levenshtein(variable, setting);
     let is_suffix = variable.len() >= SUFFIX_CHARS_MIN && setting.ends_with(variable);
     let adds_file = variable.strip_suffix("_FILE") == Some(setting);
-    (distance <= setting.len() / CHARS_PER_TYPO || is_suffix || adds_file).then_some(distance)
+    // For example, BACKUP_TARGET or BACKUP_URL.
+    let may_mean_target = setting == "BACKUP_TO" && variable.starts_with("BACKUP_");
+    (distance <= setting.len() / CHARS_PER_TYPO || is_suffix || adds_file || may_mean_target).then_some(distance)
 }
 
 /// Whether Kubernetes injected this variable for a Service whose name starts with `raftkv`, like

@@ -240,6 +240,7 @@ fn variable_that_nearly_matches_is_rejected() {
         ("RAFTKV_RECIPIENTS", "BACKUP_RECIPIENTS"),
         ("raftkv_backup-to", "BACKUP_TO"),
         ("RAFTKV_BACKUPTO", "BACKUP_TO"),
+        ("RAFTKV_BACKUP_TARGET", "BACKUP_TO"),
         ("RAFTKV_SECERT", "SECRET"),
     ] {
         let error = parse(&[], &[(typo, "hunter2")]).unwrap_err().to_string();
