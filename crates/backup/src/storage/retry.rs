@@ -100,7 +100,7 @@ impl Retrier {
         let mut reported_at = self.reported_at.lock();
         if self.has_responded.load(Ordering::Relaxed) && reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             *reported_at = Some(Instant::now());
-            show(format!("retrying for up to {LONG:?}: {error}"));
+            show(format!("retrying: {error}"));
         }
     }
 }

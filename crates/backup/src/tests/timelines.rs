@@ -79,6 +79,7 @@ async fn rollback_between_manual_backups_is_no_guess() {
     let earlier = files.manual(30);
     files.add_backup(Name { revision: 5, ..Files::new().manual(40) });
     assert_fails(files.plan_newest().await, format!("{earlier}, which has writes"));
+    assert_fails(files.plan_before(35).await, "covers only its own moment");
     assert_eq!(files.plan_revision(30).await.unwrap(), [30]);
 }
 

@@ -268,6 +268,7 @@ impl Fetch<'_> {
         let why = match later.iter().find(|name| name.kind != Kind::Manual) {
             _ if listing.is_flat() => explain_flat_target(),
             Some(&next) => self.explain_gap(catalog, next).await?,
+            None if !later.is_empty() => "a manual backup covers only its own moment".to_owned(),
             None => "no later change is archived, so omit the moment for the newest state".to_owned(),
         };
         Ok(format!("{why}. The last covered moment before it is {}", listing.end(&base)))

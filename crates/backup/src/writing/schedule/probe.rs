@@ -15,7 +15,7 @@ use crate::{Error, Name};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// A test of the permission to write costs more on S3, so only every so many probes repeat it.
+/// A test of the permission to write costs more on S3, so it runs only every five minutes.
 const PROBES_PER_WRITE_TEST: u64 = 60;
 
 /// Fewer errors in a row may be a short outage.
