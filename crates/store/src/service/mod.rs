@@ -335,12 +335,7 @@ impl Service {
     /// Waits until this member has applied a revision. After the store has stopped, it waits
     /// forever.
     pub async fn wait_for_revision(&self, revision: u64) {
-        let mut changes = self.log.watch_state();
-        while self.position().revision < revision {
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+        wait_until(&self.log, |store| store.summary().revision >= revision).await;
     }
 
     fn header(&self, store: &Store) -> Header {
@@ -426,3 +421,13 @@ pub struct StoreStats {
 
 #[cfg(test)]
 mod tests;
+
+/// Waits until this member's store meets a condition. After the store has stopped, it waits forever.
+async fn wait_until(log: &Handle<Store>, condition: impl Fn(&Store) -> bool) {
+    let mut changes = log.watch_state();
+    while !log.read_stale(&condition) {
+        if changes.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

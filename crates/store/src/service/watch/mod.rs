@@ -36,7 +36,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use self::pacer::Pacer;
-use super::{Caller, KeyRange};
+use super::{Caller, KeyRange, wait_until};
 use crate::command::{TokenHash, size_bytes};
 use crate::state::{ApplyError, Change, Cost, KeyValue, Requirement, Summary, WorkLimit};
 use crate::state_machine::Store;
@@ -557,13 +557,7 @@ impl Watcher {
 
     /// Waits while the member loads a snapshot.
     async fn until_loaded(&self) {
-        let mut changes = self.log.watch_state();
-        while self.log.read_stale(|store| store.loaded().is_err()) {
-            if changes.changed().await.is_err() {
-                // The snapshot has failed to load, and the member stops.
-                std::future::pending::<()>().await;
-            }
-        }
+        wait_until(&self.log, |store| store.loaded().is_ok()).await;
     }
 
     /// Returns the next events. There are none if no scanned change matches the watched keys.
