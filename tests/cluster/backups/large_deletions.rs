@@ -17,14 +17,14 @@ fn deletion_asks_only_if_nothing_could_undo_it() {
     shell.must_fail("del app/ --prefix", 2, &["could not be undone", "add --yes"]);
     assert_eq!(shell.must_run("del app/fits/ --prefix").trim(), "28");
     node.must_put("later", "write");
-    shell.must_run("undo 36 --prefix app/fits/0 --yes --timeout 60s");
+    shell.must_run("undo 36 --prefix app/fits/0 --yes --timeout 30s");
     (1..28).for_each(|n| node.must_put(&format!("app/fits/{n}"), vec![b'v'; 1 << 20]));
     shell.must_fail("del --all", 2, &["add --yes"]);
 
     schedule(&mut cluster, &["--history-bytes=32MiB"]);
     assert_eq!(shell.must_run("del app/ --prefix").trim(), "34");
     let revision = &wait_archived(&cluster.nodes[0])["revision"];
-    shell.must_run(&format!("undo {revision} --prefix app/more/0 --from backups --yes --timeout 60s"));
+    shell.must_run(&format!("undo {revision} --prefix app/more/0 --from backups --yes --timeout 30s"));
     assert_eq!(cluster.nodes[0].must_get("app/more/0").len(), 1 << 20);
 }
 
