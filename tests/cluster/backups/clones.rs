@@ -103,7 +103,8 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     shell.must_fail(&delete, 2, &["keys        2", "add --yes"]);
     assert!(files(&target).is_superset(&old_files));
     shell.must_run(&format!("{delete} --yes"));
-    assert_eq!(shell.must_run("get owner --from backups --at 2"), "both");
+    assert_eq!(files(&target).intersection(&old_files).count(), 2);
+    assert_eq!(shell.must_run("history owner --from backups").lines().count(), 2);
     wait_status(node, "other_histories", |others| *others == json!([]));
 
     node.stop();
