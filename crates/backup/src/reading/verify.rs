@@ -53,7 +53,8 @@ pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) 
     probe.is_ok_and(|timelines| !timelines.claims.is_empty())
 }
 
-/// Reads a file to its end, and returns what is wrong with it. An error says nothing about the file.
+/// Reads a file to its end, and returns what is wrong with it. An error says nothing about the
+/// file.
 pub async fn find_damage_in(
     file: ListedFile,
     content: Content<'_>,

@@ -1,7 +1,7 @@
 //! Stores backups in a directory. This is one kind of [`Target`](crate::Target).
 //!
-//! The directory may be on a network file system that hangs. So all I/O runs in short [steps](Directory::step),
-//! each on a blocking thread and with a timeout.
+//! The directory may be on a network file system that hangs. So all I/O runs in short
+//! [steps](Directory::step), each on a blocking thread and with a timeout.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, ReadDir};

@@ -422,7 +422,8 @@ pub struct StoreStats {
 #[cfg(test)]
 mod tests;
 
-/// Waits until this member's store meets a condition. After the store has stopped, it waits forever.
+/// Waits until this member's store meets a condition. After the store has stopped, it waits
+/// forever.
 async fn wait_until(log: &Handle<Store>, condition: impl Fn(&Store) -> bool) {
     let mut changes = log.watch_state();
     while !log.read_stale(&condition) {

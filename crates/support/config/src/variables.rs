@@ -11,7 +11,8 @@ const PREFIX: &str = "RAFTKV_";
 /// A variable is similar to a setting if it has at most one typo for this many characters.
 const CHARS_PER_TYPO: usize = 4;
 
-/// The end of a setting's name identifies it from this length on: RECIPIENTS does, VERSION does not.
+/// The end of a setting's name identifies it from this length on: RECIPIENTS does, VERSION does
+/// not.
 const SUFFIX_CHARS_MIN: usize = 9;
 
 /// The environment, by name.
