@@ -9,6 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::name::is_hour_directory_of_any_version;
 use crate::{Checksum, Name, PARTIAL};
 
 /// A backup or an archive file in a target.
@@ -173,9 +174,14 @@ pub fn has_right_size(size_bytes: u64, checksum: Option<Checksum>) -> bool {
     checksum.map_or(size_bytes > 0, |checksum| checksum.bytes == size_bytes)
 }
 
-/// Returns the file that a path holds or describes, in whichever directory.
+/// Returns the file that a path holds or describes. Returns `None` for a subdirectory that raftkv
+/// has not created, such as an operator's copy.
 pub fn subject_of(path: &str) -> Option<Name> {
-    let file_name = path.rsplit('/').next()?;
+    let file_name = match path.rsplit_once('/') {
+        Some((directory, file_name)) if is_hour_directory_of_any_version(directory) => file_name,
+        Some(_) => return None,
+        None => path,
+    };
     let described = file_name.strip_suffix(PARTIAL).or(Marker::parse(file_name).map(|(file, _)| file));
     Name::parse_file_name(described.unwrap_or(file_name))
 }

@@ -194,6 +194,11 @@ pub fn is_hour_directory(name: &str) -> bool {
         .is_some_and(|prefix| Name::parse(&format!("{prefix}0000.000Z-i0-r0.manual.backup")).is_some())
 }
 
+/// Like [`is_hour_directory`], and also accepts the names of version 0.2, which lack the final `Z`.
+pub(crate) fn is_hour_directory_of_any_version(name: &str) -> bool {
+    is_hour_directory(name) || is_hour_directory(&format!("{name}Z"))
+}
+
 fn parse_hash(field: &str) -> Option<Hash> {
     u64::from_str_radix(field, 16).ok().map(Hash)
 }

@@ -24,7 +24,7 @@ use super::content::{Content, Entries};
 use super::partial_file::PartialFile;
 use super::room::{Room, existing_ancestor};
 use crate::files::checksum::Digest;
-use crate::files::name::is_hour_directory;
+use crate::files::name::is_hour_directory_of_any_version;
 use crate::{Checksum, Error, Name, PARTIAL, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
@@ -296,7 +296,7 @@ fn next_names(entries: &mut ReadDir) -> io::Result<Vec<OsString>> {
 }
 
 /// Returns the sizes of the next few files in a directory. For the subdirectory of an hour, it
-/// returns all files in there. Version 0.2 named those subdirectories without the final `Z`.
+/// returns all files in there.
 fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
     let mut sizes = Vec::new();
     while sizes.len() < STEP_NAMES
@@ -306,7 +306,7 @@ fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io:
         let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
         if !metadata.is_dir() {
             sizes.push((name, metadata.len()));
-        } else if is_hour_directory(&name) || is_hour_directory(&format!("{name}Z")) {
+        } else if is_hour_directory_of_any_version(&name) {
             for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 let nested = format!("{name}/{}", entry.file_name().to_string_lossy());

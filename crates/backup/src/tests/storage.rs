@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{TryStreamExt, stream};
 
 use super::*;
-use crate::files::file::Condition;
+use crate::files::file::{Condition, subject_of};
 use crate::{Damage, ListedFile};
 
 async fn listed(files: &Files) -> Vec<ListedFile> {
@@ -95,4 +95,14 @@ async fn vanished_directory_is_unreachable_at_first() {
     tokio::time::resume();
     assert_eq!(files.target.size(name).await.unwrap(), None);
     files.target.add_marker(name, Marker::Corrupt).await.unwrap();
+}
+
+/// S3 lists all objects under a prefix, and a deletion must tell them apart.
+#[test]
+fn copy_in_a_subdirectory_is_no_file_of_the_target() {
+    let name = Files::new().backup(10);
+    for path in [name.to_string(), Marker::Corrupt.path(name), name.file_name(), name.to_string().replace("Z/", "/")] {
+        assert_eq!(subject_of(&path), Some(name), "{path}");
+        assert_eq!(subject_of(&format!("raftkv-{}-keep/{path}", cluster_id())), None, "{path}");
+    }
 }
