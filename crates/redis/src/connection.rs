@@ -85,19 +85,29 @@ async fn run(
     let mut read_bytes = READ_BYTES;
     loop {
         // 1. Run the commands that are complete.
-        let commands_max = if has_ample_memory(&account) { Pipeline::OPERATIONS_MAX } else { LOW_MEMORY_COMMANDS_MAX };
+        let received_bytes = charge.bytes();
+        let mut commands_max = Pipeline::OPERATIONS_MAX;
+        let mut reserved_arguments = FREE_ARGUMENTS;
+        if !has_ample_memory(&account) {
+            // Wait before parsing. Parsed arguments take several times the memory of their bytes,
+            // and hundreds of connections may be waiting.
+            commands_max = LOW_MEMORY_COMMANDS_MAX;
+            reserved_arguments = parser.estimate_arguments(&buffer, READ_BYTES).max(FREE_ARGUMENTS);
+            if let Err(error) = charge.reserve((reserved_arguments - FREE_ARGUMENTS) * ARGUMENT_BYTES).await {
+                return send_last_error(&outbox, error).await;
+            }
+        }
         let (commands, rest) = take_commands(&mut parser, &mut buffer, commands_max);
         if !commands.is_empty() {
-            let received_bytes = charge.bytes();
-            if let Err(error) = reserve_arguments(&mut charge, &commands).await {
+            if let Err(error) = reserve_arguments(&mut charge, &commands, reserved_arguments).await {
                 return send_last_error(&outbox, error).await;
             }
             let stays_open = pipeline::run(port, &mut client, &outbox, &commands).await?;
             if !stays_open {
                 return Ok(());
             }
-            charge.resize(received_bytes);
         }
+        charge.resize(received_bytes);
         drop(commands);
 
         // 2. Reserve the memory for the next command. A large one needs a login.
@@ -161,9 +171,10 @@ async fn run(
     }
 }
 
-/// Charges the parsed arguments, and waits for the memory of their operations and results.
-async fn reserve_arguments(charge: &mut Charge, commands: &[Vec<Bytes>]) -> Result<(), OverBudget> {
-    let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
+/// Charges the parsed arguments beyond those that are `reserved`, and waits for the memory of their
+/// operations and results.
+async fn reserve_arguments(charge: &mut Charge, commands: &[Vec<Bytes>], reserved: usize) -> Result<(), OverBudget> {
+    let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(reserved);
     charge.resize(charge.bytes() + arguments * size_of::<Bytes>());
     charge.reserve(arguments * (ARGUMENT_BYTES - size_of::<Bytes>())).await
 }

@@ -68,6 +68,15 @@ impl Parser {
         }
     }
 
+    /// Estimates the number of arguments in the first `bytes_max` bytes of the buffer, without
+    /// allocating. Returns 0 inside a partial command, so that the work stays linear.
+    pub fn estimate_arguments(&self, buffer: &[u8], bytes_max: usize) -> usize {
+        if self.checked > 0 {
+            return 0;
+        }
+        buffer.windows(2).take(bytes_max).filter(|pair| pair == b"\n$").count()
+    }
+
     fn read_array(&mut self, buffer: &mut BytesMut) -> Result<Input, BadInput> {
         // First continue a partial command where the last call has stopped. Once it is complete,
         // parse it again from its start. Keeping the ranges in between would take memory that no
@@ -364,6 +373,15 @@ mod tests {
             }
         }
         Ok(commands)
+    }
+
+    #[test]
+    fn arguments_are_counted_before_they_are_parsed() {
+        let command = encode(&vec![b"k".to_vec(); 431]);
+        let mut parser = Parser::default();
+        assert_eq!([4096, 700].map(|bytes_max| parser.estimate_arguments(&command, bytes_max)), [431, 100]);
+        parser.read_command(&mut BytesMut::from(&command[..700])).unwrap();
+        assert_eq!(parser.estimate_arguments(&command, 4096), 0);
     }
 
     fn encode(arguments: &[Vec<u8>]) -> Vec<u8> {
