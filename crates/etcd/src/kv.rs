@@ -1,7 +1,8 @@
 //! The KV service: reads, writes and deletes keys, runs transactions, and compacts the history.
 
 use async_stream::try_stream;
-use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use futures_util::stream;
+use raftkv_etcd_proto::etcdserverpb::range_request::SortOrder;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::{
     ApplyError, Block, Consistency, Error, KeyEntry, Op, OpResult, Order, Page, Parts, Query, Revisioned, rest_after,
@@ -68,14 +69,16 @@ impl Etcd {
         }
     }
 
-    pub async fn range_stream(self, mut request: RangeRequest) -> Result<Messages<RangeStreamResponse>, Status> {
-        // Without a sort order, a stream ignores the sort target.
-        if request.sort_order == SortOrder::None as i32 {
-            request.sort_target = SortTarget::Key as i32;
-        }
+    pub async fn range_stream(self, request: RangeRequest) -> Result<Messages<RangeStreamResponse>, Status> {
         let query = query(&request)?;
-        if query.order != Order::default() || query.has_filter() {
+        let is_sorted = query.order != Order::default();
+        if (is_sorted && request.sort_order() != SortOrder::None) || query.has_filter() {
             return Err(Status::unimplemented("etcdserver: a stream has no custom order and no revision bounds"));
+        }
+        // etcd accepts a sort target without an order. Sorting needs all keys, so they form one part.
+        if is_sorted {
+            let range_response = Some(self.range(request).await?.first);
+            return Ok(Box::pin(stream::iter([Ok(RangeStreamResponse { range_response })])));
         }
         let Revisioned { header, value: mut parts } =
             self.kv().parts(query, consistency(&request)).await.map_err(error::of)?;
