@@ -386,10 +386,9 @@ impl Members {
         }
     }
 
-    /// Returns a member's profile from the log, without its settings.
+    /// Returns a member's latest profile, without its settings.
     pub fn profile(&self, id: u64) -> Profile {
-        let logged = self.logged.get(&id).map(|process| process.profile.clone());
-        Profile { settings: MemberSettings::new(), ..logged.unwrap_or_default() }
+        Profile { settings: MemberSettings::new(), ..self.latest_profile(id).cloned().unwrap_or_default() }
     }
 
     /// Returns the settings of the current voters.
@@ -401,18 +400,22 @@ impl Members {
         self.settings.subscribe()
     }
 
-    /// Returns the settings of a member's latest known start.
-    ///
-    /// A handshake counts before it is in the log. Otherwise a cluster that restarts with a longer
-    /// retention would apply the old retention for a moment.
     fn settings_of(&self, id: u64) -> MemberSettings {
+        self.latest_profile(id).map(|profile| profile.settings.clone()).unwrap_or_default()
+    }
+
+    /// Returns the profile of a member's latest known start.
+    ///
+    /// A handshake counts before it is in the log. Otherwise a new cluster would list its members
+    /// without client URLs for a moment, and a cluster that restarts with a longer retention would
+    /// apply the old one.
+    fn latest_profile(&self, id: u64) -> Option<&Profile> {
         let latest = match (self.processes.get(&id), self.logged.get(&id)) {
             (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => announced,
             (_, Some(logged)) => logged,
-            (Some(announced), None) => announced,
-            (None, None) => return MemberSettings::new(),
+            (announced, None) => announced?,
         };
-        latest.profile.settings.clone()
+        Some(&latest.profile)
     }
 
     /// Checks that a member's memory can hold the state.

@@ -275,6 +275,7 @@ fn log_tracks_member_profiles() {
     let renamed = started(2, 7, "c", 1);
     two.check_process(2, renamed.clone());
     assert_eq!(two.pending_update(), Some((2, renamed.clone())));
+    assert_eq!(two.profile(2).name, "c", "the list does not wait for the log");
     two.check_process(2, started(2, 6, "b", 1));
     assert_eq!(two.pending_update(), Some((2, renamed.clone())), "a delayed handshake of an earlier boot");
     two.learn(2, started(2, 8, "d", 1));
