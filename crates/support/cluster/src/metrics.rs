@@ -73,6 +73,8 @@ pub struct Metrics {
     /// The round trips of all probes, in seconds, for each current peer. It is not registered.
     pub peer_round_trips: Mutex<BTreeMap<u64, Histogram>>,
     pub peer_clock_drift_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
+    /// The membership changes that were requested at the peer port, by outcome. It is not registered.
+    pub peer_changes: Mutex<BTreeMap<&'static str, u64>>,
     pub transport_rejected: Family<Reason, Counter>,
     pub transport_duplicates: Counter,
 }
@@ -118,6 +120,7 @@ impl Metrics {
             peer_round_trip_seconds: add(to, "peer_round_trip_seconds", "Round trip of the last probe"),
             peer_round_trips: Mutex::default(),
             peer_clock_drift_seconds: add(to, "peer_clock_drift_seconds", "The peer's clock minus this member's"),
+            peer_changes: Mutex::default(),
             transport_rejected: add(to, "transport_rejected", "Connections and frames rejected"),
             transport_duplicates: add(to, "transport_duplicates", "Duplicate frames received"),
         }

@@ -4,6 +4,7 @@
 //! first checks the headers that identify the sender, and that the node accepts this peer.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::call::CALL_BYTES_MAX;
+use super::join::reconfigure;
 use super::receive_snapshot::receive_snapshot;
 use crate::IO_TIMEOUT;
 use crate::connections::discover::{discover, verify_joiner};
@@ -91,12 +93,14 @@ impl Protocol for Port {
 }
 
 async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, stop: CancellationToken) {
+    // This fails if the peer has already disconnected.
+    let Ok(from) = connection.peer_addr() else { return };
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request| {
         has_request.store(true, Ordering::Relaxed);
         let supervisor = supervisor.clone();
         let stop = stop.clone();
-        async move { Ok::<_, Infallible>(respond(&supervisor, stop, request).await) }
+        async move { Ok::<_, Infallible>(respond(&supervisor, stop, from, request).await) }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -126,10 +130,11 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
 async fn respond(
     supervisor: &Arc<Supervisor>,
     connection: CancellationToken,
+    from: SocketAddr,
     request: Request<Incoming>,
 ) -> Response<ResponseBody> {
     let shared = &supervisor.shared;
-    let mut response = match route(supervisor, connection, request).await {
+    let mut response = match route(supervisor, connection, from, request).await {
         Ok(response) => response,
         Err(error) => {
             shared.count_rejected(error.token());
@@ -144,6 +149,7 @@ async fn respond(
 async fn route(
     supervisor: &Arc<Supervisor>,
     connection: CancellationToken,
+    from: SocketAddr,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, RequestError> {
     let shared = &supervisor.shared;
@@ -165,7 +171,7 @@ async fn route(
         DISCOVERY => return Ok(json(&VersionedReport::from(Report::Member(view(shared).await?)))),
         JOIN => {
             check_host_and_version(request.headers())?;
-            return join(shared, request.into_body()).await;
+            return join(shared, from, request.into_body()).await;
         }
         // Record the sender before any check, so that discovery also learns of a member that is
         // rejected below.
@@ -202,13 +208,13 @@ async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: Cancella
 }
 
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
-async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+async fn join(shared: &Arc<Shared>, from: SocketAddr, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, CALL_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
     let view = view(shared).await?;
     let discover = |url| async move { discover(&shared.tls, &url).await };
     let response = match verify_joiner(join_request, &view, discover).await {
-        Ok(change) => shared.events.ask(|reply| Event::Join { change, reply }).await.ok_or(RequestError::Timeout)?,
+        Ok(change) => reconfigure(shared, change, from).await.ok_or(RequestError::Timeout)?,
         Err(conflict) => Err(conflict.into()),
     };
     Ok(json(&response))

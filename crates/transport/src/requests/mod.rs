@@ -4,6 +4,7 @@
 //! `startup_port` takes its place until raft starts.
 
 pub mod call;
+mod join;
 pub mod listener;
 pub mod receive_snapshot;
 pub mod send_snapshot;

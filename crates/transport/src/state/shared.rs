@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_base::LogThrottle;
 use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_net::{Connection, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
@@ -49,6 +50,7 @@ pub struct Shared {
     pub snapshots_receiving: Arc<Semaphore>,
     leader: AtomicU64,
     pub inbound_peers: InboundPeers,
+    pub failed_join_throttle: LogThrottle,
     pub tls: Tls,
 }
 
@@ -68,6 +70,7 @@ impl Shared {
             tasks: Tasks::new(stop),
             snapshot_files: settings.snapshots,
             connections: Gauge::default(),
+            failed_join_throttle: LogThrottle::default(),
             reversed_sender,
             reversed_receiver: Mutex::new(reversed_receiver),
             body_bytes: Semaphore::new(BODY_BYTES_MAX),

@@ -120,6 +120,7 @@ pub fn scrape(api: &Api) -> String {
     gauge(to, "client_memory_limit_bytes", "The value of --client-memory-bytes", budget.bytes_max());
     counter(to, "client_evictions", "Connections closed because clients used too much memory", budget.evictions());
     sample_service(to, &api.service);
+    sample_audit_events(to, api);
     verdict::sample(to, api.metrics.verdict.lock().as_ref());
     api.metrics.encode() + &to_text_format(&sampled)
 }
@@ -143,15 +144,20 @@ fn sample_service(to: &mut Registry, service: &Service) {
             parts.get_or_create(&[("part", part)]).set(bytes.cast_signed());
         }
     }
+}
 
+fn sample_audit_events(to: &mut Registry, api: &Api) {
     let audit_events: Family<[(&str, &str); 2], Counter> =
         add(to, "audit_events", "Events of the audit log, by kind and outcome");
     let login_failures: Counter = add(to, "login_failures", "Logins with a wrong user name or password");
-    for ((event, outcome), count) in service.audit_counts() {
+    for ((event, outcome), count) in api.service.audit_counts() {
         audit_events.get_or_create(&[("event", event.name()), ("outcome", outcome.name())]).inc_by(count);
         if (event, outcome) == (AuditEvent::Login, AuditOutcome::Denied) {
             login_failures.inc_by(count);
         }
+    }
+    for (outcome, count) in api.metrics.log.peer_changes.lock().iter() {
+        audit_events.get_or_create(&[("event", AuditEvent::Member.name()), ("outcome", outcome)]).inc_by(*count);
     }
 }
 

@@ -1,0 +1,42 @@
+//! Adds a joining member or moves a running one, and writes that to the audit log.
+//!
+//! The lines have the same fields as those of a change that a client requests.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use raftkv_channels::{Change, ChangeFailure};
+use tokio::sync::oneshot;
+use tracing::info;
+
+use crate::events::Event;
+use crate::state::shared::Shared;
+
+type Outcome = Option<Result<u64, ChangeFailure>>;
+
+/// Passes a verified change from the process at `address` to the node. Returns the member's ID, or
+/// `None` if the node does not respond in time.
+pub async fn reconfigure(shared: &Arc<Shared>, change: Change, address: SocketAddr) -> Outcome {
+    let (sender, receiver) = oneshot::channel();
+    let task_shared = shared.clone();
+    // The change continues if its sender disconnects, so its own task records the outcome.
+    shared.tasks.spawn(async move {
+        let outcome = task_shared.events.ask(|reply| Event::Join { change: change.clone(), reply }).await;
+        audit(&task_shared, &change, &outcome, address);
+        sender.send(outcome).ok();
+    });
+    receiver.await.ok()?
+}
+
+fn audit(shared: &Shared, change: &Change, outcome: &Outcome, address: SocketAddr) {
+    let (outcome, action, is_logged) = match outcome {
+        Some(Ok(_)) => ("ok", change.to_string(), true),
+        None | Some(Err(ChangeFailure::Unknown)) => ("unknown", format!("{change}: {}", ChangeFailure::Unknown), true),
+        // A member that must wait asks again several times per second.
+        Some(Err(failure)) => ("failed", format!("{change}: {failure}"), shared.failed_join_throttle.is_due()),
+    };
+    *shared.metrics.peer_changes.lock().entry(outcome).or_default() += 1;
+    if is_logged {
+        info!(target: "audit", event = "member", outcome, %address, protocol = "the peer protocol", "{action}");
+    }
+}
