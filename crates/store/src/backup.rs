@@ -8,13 +8,13 @@
 //! - **A migration** fills a [`StateBuilder`], or reads [`State::visit_versions`].
 
 pub use crate::command::{
-    Access, Bounds, JournalChange, JournalPosition, KEY_BYTES_MAX, NAME_BYTES_MAX, PasswordHash, ROOT, VALUE_BYTES_MAX,
-    is_valid_name,
+    Access, Bounds, Identity, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, NAME_BYTES_MAX, PasswordHash,
+    Proof, ROOT, VALUE_BYTES_MAX, is_valid_name,
 };
 pub use crate::service::Error as ServiceError;
 pub use crate::service::backup_source::BackupSource;
 pub use crate::state::{
-    Auth, InvalidSnapshot, Journal, JournalCopy, JournalExtent, KeyValue, PastChange, Permissions, Revisions, State,
-    StateBuilder, read_corrupt, read_key_count, read_revision, read_snapshot,
+    Auth, InvalidSnapshot, Journal, JournalCopy, JournalExtent, KeyValue, PastChange, Permissions, Requirement,
+    Revisions, State, StateBuilder, read_corrupt, read_key_count, read_revision, read_snapshot,
 };
 pub use crate::state_machine::Store;

@@ -108,6 +108,9 @@ impl Database {
     fn walk(&self, page: &[u8], depth: usize, visit: Visit<'_>) -> io::Result<()> {
         let kind = number(page, 8, 2)?;
         let count = number(page, 10, 2)? as usize;
+        if !has_count(page, kind, count, depth)? {
+            return Err(corrupt("it is corrupt: entries of a page are missing"));
+        }
         for nth in 0..count {
             let at = HEADER_BYTES + nth * ELEMENT_BYTES;
             match kind {
@@ -143,6 +146,16 @@ impl Database {
         self.file.read_exact_at(&mut page, offset).map_err(|_| corrupt("it is truncated"))?;
         Ok(page)
     }
+}
+
+/// Checks the element count of a page, which has no checksum. The first key follows the last
+/// element, and only the root of a bucket can be empty.
+fn has_count(page: &[u8], kind: u64, count: usize, depth: usize) -> io::Result<bool> {
+    if count == 0 {
+        return Ok(depth == 0 && page.iter().skip(HEADER_BYTES).take(ELEMENT_BYTES).all(|byte| *byte == 0));
+    }
+    let offset_at = if kind == LEAF { HEADER_BYTES + 4 } else { HEADER_BYTES };
+    Ok(number(page, offset_at, 4)? as usize == count * ELEMENT_BYTES)
 }
 
 fn read_meta(file: &File, page_offset: u64) -> io::Result<Meta> {

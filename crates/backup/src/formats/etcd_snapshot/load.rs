@@ -6,18 +6,18 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use prost::Message;
 use raftkv_etcd_proto::authpb::permission::Type;
-use raftkv_etcd_proto::authpb::{Permission, Role, User};
+use raftkv_etcd_proto::authpb::{Role, User};
 use raftkv_etcd_proto::etcdserverpb::{AlarmMember, AlarmType};
 use raftkv_etcd_proto::mvccpb;
 use raftkv_log::offline::CREATED;
 use raftkv_store::backup::{
-    Access, Bounds, KEY_BYTES_MAX, KeyValue, NAME_BYTES_MAX, PasswordHash, Permissions, Revisions, State, StateBuilder,
+    Access, KEY_BYTES_MAX, KeyValue, NAME_BYTES_MAX, PasswordHash, Permissions, Revisions, State, StateBuilder,
     VALUE_BYTES_MAX, is_valid_name,
 };
 
 use super::{
-    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS, leading_number, wal,
-    warn_of_large_values,
+    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS, bounds, dry_run, leading_number,
+    wal, warn_of_large_values,
 };
 use crate::formats::bolt::corrupt;
 
@@ -41,7 +41,7 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
     let saved = path.metadata()?.modified()?.min(SystemTime::now());
     let saved_millis = saved.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let builder = StateBuilder::new(CREATED.index, snapshot.compacted()?, saved_millis);
-    let mut loader = Loader { builder, problems: Vec::new(), warnings: Vec::new() };
+    let mut loader = Loader { builder, problems: Vec::new(), warnings: Vec::new(), is_full: false };
 
     // Only the bucket of alarms is optional. A member's database has no checksum, and a lost bucket
     // must not turn authentication off.
@@ -52,7 +52,7 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
     snapshot.database.visit(ROLES, &mut |name, role| decode(role).map(|role| loader.add_role(name, role)))?;
     snapshot.database.visit_if_exists(ALARMS, &mut |alarm, _| decode(alarm).map(|alarm| loader.check_alarm(alarm)))?;
 
-    let Loader { builder, mut problems, mut warnings } = loader;
+    let Loader { builder, mut problems, mut warnings, is_full } = loader;
     let state = builder.finish();
     check_keys(&state, &mut problems);
     if !problems.is_empty() {
@@ -62,7 +62,7 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
     warnings.extend(warn_of_large_values(&state, "--max-value-bytes"));
     // Without a checksum, the file is a member's own database and not a saved snapshot.
     if !snapshot.has_checksum {
-        warnings.extend(check_wal(path, &snapshot)?);
+        warnings.extend(check_wal(path, &snapshot, &state, is_full)?);
         warnings.push(format!(
             "this is one member's database, at revision {}; check that no other member has a higher revision",
             state.revision()
@@ -72,23 +72,22 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
 }
 
 /// Fails if `member/snap/db` lacks committed writes. Returns a warning if that cannot be ruled out.
-fn check_wal(path: &Path, snapshot: &Snapshot) -> io::Result<Option<String>> {
+fn check_wal(path: &Path, snapshot: &Snapshot, state: &State, is_full: bool) -> io::Result<Option<String>> {
     const ADVICE: &str = "start etcd again, and use `etcdctl snapshot save`";
     let path = path.canonicalize()?;
     let dir = path.with_file_name("../wal");
     if !path.ends_with("snap/db") || !dir.try_exists()? {
         return Ok(Some(format!("found no WAL to check this file against; if its member was killed, {ADVICE}")));
     }
-    match wal::unapplied_writes(&dir, snapshot.applied_index()?)? {
-        wal::Unapplied { committed: 0, pending: 0 } => Ok(None),
-        wal::Unapplied { committed: 0, pending } => {
-            Ok(Some(format!("etcd's WAL has requests that this file may lack ({pending}); if it was killed, {ADVICE}")))
-        }
-        wal::Unapplied { committed, .. } => Err(io::Error::other(format!(
-            "it lacks committed writes that only etcd's WAL has ({committed}); {ADVICE}. To give those writes up, \
-             copy the file to another directory, and restore the copy"
-        ))),
+    let wal::Unapplied { committed, count } = wal::unapplied_requests(&dir, snapshot.applied_index()?)?;
+    if dry_run::changes_keys(state, is_full, committed) {
+        return Err(io::Error::other(format!(
+            "it lacks committed writes that only etcd's WAL has; {ADVICE}. To give those writes up, copy the file to \
+             another directory, and restore the copy"
+        )));
     }
+    Ok((count > 0)
+        .then(|| format!("etcd's WAL has requests that this file may lack ({count}); if it was killed, {ADVICE}")))
 }
 
 struct Loader {
@@ -96,6 +95,8 @@ struct Loader {
     /// Each of these fails the restore.
     problems: Vec<String>,
     warnings: Vec<String>,
+    /// Whether etcd has a `NOSPACE` alarm.
+    is_full: bool,
 }
 
 impl Loader {
@@ -163,7 +164,7 @@ impl Loader {
         let Some(name) = self.check_name("role", name) else { return };
         let mut permissions = Permissions::new();
         for permission in &role.key_permission {
-            let keys = bounds(permission);
+            let keys = bounds(&permission.key, &permission.range_end);
             let start = quote(&permission.key);
             // The end is exclusive, so it may be the longest key plus one byte.
             if permission.key.len() > KEY_BYTES_MAX || permission.range_end.len() > KEY_BYTES_MAX + 1 {
@@ -213,7 +214,10 @@ impl Loader {
         let member = alarm.member_id;
         match alarm.alarm() {
             AlarmType::None => {}
-            AlarmType::Nospace => self.warnings.push(format!("the NOSPACE alarm of member {member:x} is not copied")),
+            AlarmType::Nospace => {
+                self.is_full = true;
+                self.warnings.push(format!("the NOSPACE alarm of member {member:x} is not copied"));
+            }
             AlarmType::Corrupt => {
                 self.problems.push(format!("member {member:x} has a CORRUPT alarm; replace it, and disarm the alarm"));
             }
@@ -245,18 +249,6 @@ fn key_value(kv: mvccpb::KeyValue) -> KeyValue {
         lease: kv.lease.cast_unsigned(),
     };
     KeyValue { value: kv.value, revisions }
-}
-
-/// Returns the keys of a permission. In etcd, an empty end means a single key, and a zero byte
-/// means no end.
-fn bounds(Permission { key, range_end, .. }: &Permission) -> Bounds {
-    let key: &[u8] = key;
-    let end = match &range_end[..] {
-        [] => Some([key, &[0]].concat()),
-        [0] => None,
-        end => Some(end.to_vec()),
-    };
-    Bounds { start: key.max(Bounds::FIRST_KEY).to_vec(), end }
 }
 
 fn decode<M: Message + Default>(bytes: &[u8]) -> io::Result<M> {

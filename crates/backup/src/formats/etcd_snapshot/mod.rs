@@ -15,6 +15,7 @@
 //! Numbers are big-endian u64. The bucket `key` has each change that is not compacted. A change
 //! with an empty key only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
 
+mod dry_run;
 mod load;
 #[cfg(test)]
 mod tests;
@@ -30,7 +31,7 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message;
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_store::backup::State;
+use raftkv_store::backup::{Bounds, State};
 use sha2::{Digest, Sha256};
 
 pub use self::load::{Loaded, load};
@@ -54,6 +55,7 @@ const AUTH_REVISION: &[u8] = b"authRevision";
 const SHA256_BYTES: u64 = 32;
 /// The length of a key in the bucket `key`, without the tombstone.
 const REVISION_BYTES: usize = 17;
+const POSITION_OFFSET: usize = 9;
 const TOMBSTONE: u8 = b't';
 
 /// By default, neither etcd nor raftkv accepts a write above 1.5 MiB.
@@ -153,7 +155,12 @@ impl Snapshot {
 
     /// Visits the revision, the key and the new version of each change, from old to new. The
     /// version is `None` for a deletion, and for a change that only raises the revision.
+    ///
+    /// Fails if a change after the last compaction is missing.
     fn visit_changes(&self, mut visit: impl FnMut(u64, Bytes, Option<KeyValue>)) -> io::Result<()> {
+        // Revision 1 is the empty store.
+        let compacted = self.compacted()?.max(1);
+        let mut last = (compacted, 0);
         let has_keys = self.database.visit_if_exists(KEYS, &mut |name, value| {
             let revision = leading_number(name)?;
             let change = KeyValue::decode(value).map_err(|_| corrupt("a key is invalid"))?;
@@ -165,11 +172,31 @@ impl Snapshot {
             if exists && !is_valid {
                 return Err(corrupt("the revisions of a key are invalid"));
             }
+            if revision > compacted {
+                let next = (revision, leading_number(name.get(POSITION_OFFSET..).unwrap_or_default())?);
+                // `--bump-revision` skips revisions on purpose.
+                if !change.key.is_empty() {
+                    check_successor(last, next)?;
+                }
+                last = next;
+            }
             visit(revision, change.key.clone(), exists.then_some(change));
             Ok(())
         })?;
         if has_keys { Ok(()) } else { Err(corrupt("it is not a database of etcd")) }
     }
+}
+
+/// Checks that no change lies between two others. Each is a revision, and a position in it.
+fn check_successor((revision, position): (u64, u64), next: (u64, u64)) -> io::Result<()> {
+    if next == (revision, position + 1) || next == (revision + 1, 0) {
+        return Ok(());
+    }
+    Err(corrupt(&format!(
+        "it is corrupt: changes between the revisions {revision} and {} are missing, and no compaction explains that; \
+         use the data of another member",
+        next.0
+    )))
 }
 
 /// Parses the first 8 bytes as a revision or an index, which must not be negative.
@@ -203,6 +230,17 @@ fn sha256(mut file: &File, database_bytes: u64) -> io::Result<[u8; SHA256_BYTES 
         hash.update(chunk?);
     }
     Ok(hash.finalize().into())
+}
+
+/// Returns the keys of a range. In etcd, an empty end means a single key, and a zero byte means no
+/// end.
+fn bounds(key: &[u8], range_end: &[u8]) -> Bounds {
+    let end = match range_end {
+        [] => Some([key, &[0]].concat()),
+        [0] => None,
+        end => Some(end.to_vec()),
+    };
+    Bounds { start: key.max(Bounds::FIRST_KEY).to_vec(), end }
 }
 
 /// Returns a warning if clients could not write a value again unless the server has `flag`.

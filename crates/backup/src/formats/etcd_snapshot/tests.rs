@@ -4,12 +4,14 @@ use std::fs;
 use std::io::Write;
 
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
-use raftkv_etcd_proto::etcdserverpb::AlarmMember;
+use raftkv_etcd_proto::etcdserverpb::{AlarmMember, LeaseGrantRequest};
 use raftkv_store::KeyRange;
 use raftkv_store::backup::{Access, PasswordHash, StateBuilder, read_snapshot};
 use raftkv_store::state::{Cost, WorkLimit, write_snapshot};
+use serde_json::json;
 use tempfile::NamedTempFile;
 
+use super::dry_run::{Header, Request};
 use super::write::change_name;
 use super::*;
 
@@ -191,6 +193,64 @@ fn history_begins_after_a_removed_tombstone() {
     assert_eq!(bounds(etcd.state()), (5, 5, 1));
     etcd.change(4, 0, &deleted("gone"));
     assert_eq!(bounds(etcd.state()), (4, 5, 2));
+}
+
+#[test]
+fn missing_change_needs_a_compaction() {
+    for (revision, position, explaining_compaction) in [(5, 0, 4), (3, 1, 3), (2, 2, 2)] {
+        let mut etcd = Etcd::default();
+        etcd.put(2, "a", 1);
+        etcd.change(revision, position, &created(revision, "b", 1));
+        etcd.set_compacted(explaining_compaction - 1);
+        assert!(etcd.report().unwrap_err().contains("are missing"));
+        etcd.set_compacted(explaining_compaction);
+        assert_eq!(etcd.state().len(), 2);
+    }
+}
+
+#[test]
+fn damaged_count_hides_no_compacted_key() {
+    let mut etcd = Etcd::default();
+    (2..200).for_each(|revision| etcd.put(revision, &revision.to_string(), 1));
+    etcd.set_compacted(199);
+    let file = etcd.file();
+    // Byte 10 of a page is the low byte of its element count.
+    for (at, count) in (0..).zip(fs::read(file.path()).unwrap()).filter(|(at, count)| at % 4096 == 10 && *count > 0) {
+        for damaged in [0, count - 1] {
+            file.as_file().write_all_at(&[damaged], at).unwrap();
+            assert!(load(file.path()).is_err(), "{damaged} of {count} at byte {at}");
+        }
+        file.as_file().write_all_at(&[count], at).unwrap();
+    }
+}
+
+#[test]
+fn only_a_request_with_an_effect_is_missing() {
+    let mut etcd = Etcd::default();
+    etcd.put(2, "a", 1);
+    etcd.set(AUTH, AUTH_ENABLED, [1]);
+    etcd.add_user("app", "");
+    etcd.add_role(&[(2, "a", "c")]);
+    let state = etcd.state();
+    // In base64, the keys a, b and c are YQ==, Yg== and Yw==.
+    let put = |key, lease| json!({"request_put": {"key": key, "lease": lease}});
+    let delete = |key| json!({"request_delete_range": {"key": key}});
+    let is_absent = |key| json!([{"key": key, "target": "CREATE", "create_revision": 0}]);
+    for (txn, expected) in [
+        (json!({"compare": is_absent("YQ=="), "success": [put("YQ==", 0)]}), false),
+        (json!({"compare": is_absent("Yg=="), "success": [put("Yg==", 0)]}), true),
+        (json!({"compare": is_absent("YQ=="), "failure": [delete("YQ==")]}), true),
+        (json!({"compare": [{"key": "Yg==", "target": "VALUE"}], "success": [put("Yg==", 0)]}), false),
+        (json!({"success": [delete("Yg==")]}), false),
+        (json!({"success": [put("Yg==", 7)]}), true),
+        (json!({"success": [delete("YQ=="), put("Yg==", 8)]}), false),
+        (json!({"success": [put("YQ==", 0)], "failure": [put("Yw==", 0)]}), false),
+    ] {
+        let grant = Request { grant: Some(LeaseGrantRequest { id: 7, ttl: 60 }), ..Request::default() };
+        let header = Some(Header { user: "app".into(), auth_revision: 0 });
+        let write = Request { txn: serde_json::from_value(txn.clone()).unwrap(), header, ..Request::default() };
+        assert_eq!(dry_run::changes_keys(&state, false, vec![grant, write]), expected, "{txn}");
+    }
 }
 
 #[test]

@@ -13,6 +13,8 @@ use std::{fs, io};
 
 use prost::Message;
 
+use super::dry_run::Request;
+
 const LENGTH_MASK: u64 = (1 << 56) - 1;
 const ENTRY_RECORD: u64 = 2;
 const STATE_RECORD: u64 = 3;
@@ -42,31 +44,16 @@ struct Entry {
     data: Vec<u8>,
 }
 
-/// The header of any request, and the fields that indicate a write to keys.
-#[derive(Message)]
-struct Request {
-    #[prost(message, optional, tag = "4")]
-    put: Option<()>,
-    #[prost(message, optional, tag = "5")]
-    delete: Option<()>,
-    #[prost(message, optional, tag = "6")]
-    txn: Option<()>,
-    #[prost(message, optional, tag = "100")]
-    header: Option<()>,
-}
-
-/// The numbers of writes that only the WAL has.
-#[derive(Debug, Default)]
+/// The requests that only the WAL has.
 pub struct Unapplied {
-    /// These changed keys, and are certainly missing.
-    pub committed: usize,
-    /// These may be missing. etcd saves its commit index lazily, and etcd 3.4 saves its applied
-    /// index only after a write to keys.
-    pub pending: usize,
+    /// The committed ones, in order.
+    pub committed: Vec<Request>,
+    /// The number of all. etcd saves its commit index lazily, so the others may be committed, too.
+    pub count: usize,
 }
 
-/// Counts the writes after the index `applied`, in the WAL files of `dir`.
-pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
+/// Reads the requests after the index `applied` from the WAL files of `dir`.
+pub fn unapplied_requests(dir: &Path, applied: u64) -> io::Result<Unapplied> {
     let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
     paths.sort();
@@ -93,9 +80,9 @@ pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
         }
     }
 
-    let changes_keys = |request: &Request| request.put.is_some() || request.delete.is_some() || request.txn.is_some();
-    let committed = writes.range(..=commit).filter(|(_, request)| changes_keys(request)).count();
-    Ok(Unapplied { committed, pending: writes.len() - committed })
+    let count = writes.len();
+    writes.retain(|index, _| *index <= commit);
+    Ok(Unapplied { committed: writes.into_values().collect(), count })
 }
 
 /// Returns `None` at the end of the frames, or at a torn one.
