@@ -45,7 +45,7 @@ impl Reloader {
         let sources = config.tls.sources();
         let warning = sources.secret.as_ref().and_then(|secret| secret.warning());
         let peer_names = Arc::new(PeerNames::new(config.tls.peer_tls_name.clone().unwrap_or_default()));
-        let keyring = Keyring::load(sources, peer_names.clone())?.with_policy(config.tls.client_policy());
+        let keyring = Keyring::load(sources, peer_names.clone())?.with_policy(config.tls.client_policy(false));
         if let Some(warning) = warning {
             warn!("{warning}");
         }
@@ -58,7 +58,7 @@ impl Reloader {
         publisher.warn_about_expiry();
 
         let reloader = Reloader(Arc::new(Mutex::new(publisher)));
-        Ok((reloader, Tls { credentials, allows_plain, peer_names, plain }))
+        Ok((reloader, Tls { credentials, allows_plain, peer_names, plain, ..Tls::default() }))
     }
 
     /// Adds hosts to the derived certificate. A member knows its own URLs only after startup.

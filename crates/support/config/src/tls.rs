@@ -107,10 +107,12 @@ impl TlsFlags {
         Some(PeerFiles { own, ca: self.peer_tls_ca.clone()? })
     }
 
-    /// Returns what the client ports demand of a handshake.
-    pub fn client_policy(&self) -> ClientPolicy {
+    /// Returns what the client ports demand of a handshake. In etcd, and so in its drop-in
+    /// replacement, a peer certificate from a file gives no rights there.
+    pub fn client_policy(&self, is_drop_in: bool) -> ClientPolicy {
         ClientPolicy {
             requires_certificate: self.tls_require_client_cert,
+            excludes_members: is_drop_in && self.peer_tls_cert.is_some(),
             tls12_suites: self.tls12_cipher_suites.clone(),
         }
     }

@@ -14,6 +14,7 @@ use tracing::{debug, warn};
 use super::connection::{Connection, Plain, Secured, Stream};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
+use super::peer_address;
 use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
 use super::tls::{TLS_FIRST_BYTE, Tls};
@@ -59,7 +60,7 @@ impl Acceptor {
         }
         // This fails if the client has already disconnected.
         let from = socket.stream.peer_addr().ok()?;
-        let negotiated = timeout(self.limits.handshake_timeout, self.negotiate(socket, protocol));
+        let negotiated = timeout(self.limits.handshake_timeout, self.negotiate(socket, from, protocol));
         // Boxed, so that the connection's task does not keep the memory of the handshake.
         let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
         match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -83,7 +84,7 @@ impl Acceptor {
     }
 
     /// Waits for the client's first byte, and performs the TLS handshake if it begins one.
-    async fn negotiate<P: Protocol>(&self, socket: Socket, protocol: &P) -> io::Result<Stream> {
+    async fn negotiate<P: Protocol>(&self, socket: Socket, from: SocketAddr, protocol: &P) -> io::Result<Stream> {
         let mut first = [0];
         if socket.stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -95,7 +96,12 @@ impl Acceptor {
         // Boxed, so that a silent connection takes little memory.
         let handshake =
             Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), protocol.prefers_http1()));
-        handshake.await.map(Secured)
+        let encrypted = handshake.await?;
+        if P::PORT == Port::Peer && self.tls.verifies_peer_address {
+            let address = from.ip().to_canonical();
+            Box::pin(peer_address::verify(encrypted.remote_hosts(), address, &self.tls.peer_names)).await?;
+        }
+        Ok(Secured(encrypted))
     }
 
     fn count_plain(&self, port: Port) -> Counted {

@@ -1,7 +1,7 @@
 //! A plain or encrypted connection, for clients and servers.
 
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use raftkv_memory_budget::{Account, Budget, socket_buffers};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::TcpSocket;
 use tokio::time::{Sleep, sleep, timeout};
 pub(crate) use tokio_util::either::Either::{self, Left as Plain, Right as Secured};
 use tracing::debug;
@@ -224,9 +224,17 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Opens a TCP connection. Outgoing connections have no memory limit.
-pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
-    let stream = TcpStream::connect(address).await?;
+/// Opens a TCP connection, from `source` if that can reach `address`. Outgoing connections have no
+/// memory limit.
+pub(crate) async fn dial(address: SocketAddr, source: Option<IpAddr>) -> io::Result<Socket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if let Some(source) = source
+        && source.is_ipv4() == address.is_ipv4()
+        && source.is_loopback() == address.ip().is_loopback()
+    {
+        socket.bind((source, 0).into())?;
+    }
+    let stream = socket.connect(address).await?;
     Ok(Socket::new(stream, PortLimits::default().write_timeout, Budget::unlimited().open()))
 }
 
@@ -245,7 +253,7 @@ mod tests {
     #[tokio::test]
     async fn bytes_that_were_read_ahead_are_read_again() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut connection = Connection::dialed(Plain(dial(listener.local_addr().unwrap()).await.unwrap()));
+        let mut connection = Connection::dialed(Plain(dial(listener.local_addr().unwrap(), None).await.unwrap()));
         let (mut client, _) = listener.accept().await.unwrap();
         for (next, all) in [("G", "G"), ("ET", "GET")] {
             client.write_all(next.as_bytes()).await.unwrap();

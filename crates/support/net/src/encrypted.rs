@@ -125,6 +125,11 @@ impl Encrypted {
         }));
     }
 
+    /// Returns the hosts in the remote party's certificate.
+    pub fn remote_hosts(&self) -> Vec<String> {
+        self.remote_chain().and_then(<[_]>::first).map(raftkv_tls::host_names).unwrap_or_default()
+    }
+
     /// Returns the certificate chain that the remote party has presented.
     fn remote_chain(&self) -> Option<&[CertificateDer<'static>]> {
         let (_, session) = self.stream.get_ref();

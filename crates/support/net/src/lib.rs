@@ -11,6 +11,7 @@ mod connection;
 mod encrypted;
 mod limits;
 mod open_connections;
+mod peer_address;
 mod protocol;
 mod resolve;
 mod route;

@@ -215,7 +215,7 @@ mod tests {
 
     async fn connect_tls(address: SocketAddr, host: &str, config: Arc<ClientConfig>) -> io::Result<Connection> {
         let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
-        Ok(Connection::dialed(Secured(Encrypted::connect(dial(address).await?, name, config).await?)))
+        Ok(Connection::dialed(Secured(Encrypted::connect(dial(address, None).await?, name, config).await?)))
     }
 
     /// Authenticates a client that sends `t`, and echoes each byte.

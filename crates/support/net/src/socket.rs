@@ -157,7 +157,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn write_timeout_applies_to_each_stall() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut socket = crate::connection::dial(listener.local_addr().unwrap()).await.unwrap();
+        let mut socket = crate::connection::dial(listener.local_addr().unwrap(), None).await.unwrap();
         for (seconds, times_out) in [(20, false), (20, false), (40, true)] {
             let blocked = poll_fn(|cx| socket.or_stalled(Poll::Pending, cx));
             assert_eq!(timeout(Duration::from_secs(seconds), blocked).await.is_ok(), times_out);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +35,10 @@ pub struct Tls {
     pub allows_plain: bool,
     /// The hosts that the credentials accept in a peer's certificate.
     pub peer_names: Arc<PeerNames>,
+    /// Whether a peer's certificate must also name the address that it connects from.
+    pub verifies_peer_address: bool,
+    /// The address from which this member connects to its peers. `None` leaves it to the system.
+    pub peer_source: Option<IpAddr>,
     pub plain: PlainConnections,
 }
 
@@ -48,7 +52,14 @@ pub struct PlainConnections {
 impl Default for Tls {
     fn default() -> Self {
         let credentials = watch::channel(Arc::default()).1;
-        Tls { credentials, allows_plain: false, peer_names: Arc::default(), plain: PlainConnections::default() }
+        Tls {
+            credentials,
+            allows_plain: false,
+            peer_names: Arc::default(),
+            verifies_peer_address: false,
+            peer_source: None,
+            plain: PlainConnections::default(),
+        }
     }
 }
 
@@ -86,7 +97,8 @@ impl Tls {
         address: SocketAddr,
         connect_timeout: Duration,
     ) -> Result<Connection, DialError> {
-        let connect = async || within(connect_timeout, dial(address)).await.map_err(DialError::Connect);
+        let connect =
+            async || within(connect_timeout, dial(address, self.peer_source)).await.map_err(DialError::Connect);
         let mut credentials = self.credentials.clone();
         let config = credentials.borrow_and_update().dial();
         if let Some(config) = config {

@@ -69,7 +69,7 @@ pub struct MemberCredentials {
 struct ForClients {
     http: Arc<ServerConfig>,
     redis: Arc<ServerConfig>,
-    requires_certificate: bool,
+    allows_members: bool,
     /// Verifies the certificate chain of a client.
     chain: Arc<dyn ClientCertVerifier>,
 }
@@ -100,7 +100,9 @@ impl MemberCredentials {
         let redis = server_config(&own, chain.clone(), policy.provider(), ALL_VERSIONS, &[b"redis"])?;
         self.record_expiry("server", &own.cert);
         self.record_expiry("client-ca", authorities);
-        self.clients = Some(ForClients { http, redis, requires_certificate: policy.requires_certificate, chain });
+        // The peer handshake would bypass the CAs of required client certificates.
+        let allows_members = !policy.requires_certificate && !policy.excludes_members;
+        self.clients = Some(ForClients { http, redis, allows_members, chain });
         Ok(())
     }
 
@@ -147,9 +149,8 @@ impl MemberCredentials {
     pub fn accept(&self, port: Port, hello: &ClientHello<'_>) -> Option<(Arc<ServerConfig>, Remote)> {
         let is_member = hello.alpn().is_some_and(|mut offered| offered.any(|name| name == MEMBER_PROTOCOL));
         let member = self.peers.as_ref().map(|peers| (peers.accept.clone(), Remote::Member));
-        // A member may use the peer handshake at the client port, where it counts as root. If the
-        // operator requires client certificates, that would bypass the client CAs.
-        let allows_members = !self.clients.as_ref().is_some_and(|clients| clients.requires_certificate);
+        // A member may use the peer handshake at the client port, where it counts as root.
+        let allows_members = self.clients.as_ref().is_none_or(|clients| clients.allows_members);
         match port {
             Port::Peer => member,
             Port::Client if is_member && allows_members && member.is_some() => member,

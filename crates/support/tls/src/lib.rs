@@ -30,13 +30,13 @@ mod tests;
 pub use rustls::ClientConfig;
 
 pub use self::authority::{ROOT, UserCertificate};
-pub use self::certificate::{KeyFiles, common_name};
+pub use self::certificate::{KeyFiles, common_name, host_names};
 pub use self::client::{ClientSettings, server_name};
 pub use self::credentials::{Expiry, MemberCredentials, Port, Remote};
 pub use self::error::Error;
 pub use self::explain::{HandshakeFailure, annotate, explain, is_other_protocol, is_plain_server, is_rejection};
 pub use self::keyring::{Keyring, PeerFiles, Reload, Sources, Trigger};
-pub use self::peer::{NamePattern, PeerNames};
+pub use self::peer::{NamePattern, NotAMember, PeerNames};
 pub use self::policy::{ClientPolicy, Tls12Suite};
 pub use self::provider::provider;
 pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets};

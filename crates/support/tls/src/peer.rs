@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
@@ -55,7 +56,7 @@ impl NamePattern {
 pub struct PeerNames {
     patterns: Vec<NamePattern>,
     hosts: Mutex<Hosts>,
-    accepts_all: bool,
+    accepts_all: AtomicBool,
     /// The names in the last certificate that was rejected only because it named no member's host.
     rejected_caller: Mutex<Vec<String>>,
 }
@@ -74,13 +75,23 @@ impl PeerNames {
 
     /// Accepts all hosts, for a command that only looks for running members.
     pub fn all() -> Self {
-        PeerNames { accepts_all: true, ..PeerNames::default() }
+        PeerNames { accepts_all: true.into(), ..PeerNames::default() }
+    }
+
+    /// Sets whether the CA's signature is enough, whatever hosts a certificate names.
+    pub fn set_accepts_all(&self, accepts_all: bool) {
+        self.accepts_all.store(accepts_all, Ordering::Relaxed);
     }
 
     /// Replaces the hosts that are accepted in addition to the patterns. `servers` are accepted
     /// only on outgoing connections.
     pub fn set_hosts(&self, members: BTreeSet<String>, servers: BTreeSet<String>) {
         *self.hosts.lock() = Hosts { members, servers };
+    }
+
+    /// Returns the hosts of the members.
+    pub fn member_hosts(&self) -> BTreeSet<String> {
+        self.hosts.lock().members.clone()
     }
 
     /// Returns a host, in URL syntax, from the last incoming certificate that was rejected only for
@@ -107,23 +118,35 @@ impl PeerNames {
         let is_matched = |pattern: &NamePattern| names.iter().any(|name| pattern.matches(name));
         let hosts = self.hosts.lock();
         let is_known = hosts.members.iter().any(is_named) || (is_dialing && hosts.servers.iter().any(is_named));
-        if self.accepts_all || is_known || self.patterns.iter().any(is_matched) {
+        if self.accepts_all.load(Ordering::Relaxed) || is_known || self.patterns.iter().any(is_matched) {
             return Ok(());
         }
         if !is_dialing {
             self.rejected_caller.lock().clone_from(&names);
         }
         let why = if names.is_empty() { NotAMember::NoHost } else { NotAMember::OtherHosts(names) };
-        Err(CertificateError::Other(OtherError(Arc::new(why))).into())
+        Err(why.into())
     }
 }
 
+/// Why a certificate from the peer CA is rejected.
 #[derive(Debug, thiserror::Error)]
-enum NotAMember {
+pub enum NotAMember {
     #[error("it has no subject alternative name; a member's certificate must name its host")]
     NoHost,
     #[error("it names {0:?}, but no host of a member or of --cluster; to admit a new member, use --peer-tls-name")]
     OtherHosts(Vec<String>),
+    #[error(
+        "it names {0:?}, but the connection comes from {1}; add that address to the certificate or to DNS, start \
+         the peer with --feature-gates=SetMemberLocalAddr=true, or set --peer-skip-client-san-verification"
+    )]
+    OtherAddress(Vec<String>, IpAddr),
+}
+
+impl From<NotAMember> for Error {
+    fn from(why: NotAMember) -> Self {
+        CertificateError::Other(OtherError(Arc::new(why))).into()
+    }
 }
 
 /// Verifies the other member's certificate, as the server and as the client of a connection.

@@ -13,6 +13,8 @@ use crate::provider::provider;
 pub struct ClientPolicy {
     /// Whether a handshake fails without a client certificate, even if the client has a password.
     pub requires_certificate: bool,
+    /// Whether a member's certificate counts only at the peer port. Otherwise it is root here.
+    pub excludes_members: bool,
     /// The cipher suites that TLS 1.2 may use. `None` allows all, and an empty list turns TLS 1.2
     /// off.
     pub tls12_suites: Option<Vec<Tls12Suite>>,
