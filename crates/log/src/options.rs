@@ -81,6 +81,10 @@ pub struct Startup {
     /// Whether this member is known to have belonged to a cluster. If so, it never bootstraps a new
     /// one, and neither do the empty peers that reach it.
     pub has_seen_cluster: bool,
+    /// Whether the other fields come from etcd's flags. The list may then be partial, so a restored
+    /// member calls the former members. With `join`, a machine that the cluster does not list waits
+    /// until an operator adds it.
+    pub replaces_etcd: bool,
 }
 
 impl Startup {

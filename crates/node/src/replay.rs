@@ -194,6 +194,11 @@ impl Replay {
         members_with(self.members.addresses(), unapplied)
     }
 
+    /// Returns the members from before a restore or a recovery.
+    pub fn former_members(&self) -> &[Member] {
+        &self.members.former_members
+    }
+
     /// Returns the node's initial state. Call it after the last entry.
     pub(crate) fn finish(self, settings: &Settings) -> Replayed {
         let applied = self.meta();

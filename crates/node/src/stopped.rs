@@ -69,7 +69,7 @@ pub enum Stopped {
     /// This member was removed. This is a normal shutdown, not a failure.
     #[error(
         "this member was removed from the cluster. To rejoin under a new ID, move its data directory aside and start \
-         it again"
+         it again. With etcd's flags, first run `etcdctl member add`, and use the settings that it prints"
     )]
     Removed,
     #[error("the cluster has replaced this member. The next start sets the files aside, and rejoins under a new ID")]

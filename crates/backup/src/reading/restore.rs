@@ -198,9 +198,15 @@ pub fn restore(
     }
 }
 
-/// Like [`restore`], for the state from a snapshot of etcd. [`FirstRevision::Keep`] also keeps the
-/// snapshot's history.
-pub fn restore_etcd(mut state: State, data_dir: &Path, own: Member, first: FirstRevision) -> Result<String, Error> {
+/// Like [`restore`], for the state and the members in a snapshot of etcd. [`FirstRevision::Keep`]
+/// also keeps the snapshot's history.
+pub fn restore_etcd(
+    mut state: State,
+    members: Vec<Member>,
+    data_dir: &Path,
+    own: Member,
+    first: FirstRevision,
+) -> Result<String, Error> {
     match first {
         FirstRevision::FromClock => {
             let bump = default_bump(&state, Duration::ZERO)?.max(ETCD_BUMP_MIN);
@@ -214,7 +220,7 @@ pub fn restore_etcd(mut state: State, data_dir: &Path, own: Member, first: First
         }
     }
     let store = Store::from(state);
-    offline::create(&store, data_dir, own)?;
+    offline::create(&store, members, data_dir, own)?;
     Ok(summarize(store.expect_loaded()))
 }
 
@@ -424,7 +430,7 @@ mod tests {
         let copied = state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1));
         let dir = tempfile::tempdir().unwrap();
         let own = Member { id: 1, urls: vec![PeerUrl::default()] };
-        let summary = restore_etcd(copied, dir.path(), own, FirstRevision::FromClock).unwrap();
+        let summary = restore_etcd(copied, Vec::new(), dir.path(), own, FirstRevision::FromClock).unwrap();
         assert!(summary.ends_with("revision 90001000000000"), "{summary}");
     }
 

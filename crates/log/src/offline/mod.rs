@@ -24,8 +24,8 @@ use raftkv_node::Policy;
 use raftkv_transport::unix_micros;
 use raftkv_wal as wal;
 use raftkv_wal::disk::{Disk, DiskError, RealDisk};
-pub use raftkv_wal::identity::{IDENTITY, LOG_DIR};
-use raftkv_wal::identity::{Identity, Lock, SNAPSHOT_DIR};
+pub use raftkv_wal::identity::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::identity::{Identity, Lock};
 use raftkv_wal::locked_disk::{Durability, LockedDisk};
 use raftkv_wal::mark::{Mark, Marked, Remedy};
 use raftkv_wal::set_aside::OLD_CLUSTER;
@@ -221,8 +221,8 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     let mut state = applier.into_state();
     prepare(&mut state)?;
 
-    let BackupMeta { index, term, command_format, removed, .. } = meta;
-    let from = Meta { index, term, command_format, removed, ..Meta::default() };
+    let BackupMeta { index, term, command_format, members, removed, .. } = meta;
+    let from = Meta { index, term, command_format, members, removed, ..Meta::default() };
     new_cluster.bootstrap(own, &from, &state, Vec::new()).map_err(StartError::from)?;
     dir.check_path().map_err(StartError::from)?;
     Ok(state)
@@ -233,16 +233,22 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
 pub const CREATED: LogPosition = LogPosition { term: BOOTSTRAP.term + 1, index: BOOTSTRAP.index + 1 };
 
 /// Like [`restore`], for a state that the caller has built at [`CREATED`]. Versions with an older
-/// command format cannot join the cluster, because they might misread that state.
+/// command format cannot join the cluster, because they might misread that state. `members` are
+/// those of the cluster that the state comes from.
 ///
 /// # Errors
 ///
 /// Fails on a disk error, or if `data_dir` already holds a member's files.
-pub fn create<S: StateMachine>(state: &S, data_dir: &Path, own: Member) -> Result<(), StartError> {
+pub fn create<S: StateMachine>(
+    state: &S,
+    members: Vec<Member>,
+    data_dir: &Path,
+    own: Member,
+) -> Result<(), StartError> {
     let dir = locked_dir(data_dir)?;
     let new_cluster = new_cluster_in(&dir);
     new_cluster.begin_restore()?;
-    let meta = Meta { index: CREATED.index, term: CREATED.term, command_format: S::FORMAT, ..Meta::default() };
+    let meta = Meta { index: CREATED.index, term: CREATED.term, command_format: S::FORMAT, members, ..Meta::default() };
     new_cluster.bootstrap(own, &meta, state, Vec::new())?;
     Ok(dir.check_path()?)
 }

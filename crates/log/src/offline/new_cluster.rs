@@ -85,8 +85,8 @@ impl NewCluster<'_> {
 
     /// Creates the data directory of a new cluster whose only member starts from `state`.
     ///
-    /// The log position and the removed IDs carry over from `from`. Members of the clusters in
-    /// `replaces` are told to stop.
+    /// The log position and the removed IDs carry over from `from`, and its members become the
+    /// former members. Members of the clusters in `replaces` are told to stop.
     pub fn bootstrap<S: StateMachine>(
         &self,
         own: Member,
@@ -104,6 +104,7 @@ impl NewCluster<'_> {
             cluster_id: ClusterId::new(random()?),
             command_format: from.command_format,
             removed: from.removed.clone(),
+            former_members: from.members.clone(),
             ..Meta::bootstrap(&initial_members)
         };
 

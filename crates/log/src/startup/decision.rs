@@ -127,9 +127,9 @@ impl Startup {
         let seeds = self.seeds();
         if let Some((url, _)) = survey.claims(&seeds, own_urls).next() {
             let why = format!(
-                "this member was restored, but {url} belongs to a working cluster, which may have newer data. To \
-                 join that cluster, move this data directory aside and start again. If that cluster is obsolete, \
-                 stop its members"
+                "this member was restored, but {url} belongs to a working cluster, which may have newer data. Check \
+                 its keys. If it is empty or obsolete, stop its members. To join it instead, move this data directory \
+                 aside and start again"
             );
             return wait(OtherCluster, why);
         }
@@ -170,6 +170,13 @@ impl Startup {
             return wait(OtherCluster, "listening for members of an existing cluster before serving restored data");
         }
         Ok(())
+    }
+
+    /// Returns the members that complete the list of a restored member that replaces etcd: the
+    /// `former` ones, if it was one of them. A copy on another machine leaves them alone.
+    pub(super) fn expected_members(&self, former: &[Member], own_urls: &[PeerUrl]) -> Vec<Member> {
+        let (own, others): (Vec<_>, Vec<_>) = former.iter().cloned().partition(|member| member.is_at(own_urls));
+        if self.replaces_etcd && !own.is_empty() { others } else { Vec::new() }
     }
 
     /// Decides what an empty data directory does. `own` is the result of [`Startup::identify`].
@@ -266,7 +273,8 @@ impl Startup {
     }
 
     /// Returns the newest view of the cluster that the seeds belong to. If they have none, a
-    /// healing member accepts its former cluster at any URL.
+    /// healing member accepts its former cluster at any URL, and a member that replaces etcd
+    /// accepts a restored cluster that knows it.
     pub(super) fn find_cluster<'a>(
         &self,
         directory: &EmptyDirectory,
@@ -278,12 +286,22 @@ impl Startup {
         // blocks a bootstrap, but only a single node, which has no other source, joins it.
         let trusted = if self.is_single() { directory.former_peers.clone() } else { self.seeds() };
         let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());
-        let Some((url, first)) = seeds.next() else { return Ok(survey.former_cluster.and_then(newest_view)) };
+        let Some((url, first)) = seeds.next() else {
+            let restored = survey.views().find(|(_, view)| self.is_former_member_of(view));
+            let cluster_id = survey.former_cluster.or(restored.and_then(|(_, view)| view.cluster_id));
+            return Ok(cluster_id.and_then(newest_view));
+        };
         if let Some((other, _)) = seeds.find(|(_, other)| other.cluster_id != first.cluster_id) {
             let why = format!("{url} and {other} belong to different clusters; stop the members of the obsolete one");
             return wait(OwnCluster, why);
         }
         Ok(first.cluster_id.and_then(newest_view))
+    }
+
+    /// Whether this machine replaces etcd, and was a member before the cluster of `view` was
+    /// restored.
+    fn is_former_member_of(&self, view: &ClusterView) -> bool {
+        self.replaces_etcd && self.advertise.as_ref().is_some_and(|urls| view.had_member_at(urls))
     }
 
     /// Whether the flags or the log show that this machine belongs to the cluster of `view`. It is
@@ -293,6 +311,7 @@ impl Startup {
             || self.members.len() <= 1
             || self.predecessor(own, directory_id, view, survey).is_some()
             || view.replaced_at(&own.urls).is_some()
+            || self.is_former_member_of(view)
             || self.seeds_name_majority(view, survey)
     }
 
@@ -368,6 +387,13 @@ impl Startup {
         let Some(predecessor) = self.predecessor(own, directory_id, view, survey) else {
             if let Some(replaced) = view.replaced_at(&own.urls) {
                 self.check_replaced(replaced)?;
+            } else if self.replaces_etcd && self.join.is_some() && !view.had_member_at(&own.urls) {
+                let why = format!(
+                    "the cluster of {url} does not list this machine; to admit it, run `etcdctl member add NAME \
+                     --peer-urls {}`",
+                    own.urls[0]
+                );
+                return wait(Operator, why);
             }
             return Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: own.clone(), replaces: None });
         };

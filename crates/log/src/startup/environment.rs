@@ -85,6 +85,9 @@ pub struct RealEnvironment {
 
 impl RealEnvironment {
     pub fn new(flags: &Startup, tls: Tls, listener: Option<Arc<std::net::TcpListener>>) -> Self {
+        // etcd's flags may not name the member that has the data. So until raft starts, this member
+        // accepts every host that the peer CA has signed for, as etcd always does.
+        tls.peer_names.set_accepts_all(flags.replaces_etcd);
         RealEnvironment {
             flags: flags.clone(),
             tls,
@@ -97,6 +100,7 @@ impl RealEnvironment {
 
     /// Passes the peer port on to the transport.
     pub fn take_listeners(&self) -> Vec<TcpListener> {
+        self.tls.peer_names.set_accepts_all(false);
         self.bound.lock().take().expect("startup has bound the peer port").port.into_listeners()
     }
 

@@ -82,18 +82,21 @@ pub async fn open<S: StateMachine>(
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
 
     let mut invitations = Vec::new();
+    let mut expected = Vec::new();
     let origin = if opened.is_restored() {
         // A restored member invites the hosts of its join URLs. The cluster's first machine has no
         // seeds, so it would otherwise bootstrap a second cluster.
         let remote_urls = flags.join.iter().flatten().filter(|url| !url.is_loopback());
         invitations.extend(remote_urls.map(|url| url.with_port(own_urls[0].port())));
+        expected = flags.expected_members(opened.replay.former_members(), &own_urls);
         Origin::Restored { replaces: opened.identity.replaces.clone() }
     } else if opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none() {
         Origin::BootstrappedAlone
     } else {
         Origin::Cluster
     };
-    let monitor = Monitor { seeds: flags.seeds(), origin, invitations };
+    let monitor =
+        Monitor { seeds: flags.seeds(), origin, invitations, expected, trusts_former_members: flags.replaces_etcd };
     Ok(Started { opened, members, own_urls, monitor })
 }
 
@@ -256,10 +259,13 @@ impl<'a, E: Environment> Opener<'a, E> {
         {
             return Err(StartError::Copy { id, url });
         }
-        while known.is_restored_alone()
-            && let Err(blocked) = flags.check_restored(&own_urls, &self.survey(&own_urls).await)
-        {
-            self.wait(blocked).await?;
+        if known.is_restored_alone() {
+            let expected = flags.expected_members(opened.replay.former_members(), &own_urls);
+            environment.trust_hosts(&[&known.members[..], &expected].concat());
+            let flags = Startup { members: [&flags.members[..], &expected].concat(), ..flags.clone() };
+            while let Err(blocked) = flags.check_restored(&own_urls, &self.survey(flags.seeds(), &own_urls).await) {
+                self.wait(blocked).await?;
+            }
         }
         // The other members have not seen this start's settings yet, so a refusal changes nothing for them.
         if let Some(local) = opened.requirements_if_lowered(self.settings) {
@@ -420,7 +426,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let former_peers = self.collect_former_peers();
         let directory = EmptyDirectory { directory_id, listed, has_seen_cluster, former_peers };
         self.environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
-        let survey = self.survey(&own.urls).await;
+        let survey = self.survey(self.flags.seeds(), &own.urls).await;
         let reported = survey.views().flat_map(|(_, view)| &view.members);
         self.environment.trust_hosts(&Vec::from_iter(reported.chain(&self.healing.peers).cloned()));
 
@@ -431,10 +437,10 @@ impl<'a, E: Environment> Opener<'a, E> {
 
     /// Collects the reports of the seeds, the former peers, and the peers in a healing member's
     /// log.
-    async fn survey(&mut self, own_urls: &[PeerUrl]) -> Survey {
+    async fn survey(&mut self, seeds: Vec<PeerUrl>, own_urls: &[PeerUrl]) -> Survey {
         let has_listened = self.listening_since.get_or_insert_with(Instant::now).elapsed() >= LISTEN_PERIOD;
         let mut urls = BTreeSet::from_iter(self.collect_former_peers());
-        urls.extend(self.flags.seeds());
+        urls.extend(seeds);
         urls.extend(self.healing.peers.iter().flat_map(|peer| peer.urls.clone()));
         let survey = Survey::take(urls, own_urls, |url| self.environment.clone().discover(url)).await;
         Survey { has_listened, former_cluster: self.healing.cluster_id, ..survey }

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use raftkv_channels::{Directory, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
-use raftkv_cluster::{ClusterId, PeerUrl, format_urls};
+use raftkv_cluster::{ClusterId, Member, PeerUrl, format_urls};
 use raftkv_transport::Event;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::environment::Environment;
-use super::survey::{Survey, has_run_at};
+use super::survey::{Survey, awaits, has_run_at};
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
 /// still alone, or has new inbound peers.
@@ -32,6 +32,10 @@ pub struct Monitor {
     pub(super) origin: Origin,
     /// The peer URLs that this member calls until they have joined, so that they do not bootstrap.
     pub(super) invitations: Vec<PeerUrl>,
+    /// The members from before a restore, which this member calls until they have joined.
+    pub(super) expected: Vec<Member>,
+    /// Whether the certificates of such members are accepted before they join.
+    pub(super) trusts_former_members: bool,
 }
 
 /// How a member got its data directory.
@@ -67,6 +71,9 @@ impl Monitor {
             let task = tasks.spawn(invite(url.clone(), environment.clone(), node.clone()));
             invitations.push((url, task));
         }
+        for url in self.expected.iter().flat_map(|member| &member.urls) {
+            tasks.spawn(invite_former_member(url.clone(), environment.clone(), node.clone()));
+        }
         // The views of the peers whose logs list members that this one may not know yet.
         let mut ahead = Vec::new();
 
@@ -77,7 +84,7 @@ impl Monitor {
             let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
             let is_idle = own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty();
             if is_idle && Instant::now() < due {
-                trust_members(&environment, &own, &mut ahead);
+                self.trust_members(&environment, &own, &mut ahead);
                 continue;
             }
             due = Instant::now() + IDLE_INTERVAL;
@@ -88,7 +95,7 @@ impl Monitor {
             let skipped = Vec::from_iter(own.urls.iter().filter(|url| !url.has_name()).cloned());
             let survey = Survey::take(urls, &skipped, |url| environment.clone().discover(url)).await;
             ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| own.is_same_cluster(view)).collect();
-            trust_members(&environment, &own, &mut ahead);
+            self.trust_members(&environment, &own, &mut ahead);
 
             self.report_clusters(&own, &survey, node).await?;
             warn_of_other_clusters(&own, &survey, &mut warned);
@@ -108,6 +115,17 @@ impl Monitor {
                 own_move.request(&environment, &own, &located).await;
             }
         }
+    }
+
+    /// Accepts the TLS certificates of the members in this member's log, and in any newer log.
+    /// Removes the views from `ahead` that this member has caught up with.
+    fn trust_members(&self, environment: &impl Environment, own: &ClusterView, ahead: &mut Vec<ClusterView>) {
+        ahead.retain(|view| view.commit > own.commit);
+        let mut members = Vec::from_iter(ahead.iter().chain([own]).flat_map(|view| view.members.clone()));
+        if self.trusts_former_members {
+            members.extend(own.former_members.clone());
+        }
+        environment.trust_hosts(&members);
     }
 
     /// Tells the node which voters its peers know, and whether another cluster claims its address.
@@ -213,13 +231,6 @@ impl Move {
     }
 }
 
-/// Accepts the TLS certificates of the members in this member's log, and in any newer log.
-/// Removes the views from `ahead` that this member has caught up with.
-fn trust_members(environment: &impl Environment, own: &ClusterView, ahead: &mut Vec<ClusterView>) {
-    ahead.retain(|view| view.commit > own.commit);
-    environment.trust_hosts(&Vec::from_iter(ahead.iter().chain([own]).flat_map(|view| view.members.clone())));
-}
-
 /// Returns the node's view of its cluster, or `None` if it has stopped.
 async fn describe(node: &mpsc::Sender<Event>) -> Option<ClusterView> {
     let (reply, view) = oneshot::channel();
@@ -230,6 +241,19 @@ async fn describe(node: &mpsc::Sender<Event>) -> Option<ClusterView> {
 /// Keeps calling `url`. Each URL has its own task, so that a slow host does not delay the others.
 async fn invite(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<Event>) {
     while let Some(own) = describe(&node).await {
+        environment.clone().invite(url.clone(), own).await;
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Keeps calling a member from before the restore until it has joined, or an operator has added it.
+async fn invite_former_member(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<Event>) {
+    let urls = [url.clone()];
+    let is_missing = |own: &ClusterView| awaits(own, &urls);
+    if describe(&node).await.as_ref().is_some_and(is_missing) {
+        info!("{} was a member before the restore, and joins once it starts without a store", url.authority());
+    }
+    while let Some(own) = describe(&node).await.filter(is_missing) {
         environment.clone().invite(url.clone(), own).await;
         sleep(INTERVAL).await;
     }

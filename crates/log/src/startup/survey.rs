@@ -79,8 +79,8 @@ impl Survey {
 
     /// Returns the URL and the cluster ID of each responder whose working cluster has a claim on
     /// this machine: the responder is at one of the `seeds`, which are the URLs in the flags, or
-    /// its cluster lists a member at `own_urls`. A restored member must not serve beside such a
-    /// cluster.
+    /// its cluster lists or awaits a member at `own_urls`. A restored member must not serve beside
+    /// such a cluster.
     pub fn claims<'a>(
         &'a self,
         seeds: &'a [PeerUrl],
@@ -88,7 +88,7 @@ impl Survey {
     ) -> impl Iterator<Item = (&'a PeerUrl, ClusterId)> {
         self.views().filter_map(move |(url, view)| {
             let cluster_id = view.cluster_id?;
-            let has_claim = seeds.contains(url) || has_run_at(view, own_urls);
+            let has_claim = seeds.contains(url) || has_run_at(view, own_urls) || awaits(view, own_urls);
             if has_claim && self.is_working(view) { Some((url, cluster_id)) } else { None }
         })
     }
@@ -119,4 +119,9 @@ impl Survey {
 /// mistyped URL, has none.
 pub fn has_run_at(view: &ClusterView, urls: &[PeerUrl]) -> bool {
     view.member_at(urls).is_some_and(|member| member.id != view.id && view.directories.contains_key(&member.id))
+}
+
+/// Whether the cluster of `view` was restored, and its former member at `urls` has yet to join.
+pub fn awaits(view: &ClusterView, urls: &[PeerUrl]) -> bool {
+    view.had_member_at(urls) && view.member_at(urls).is_none()
 }

@@ -16,6 +16,7 @@ use crate::{ClusterId, LogPosition, Member, PeerUrl, ReplacedMember};
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "most reports come from running members")]
 pub enum Report {
     /// The process is reading its data directory.
     Loading {
@@ -76,6 +77,10 @@ pub struct ClusterView {
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedMember>,
+    /// The members from before a restore or a recovery. Their machines may join without being
+    /// added.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_members: Vec<Member>,
     /// Whether the reporting member loses its data when it stops.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
@@ -92,6 +97,11 @@ impl ClusterView {
     /// Returns the last replaced member that had one of these URLs.
     pub fn replaced_at(&self, urls: &[PeerUrl]) -> Option<&ReplacedMember> {
         self.replaced.iter().rfind(|replaced| replaced.member.is_at(urls))
+    }
+
+    /// Whether a member had one of these URLs before a restore or a recovery.
+    pub fn had_member_at(&self, urls: &[PeerUrl]) -> bool {
+        self.former_members.iter().any(|former| former.is_at(urls))
     }
 
     /// Returns the directory ID of the reporting member, or 0 if the view lacks it.

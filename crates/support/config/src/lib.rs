@@ -438,6 +438,7 @@ impl Config {
                 listen: self.listen_peer.clone(),
                 rejoins_manually: !self.auto_rejoin,
                 has_seen_cluster: false,
+                replaces_etcd: false,
             },
             data_dir: self.data_dir(),
             durability: if self.temporary { Durability::Temporary } else { Durability::Durable },

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raftkv_cluster::ClusterId;
+use raftkv_cluster::{ClusterId, Member};
 use serde::Deserialize;
 
 /// The fields of [`Meta`](super::Meta) that carry over from a backup to the new cluster.
@@ -19,6 +19,8 @@ pub struct BackupMeta {
     pub cluster_id: Option<ClusterId>,
     /// The newest command format in that cluster's log.
     pub command_format: u32,
+    /// The members of that cluster.
+    pub members: Vec<Member>,
     /// The IDs of removed members. They are never used again.
     pub removed: BTreeSet<u64>,
     /// Whether version 0.2 wrote the file. This follows from the file's format version.

@@ -47,6 +47,10 @@ pub struct Meta {
     pub removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     pub replaced: Vec<ReplacedMember>,
+    /// The members from before a restore or a recovery. Their machines may join without being
+    /// added.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_members: Vec<Member>,
     /// The log hashes at the start of the terms up to this entry.
     pub term_hashes: TermHashes,
     /// Whether the member has taken this snapshot itself, instead of receiving it. Its log then

@@ -255,6 +255,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         voters: vec![1, 2, 3],
         directories: [(1, 11), (2, 22), (3, 33)].into(),
         replaced: Vec::new(),
+        former_members: Vec::new(),
         is_temporary: false,
         last: Default::default(),
         requirements: Default::default(),
@@ -550,4 +551,33 @@ fn without_seeds_only_the_former_cluster_counts() {
     };
     check(with_former_cluster(7).check_healing(&corrupt()), Is(()));
     check(with_former_cluster(8).check_healing(&corrupt()), Waits("No other member"));
+}
+
+#[test]
+fn etcd_member_joins_only_if_it_is_or_was_listed() {
+    let existing = |hosts| Facts::new(Startup { replaces_etcd: true, ..join(hosts).advertise("kv1") });
+    let restored = || ClusterView { former_members: members(NAMES), ..without_member_1(2) };
+    check(existing("kv2").running(without_member_1(2)).decide(), Waits("etcdctl member add"));
+    check(existing("kv2").running(view(2, 2)).decide(), replaces("kv2", "kv1"));
+    check(existing("kv2").running(restored()).decide(), joins("kv2", 0));
+
+    check(existing("kv9").called_by("kv2").running(restored()).decide(), joins("kv2", 0));
+    check(existing("kv9").called_by("kv2").running(without_member_1(2)).decide(), Waits("found no cluster"));
+    let native = Facts::new(join("kv9").advertise("kv1"));
+    check(native.called_by("kv2").running(restored()).decide(), Waits("found no cluster"));
+}
+
+#[test]
+fn rehearsed_restore_calls_no_former_member() {
+    let flags = Startup { replaces_etcd: true, ..Startup::default() };
+    assert_eq!(flags.expected_members(&members(NAMES), &urls("kv3")), members("kv1 kv2"));
+    assert_eq!(flags.expected_members(&members(NAMES), &urls("staging")), []);
+    assert_eq!(Startup::default().expected_members(&members(NAMES), &urls("kv3")), []);
+}
+
+#[test]
+fn second_restored_member_waits_for_the_first() {
+    let first = ClusterView { former_members: members(NAMES), ..without_member_1(2) };
+    let facts = single().called_by("kv2").running(first);
+    check(facts.flags.check_restored(&urls("kv1"), &facts.survey), Waits("belongs to a working cluster"));
 }

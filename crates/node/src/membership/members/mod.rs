@@ -48,6 +48,8 @@ pub struct Members {
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     replaced: Vec<ReplacedMember>,
+    /// The members from before a restore or a recovery, until a current member leaves their URLs.
+    pub former_members: Vec<Member>,
     /// Each member's process, from a handshake or else from the log. The first directory ID wins.
     processes: BTreeMap<u64, Process>,
     /// Each member's process according to the replicated log.
@@ -108,6 +110,7 @@ impl Members {
         self.learner_reasons = meta.learner_reasons.clone();
         self.removed = meta.removed.clone();
         self.replaced = meta.replaced.clone();
+        self.former_members = meta.former_members.clone();
         self.command_format = meta.command_format;
         self.logged = meta.processes.clone();
         for (id, process) in &self.logged {
@@ -141,6 +144,7 @@ impl Members {
             learner_reasons: self.learner_reasons.clone(),
             removed: self.removed.clone(),
             replaced: self.replaced.clone(),
+            former_members: self.former_members.clone(),
             ..Meta::default()
         }
     }
@@ -272,6 +276,7 @@ impl Members {
             voters: self.voters.iter().copied().collect(),
             directories: self.processes.iter().map(|(id, process)| (*id, process.directory_id)).collect(),
             replaced: self.replaced.clone(),
+            former_members: self.former_members.clone(),
             is_temporary: false,
             requirements: self.requirements(),
         }
@@ -462,6 +467,7 @@ impl Members {
 
     /// Applies a committed change that raft has applied too.
     pub fn apply(&mut self, change: &Change, conf_state: &ConfState) {
+        let before = self.list();
         match change {
             Change::Add(member) | Change::Move(member) => {
                 self.members.insert(member.id, member.clone());
@@ -485,6 +491,11 @@ impl Members {
             }
             self.remove(id);
         }
+        // Once a member has left an address, a machine there must be added like any new one.
+        self.former_members.retain(|former| {
+            let is_there = |member: &Member| member.is_at(&former.urls);
+            !before.iter().any(is_there) || self.members.values().any(is_there)
+        });
         self.address_book.on_members_changed(self.id, &self.members);
         self.voters = conf_state.voters.iter().copied().collect();
         self.publish_settings();

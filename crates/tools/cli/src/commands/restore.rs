@@ -160,7 +160,8 @@ impl Restore {
         self.check_newest(source.path(), state.revision())?;
         let auth = restore::summarize_auth(&state);
         let first = self.first_revision();
-        let summary = restore::restore_etcd(state, &self.data_dir, own, first).map_err(CommandError::failed)?;
+        let summary =
+            restore::restore_etcd(state, Vec::new(), &self.data_dir, own, first).map_err(CommandError::failed)?;
         Ok(format!("{summary} restored, {auth}"))
     }
 
