@@ -350,6 +350,15 @@ groups:
           summary: "Member {{ $labels.member }} of {{ $labels.job }} would not continue the backups."
           runbook_url: docs/troubleshooting.md#backupmisconfigured
 
+      - alert: RaftkvBackupLacksPasswords
+        expr: max by (namespace, job) (raftkv_problem{name="BackupLacksPasswords"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The etcd snapshots of {{ $labels.job }} lack the passwords of some users."
+          runbook_url: docs/troubleshooting.md#backuplackspasswords
+
       - alert: RaftkvBackupTargetShared
         expr: max by (namespace, job) (raftkv_problem{name="BackupTargetShared"})
         labels:

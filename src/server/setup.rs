@@ -117,7 +117,7 @@ impl Setup {
         let service = Service::new(log.id(), log, config.max_value_bytes as usize)
             // Password hashes must fit into the headroom. They allocate memory faster than closing
             // connections can free it.
-            .password_hashing(shares.memory_bytes / HEADROOM_DIVISOR)
+            .logins(raftkv_store::LoginPolicy::default(), shares.memory_bytes / HEADROOM_DIVISOR)
             // With --allow-plain, the operator is securing a running cluster, and enables
             // authentication later.
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());

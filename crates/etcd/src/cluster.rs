@@ -47,7 +47,12 @@ impl Etcd {
         let urls = peer_urls(&peer_ur_ls)?;
         let id = self.membership().await?.add_member(urls, is_learner).await.map_err(failed)?.value;
         let (header, members) = self.changed_members().await?;
-        let member = members.iter().find(|member| member.id == id).cloned();
+        let mut member = members.iter().find(|member| member.id == id).cloned();
+        // Scripts parse what etcdctl prints for this field. So it has the role that the member is
+        // going to have, while the list has the current one.
+        if self.api.limits.is_drop_in() {
+            member = member.map(|member| Member { is_learner, ..member });
+        }
         Ok(MemberAddResponse { header, member, members })
     }
 

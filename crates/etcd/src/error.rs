@@ -73,7 +73,7 @@ pub fn status(error: Error) -> Status {
         Error::StoreFull => no_space(),
         Error::BackupRuns | Error::TooManyLogins => busy(),
         Error::EmptyRange => invalid("invalid auth management"),
-        Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),
+        Error::InvalidName | Error::InvalidPassword { .. } => invalid(&error.to_string()),
         Error::OverBudget { .. } | Error::DeletionTooLarge { .. } => etcd(Code::ResourceExhausted, &error.to_string()),
         Error::BeforeHistory(_) | Error::FutureTime { .. } => etcd(Code::OutOfRange, &error.to_string()),
         Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),

@@ -75,7 +75,8 @@ impl Etcd {
         if (is_sorted && request.sort_order() != SortOrder::None) || query.has_filter() {
             return Err(Status::unimplemented("etcdserver: a stream has no custom order and no revision bounds"));
         }
-        // etcd accepts a sort target without an order. Sorting needs all keys, so they form one part.
+        // etcd accepts a sort target without an order. Sorting needs all keys, so they form one
+        // part.
         if is_sorted {
             let range_response = Some(self.range(request).await?.first);
             return Ok(Box::pin(stream::iter([Ok(RangeStreamResponse { range_response })])));

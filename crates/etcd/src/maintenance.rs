@@ -9,9 +9,10 @@ use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use raftkv_etcd_proto::snapshot_trailer::padding_bytes;
 use raftkv_front_end::EtcdVersion;
-use raftkv_store::{Change, ChangeFailure, Revisioned};
+use raftkv_store::{Backup, Change, ChangeFailure, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
+use tracing::warn;
 
 use crate::{Etcd, Messages, error};
 
@@ -104,7 +105,7 @@ impl Etcd {
     /// Streams a backup as etcdctl expects it: zero-padded to a multiple of 512 bytes, and followed
     /// by its SHA-256.
     pub async fn snapshot(self, _: SnapshotRequest) -> Result<Messages<SnapshotResponse>, Status> {
-        let backup = self.kv().backup().await.map_err(error::of)?.value;
+        let backup = self.begin_snapshot().await.map_err(error::of)?.value;
         let about_bytes = backup.about_bytes;
         let mut parts = backup.parts();
         let failed = |error: std::io::Error| match error.downcast() {
@@ -129,6 +130,18 @@ impl Etcd {
             }
             yield SnapshotResponse { blob: hash.finalize().to_vec().into(), version, ..Default::default() };
         }))
+    }
+
+    async fn begin_snapshot(&self) -> raftkv_store::Result<Backup> {
+        let Some(encoder) = self.api.limits.etcd_snapshot_encoder else { return self.kv().backup().await };
+        // As in etcd, the survivor of a lost cluster sends what it has.
+        let is_current = self.api.wait_for_leader().await && self.api.service.caught_up().await.is_ok();
+        let backup = self.kv().export(encoder).await?;
+        if !is_current {
+            let revision = backup.header.revision;
+            warn!(revision, "this member reaches no quorum, so its snapshot may lack the newest writes");
+        }
+        Ok(backup)
     }
 
     pub async fn move_leader(self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse, Status> {

@@ -198,6 +198,10 @@ impl WatchStream {
         mut request: WatchCreateRequest,
         arrived_at: Option<u64>,
     ) -> Result<WatchResponse, Status> {
+        // As in etcd, an expired token keeps its watchers, but gets no new one.
+        if self.etcd.kv().has_expired_token() {
+            return Err(ask_for_login(Denial::InvalidCredentials));
+        }
         // A member that has just started would report all changes since it stopped as new.
         if request.start_revision == 0 && arrived_at.is_none() {
             self.wait_for_start().await?;
@@ -378,10 +382,8 @@ impl WatchStream {
             let found = match watch.watcher.read_until(revision_max) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
-                // clientv3 would close a canceled watch without an error. After `Unavailable`, it
-                // logs in for a new stream and resumes all its watches.
-                Err(ended @ ApplyError::Denied(Denial::NoCredentials | Denial::InvalidCredentials)) => {
-                    return Err(Status::unavailable(error::status(ended.into()).message()));
+                Err(ApplyError::Denied(denial @ (Denial::NoCredentials | Denial::InvalidCredentials))) => {
+                    return Err(ask_for_login(denial));
                 }
                 Err(other) => return Ok(Some(canceled(other.into(), self.end(id, 0)))),
             };
@@ -437,6 +439,13 @@ impl WatchStream {
         let header = ResponseHeader { revision: revision.cast_signed(), ..self.etcd.header_without_revision() };
         WatchResponse { header: Some(header), watch_id, ..Default::default() }
     }
+}
+
+/// Returns the error that ends a stream without a valid login. clientv3 would close a canceled
+/// watch without an error. After `Unavailable`, it logs in for a new stream and resumes all its
+/// watches.
+fn ask_for_login(denial: Denial) -> Status {
+    Status::unavailable(error::status(ApplyError::Denied(denial).into()).message())
 }
 
 /// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in

@@ -50,7 +50,7 @@ pub fn error_reply(error: PipelineError) -> Frame {
         | Error::BeforeHistory(_)
         | Error::FutureTime { .. }
         | Error::InvalidName
-        | Error::InvalidPassword
+        | Error::InvalidPassword { .. }
         | Error::EmptyRange
         | Error::TooManyLogins
         | Error::Apply(_)

@@ -5,7 +5,7 @@
 //! - **A restore** needs no running member. It loads a [`State`] with [`read_snapshot`], applies
 //!   archived changes with [`State::replay`], and finishes with [`State::begin_new_cluster`].
 //! - **An inspection** reads what it can with [`read_revision`] and [`read_corrupt`].
-//! - **A migration** fills a [`StateBuilder`], or reads [`State::visit_versions`].
+//! - **A migration** fills a [`StateBuilder`], or reads [`SnapshotCopy::visit_versions`].
 
 pub use crate::command::{
     Access, Bounds, Identity, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, NAME_BYTES_MAX, PasswordHash,
@@ -14,7 +14,7 @@ pub use crate::command::{
 pub use crate::service::Error as ServiceError;
 pub use crate::service::backup_source::BackupSource;
 pub use crate::state::{
-    Auth, InvalidSnapshot, Journal, JournalCopy, JournalExtent, KeyValue, PastChange, Permissions, Requirement,
-    Revisions, State, StateBuilder, read_corrupt, read_key_count, read_revision, read_snapshot,
+    Auth, InvalidSnapshot, Journal, JournalCopy, JournalExtent, KeyValue, Lease, PastChange, Permissions, Requirement,
+    Revisions, SnapshotCopy, State, StateBuilder, read_corrupt, read_key_count, read_revision, read_snapshot,
 };
 pub use crate::state_machine::Store;

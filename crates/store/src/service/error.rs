@@ -6,7 +6,7 @@
 use raftkv_log::{Failure, Rejection};
 use raftkv_memory_budget::OverBudget;
 
-use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
+use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
 use crate::state::{ApplyError, OldestMoment};
 use crate::state_machine::Loading;
@@ -51,8 +51,8 @@ pub enum Error {
     FutureTime { now_millis: u64 },
     #[error("the name of a user or a role must have 1 to {NAME_BYTES_MAX} bytes, and no control characters")]
     InvalidName,
-    #[error("a password must have 1 to {PASSWORD_BYTES_MAX} bytes")]
-    InvalidPassword,
+    #[error("a password must have 1 to {max} bytes")]
+    InvalidPassword { max: usize },
     #[error("the range has no keys: its end must follow its start")]
     EmptyRange,
     #[error("too many passwords are waiting to be checked; try again")]
@@ -117,7 +117,7 @@ impl Error {
             | Error::BeforeHistory(_)
             | Error::FutureTime { .. }
             | Error::InvalidName
-            | Error::InvalidPassword
+            | Error::InvalidPassword { .. }
             | Error::EmptyRange
             | Error::Apply(_) => Outcome::Rejected,
         }

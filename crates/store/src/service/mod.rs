@@ -48,12 +48,13 @@ pub use self::audit::{AuditCounts, AuditEvent, AuditOutcome};
 pub use self::auth::login::Credentials;
 use self::auth::login::Logins;
 pub use self::auth::passwords::LastPassword;
+pub use self::auth::policy::{Hasher, LoginPolicy, TokenTtl};
 pub use self::auth::users::AuthStatus;
 pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR, MemoryStatus};
 use self::limits::quota::{self, Quota};
-pub use self::operations::backup::Backup;
+pub use self::operations::backup::{Backup, Encoder};
 pub use self::operations::leases::LeaseStatus;
 pub use self::operations::lists::{Parts, rest_after};
 pub use self::operations::lock::LockKey;
@@ -198,7 +199,7 @@ impl Service {
             defragmentation: Arc::default(),
             memory: Arc::default(),
             claims,
-            logins: Logins::new(u64::MAX),
+            logins: Logins::new(LoginPolicy::default(), u64::MAX),
             may_bootstrap_auth: Arc::default(),
             audit: Arc::default(),
             peer_reports: Arc::default(),
@@ -216,9 +217,10 @@ impl Service {
         Service { log: self.log.with_setting(QUOTA_BYTES, bytes_max), quota: Arc::default(), ..self }
     }
 
-    /// Limits the memory of concurrent password hashes. Each takes 19 MiB, and one can always run.
-    pub fn password_hashing(self, bytes_max: u64) -> Self {
-        Service { logins: Logins::new(bytes_max), ..self }
+    /// Sets the rules for passwords and tokens, and limits the memory of concurrent password
+    /// hashes. Each takes up to 19 MiB, and one can always run.
+    pub fn logins(self, policy: LoginPolicy, hashing_bytes_max: u64) -> Self {
+        Service { logins: Logins::new(policy, hashing_bytes_max), ..self }
     }
 
     /// Sets whether a new cluster starts with authentication on, and with `root` without a

@@ -268,7 +268,10 @@ async fn auth_change_beyond_a_limit_is_rejected() {
             assert_eq!(root.change_auth(grant).await.err().map(Error::from), expected);
         }
         for bytes in [0, PASSWORD_BYTES_MAX + 1] {
-            assert_eq!(root.hash_password(&"x".repeat(bytes)).await.unwrap_err().value, Error::InvalidPassword);
+            assert_eq!(
+                root.hash_password(&"x".repeat(bytes)).await.unwrap_err().value,
+                Error::InvalidPassword { max: 1024 }
+            );
         }
     })
     .await;

@@ -115,7 +115,7 @@ impl Leases {
     }
 
     /// Like [`Leases::iter`], without the first `position` leases.
-    pub(super) fn iter_from(&self, position: usize) -> impl Iterator<Item = (u64, Lease)> {
+    pub fn iter_from(&self, position: usize) -> impl Iterator<Item = (u64, Lease)> {
         self.leases.iter_from(position).map(|(id, lease)| (id_of(id), *lease))
     }
 

@@ -60,9 +60,9 @@ pub use self::auth::{Auth, User};
 pub use self::commands::expiry::EXPIRED_MAX;
 pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
-pub(crate) use self::copies::snapshot::SnapshotCopy;
 pub use self::copies::snapshot::{
-    InvalidSnapshot, check_snapshot, read_corrupt, read_key_count, read_revision, read_snapshot, write_snapshot,
+    InvalidSnapshot, SnapshotCopy, check_snapshot, read_corrupt, read_key_count, read_revision, read_snapshot,
+    write_snapshot,
 };
 pub use self::cost::{Cost, WorkLimit};
 use self::deletions::Deletions;

@@ -73,7 +73,8 @@ pub struct Metrics {
     /// The round trips of all probes, in seconds, for each current peer. It is not registered.
     pub peer_round_trips: Mutex<BTreeMap<u64, Histogram>>,
     pub peer_clock_drift_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
-    /// The membership changes that were requested at the peer port, by outcome. It is not registered.
+    /// The membership changes that were requested at the peer port, by outcome. It is not
+    /// registered.
     pub peer_changes: Mutex<BTreeMap<&'static str, u64>>,
     pub transport_rejected: Family<Reason, Counter>,
     pub transport_duplicates: Counter,

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use raftkv_log::Rejection;
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Connection, PortLimits};
-use raftkv_store::{Caller, Login, Service, Session};
+use raftkv_store::{Caller, Encoder, Login, Service, Session};
 
 pub use self::availability::{Availability, Period};
 pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};
@@ -120,6 +120,8 @@ pub struct Limits {
     pub etcd_version: EtcdVersion,
     /// The idle time after which an etcd watcher with `progress_notify` gets a notification.
     pub etcd_progress_interval: Duration,
+    /// Set if the member runs as `raftkv etcd`. It writes snapshots in etcd's format.
+    pub etcd_snapshot_encoder: Option<Encoder>,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
     /// is closed.
     pub header_timeout: Duration,
@@ -134,6 +136,13 @@ pub struct Limits {
     pub probe_timeout: Duration,
 }
 
+impl Limits {
+    /// Returns whether the member runs as `raftkv etcd`.
+    pub fn is_drop_in(&self) -> bool {
+        self.etcd_snapshot_encoder.is_some()
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Limits {
@@ -145,6 +154,7 @@ impl Default for Limits {
             txn_ops_max: 128,
             etcd_version: EtcdVersion::default(),
             etcd_progress_interval: Duration::from_secs(10),
+            etcd_snapshot_encoder: None,
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),

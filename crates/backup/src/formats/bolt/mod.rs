@@ -24,7 +24,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-pub use self::writer::Writer;
+pub use self::writer::{Writer, write};
 
 pub const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 pub const HEADER_BYTES: usize = 16;

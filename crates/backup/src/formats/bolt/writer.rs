@@ -1,10 +1,11 @@
-//! Writes a bbolt database in one pass, from the leaves of each bucket up to its root.
+//! Writes a bbolt database as a stream, from the leaves of each bucket up to its root.
 //!
-//! The export to etcd uses it. The [parent module](super) describes the layout of the pages.
+//! The meta pages come first, and need the size of the database. So the content is produced twice:
+//! once to count the pages, and once to write them. The [parent module](super) describes their
+//! layout.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::{io, mem};
+use std::io::{self, Write};
+use std::mem;
 
 use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, fnv1a};
 
@@ -32,8 +33,26 @@ struct Child {
     page_id: u64,
 }
 
+/// Writes the database that `fill` produces, and returns its size in bytes. `fill` runs twice, and
+/// must produce the same each time.
+pub fn write(out: &mut dyn Write, fill: impl Fn(&mut Writer<'_>) -> io::Result<()>) -> io::Result<u64> {
+    let layout = Writer::new(&mut io::sink()).write_buckets(&fill)?;
+    let mut writer = Writer::new(out);
+    writer.write_start(layout)?;
+    assert_eq!(writer.write_buckets(&fill)?, layout, "the content has changed between the passes");
+    Ok(layout.pages * PAGE_BYTES as u64)
+}
+
+/// What the meta pages say about the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Layout {
+    root: u64,
+    pages: u64,
+}
+
+/// Receives the buckets of a database, one after the other.
 pub struct Writer<'a> {
-    file: &'a File,
+    out: &'a mut dyn Write,
     next_page: u64,
     /// The name and the header of each finished bucket.
     buckets: Vec<Pair>,
@@ -45,9 +64,9 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(file: &'a File) -> Self {
+    fn new(out: &'a mut dyn Write) -> Self {
         let next_page = FREE_LIST_PAGE + 1;
-        Writer { file, next_page, buckets: Vec::new(), leaves: Vec::new(), pairs: Vec::new(), pair_bytes: 0 }
+        Writer { out, next_page, buckets: Vec::new(), leaves: Vec::new(), pairs: Vec::new(), pair_bytes: 0 }
     }
 
     /// Adds a key to the current bucket. Keys must ascend.
@@ -82,22 +101,26 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Completes the database, and returns its size in bytes.
-    pub fn finish(mut self) -> io::Result<u64> {
+    /// Writes all pages after the free list.
+    fn write_buckets(mut self, fill: impl Fn(&mut Writer<'_>) -> io::Result<()>) -> io::Result<Layout> {
+        fill(&mut self)?;
         let mut buckets = mem::take(&mut self.buckets);
         buckets.sort();
         let root = self.write_leaf(&buckets, IS_BUCKET)?.page_id;
-        self.write_page(FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
+        Ok(Layout { root, pages: self.next_page })
+    }
+
+    fn write_start(&mut self, Layout { root, pages }: Layout) -> io::Result<()> {
         // Write both meta pages. Each uses its page ID as the transaction ID. The two zeros in
         // `meta` are the flags and the root bucket's sequence.
         for id in 0..FREE_LIST_PAGE {
             let mut meta = MAGIC.to_vec();
             meta.extend([VERSION, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).concat());
-            meta.extend([root, 0, FREE_LIST_PAGE, self.next_page, id].map(u64::to_le_bytes).concat());
+            meta.extend([root, 0, FREE_LIST_PAGE, pages, id].map(u64::to_le_bytes).concat());
             meta.extend(fnv1a(&meta));
             self.write_page(id, META, 0, &meta)?;
         }
-        Ok(self.next_page * PAGE_BYTES as u64)
+        self.write_page(FREE_LIST_PAGE, FREE_LIST, 0, &[]).map(drop)
     }
 
     fn end_leaf(&mut self) -> io::Result<()> {
@@ -142,13 +165,15 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the number of pages written, including overflow pages.
-    fn write_page(&self, id: u64, kind: u64, count: usize, body: &[u8]) -> io::Result<u64> {
+    fn write_page(&mut self, id: u64, kind: u64, count: usize, body: &[u8]) -> io::Result<u64> {
         let pages = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
         let mut header = id.to_le_bytes().to_vec();
         header.extend([kind as u16, count as u16].map(u16::to_le_bytes).concat());
         header.extend((pages as u32 - 1).to_le_bytes());
         let padding = vec![0; pages * PAGE_BYTES - HEADER_BYTES - body.len()];
-        self.file.write_all_at(&[&header, body, &padding].concat(), id * PAGE_BYTES as u64)?;
+        for part in [&header, body, &padding] {
+            self.out.write_all(part)?;
+        }
         Ok(pages as u64)
     }
 }

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
+use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use raftkv_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use raftkv_etcd_proto::etcdserverpb::request_op::Request as Op;
 use raftkv_etcd_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+    AlarmRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use raftkv_store::backup::{Bounds, Identity, KeyRange, KeyValue, Proof, Requirement, Revisions, State};
 
@@ -25,12 +26,25 @@ pub struct Request {
     pub delete: Option<DeleteRangeRequest>,
     #[prost(message, optional, tag = "6")]
     pub txn: Option<TxnRequest>,
+    #[prost(message, optional, tag = "7")]
+    pub compaction: Option<()>,
     #[prost(message, optional, tag = "8")]
     pub grant: Option<LeaseGrantRequest>,
     #[prost(message, optional, tag = "9")]
     pub revoke: Option<LeaseRevokeRequest>,
+    #[prost(message, optional, tag = "10")]
+    pub alarm: Option<AlarmRequest>,
     #[prost(message, optional, tag = "100")]
     pub header: Option<Header>,
+    #[prost(message, optional, tag = "1011")]
+    pub disable_auth: Option<()>,
+}
+
+impl Request {
+    /// Whether nothing is lost with this request, unless it changes a key.
+    pub fn concerns_only_keys(&self) -> bool {
+        self.put.is_some() || self.delete.is_some() || self.txn.is_some() || self.compaction.is_some()
+    }
 }
 
 #[derive(Message)]
@@ -44,13 +58,14 @@ pub struct Header {
 /// Returns whether one of the requests changes a key of `state`. `is_full` stands for the `NOSPACE`
 /// alarm.
 pub fn changes_keys(state: &State, is_full: bool, requests: Vec<Request>) -> bool {
-    let mut run = DryRun { state, is_full, leases: BTreeMap::new() };
+    let mut run = DryRun { state, is_full, has_auth: state.auth().is_enabled(), leases: BTreeMap::new() };
     requests.into_iter().any(|request| run.changes_keys(request))
 }
 
 struct DryRun<'a> {
     state: &'a State,
     is_full: bool,
+    has_auth: bool,
     /// Whether a lease exists, for those that the requests have granted or revoked so far.
     leases: BTreeMap<i64, bool>,
 }
@@ -67,6 +82,14 @@ impl DryRun<'_> {
             }
             Request { revoke: Some(revoke), .. } => {
                 self.leases.insert(revoke.id, false);
+                return self.state.leases().keys(revoke.id.cast_unsigned()).next().is_some();
+            }
+            Request { alarm: Some(alarm), .. } if alarm.action() == AlarmAction::Deactivate => {
+                self.is_full = false;
+                return false;
+            }
+            Request { disable_auth: Some(()), .. } => {
+                self.has_auth = false;
                 return false;
             }
             _ => return false,
@@ -115,7 +138,7 @@ impl DryRun<'_> {
     fn is_permitted(&self, header: &Header, op: &Op) -> bool {
         let auth = self.state.auth();
         // The database lacks the user's permissions if they have changed since.
-        if !auth.is_enabled() || header.auth_revision > auth.version() {
+        if !self.has_auth || header.auth_revision > auth.version() {
             return true;
         }
         let identity = Identity { user: &header.user, proof: Proof::Certificate, has_open_access: false };

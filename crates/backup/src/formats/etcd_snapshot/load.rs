@@ -9,6 +9,7 @@ use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Role, User};
 use raftkv_etcd_proto::etcdserverpb::{AlarmMember, AlarmType};
 use raftkv_etcd_proto::mvccpb;
+use raftkv_log::Member;
 use raftkv_log::offline::CREATED;
 use raftkv_store::backup::{
     Access, KEY_BYTES_MAX, KeyValue, NAME_BYTES_MAX, PasswordHash, Permissions, Revisions, State, StateBuilder,
@@ -30,6 +31,8 @@ const QUICK_COST_MAX: u32 = 14;
 /// The contents of a snapshot.
 pub struct Loaded {
     pub state: State,
+    /// The members of etcd's cluster.
+    pub members: Vec<Member>,
     /// What the operator should know before the cluster starts.
     pub warnings: Vec<String>,
 }
@@ -68,7 +71,7 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
             state.revision()
         ));
     }
-    Ok(Loaded { state, warnings })
+    Ok(Loaded { state, members: snapshot.members()?, warnings })
 }
 
 /// Fails if `member/snap/db` lacks committed writes. Returns a warning if that cannot be ruled out.
@@ -80,6 +83,7 @@ fn check_wal(path: &Path, snapshot: &Snapshot, state: &State, is_full: bool) -> 
         return Ok(Some(format!("found no WAL to check this file against; if its member was killed, {ADVICE}")));
     }
     let wal::Unapplied { committed, count } = wal::unapplied_requests(&dir, snapshot.applied_index()?)?;
+    let count = count - committed.iter().filter(|request| request.concerns_only_keys()).count();
     if dry_run::changes_keys(state, is_full, committed) {
         return Err(io::Error::other(format!(
             "it lacks committed writes that only etcd's WAL has; {ADVICE}. To give those writes up, copy the file to \

@@ -9,6 +9,7 @@
 //! auth        authEnabled, authRevision                  one byte, a number
 //! authUsers   name                                       User
 //! authRoles   name                                       Role
+//! members     ID in hexadecimal                          JSON
 //! alarm       AlarmMember                                nothing
 //! ```
 //!
@@ -17,6 +18,7 @@
 
 mod dry_run;
 mod load;
+mod members;
 #[cfg(test)]
 mod tests;
 mod wal;
@@ -35,7 +37,8 @@ use raftkv_store::backup::{Bounds, State};
 use sha2::{Digest, Sha256};
 
 pub use self::load::{Loaded, load};
-pub use self::write::{hash_password, needs_root_password, write};
+pub use self::members::{StoredMember, read_members};
+pub use self::write::{hash_password, needs_root_password, save, write};
 use super::bolt::{self, Database, corrupt};
 use crate::read_chunks;
 
@@ -206,9 +209,9 @@ fn leading_number(bytes: &[u8]) -> io::Result<u64> {
 }
 
 /// Fails if etcd has the database open, and keeps it from starting while the file is open here.
-fn lock(file: &File) -> io::Result<()> {
+pub fn lock(file: &File) -> io::Result<()> {
     file.try_lock_shared().map_err(|error| match error {
-        TryLockError::WouldBlock => io::Error::other("etcd is still running; stop it, or use `etcdctl snapshot save`"),
+        TryLockError::WouldBlock => io::Error::other("etcd is still running; stop it first"),
         TryLockError::Error(error) => error,
     })
 }

@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::Write;
 
+use raftkv_base::blocking::WriteFn;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
-use raftkv_etcd_proto::etcdserverpb::{AlarmMember, LeaseGrantRequest};
+use raftkv_etcd_proto::etcdserverpb::{AlarmMember, AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use raftkv_store::KeyRange;
-use raftkv_store::backup::{Access, PasswordHash, StateBuilder, read_snapshot};
+use raftkv_store::backup::{Access, PasswordHash, SnapshotCopy, StateBuilder, read_snapshot};
 use raftkv_store::state::{Cost, WorkLimit, write_snapshot};
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -59,12 +60,13 @@ impl Etcd {
             self.0.entry(bucket).or_default();
         }
         let file = NamedTempFile::new().unwrap();
-        let mut out = bolt::Writer::new(file.as_file());
-        for (name, bucket) in &self.0 {
-            bucket.iter().for_each(|(key, value)| out.put(&key[..], &value[..]).unwrap());
-            out.end_bucket(name).unwrap();
-        }
-        out.finish().unwrap();
+        let fill = |out: &mut bolt::Writer<'_>| {
+            self.0.iter().try_for_each(|(name, bucket)| {
+                bucket.iter().try_for_each(|(key, value)| out.put(&key[..], &value[..]))?;
+                out.end_bucket(name)
+            })
+        };
+        bolt::write(&mut file.as_file(), fill).unwrap();
         file
     }
 
@@ -254,6 +256,27 @@ fn only_a_request_with_an_effect_is_missing() {
 }
 
 #[test]
+fn requests_besides_writes_have_effects_too() {
+    let mut etcd = Etcd::default();
+    etcd.change(2, 0, &KeyValue { lease: 7, ..created(2, "lock", 1) });
+    etcd.set(LEASES, 7_u64.to_be_bytes(), Lease { id: 7, ttl_seconds: 60 }.encode_to_vec());
+    etcd.set(AUTH, AUTH_ENABLED, [1]);
+    let revoke = |id| Request { revoke: Some(LeaseRevokeRequest { id }), ..Request::default() };
+    let put = || Request { put: Some(PutRequest { key: "k".into(), ..Default::default() }), ..Request::default() };
+    let disable = || Request { disable_auth: Some(()), ..Request::default() };
+    let disarm = || Request { alarm: Some(AlarmRequest { action: 2, ..Default::default() }), ..Request::default() };
+    for (requests, expected) in [
+        (vec![revoke(8)], false),
+        (vec![revoke(7)], true),
+        (vec![disable(), put(), disarm()], false),
+        (vec![disarm(), put(), disable()], false),
+        (vec![disable(), disarm(), put()], true),
+    ] {
+        assert_eq!(dry_run::changes_keys(&etcd.state(), true, requests), expected);
+    }
+}
+
+#[test]
 fn history_above_its_limit_loses_oldest_changes() {
     let mut etcd = Etcd::default();
     (2..12).for_each(|revision| etcd.put(revision, "k", 2 << 20));
@@ -271,6 +294,18 @@ fn export_of_backup_compacts_its_last_revision() {
     assert!(back.0[KEYS].keys().eq(&[change_name(2, 0, false), change_name(5, 0, true)]));
     assert_eq!(back.0[META][COMPACTIONS[0]], change_name(5, 0, false));
     assert_eq!(back.state().revision(), 5);
+}
+
+#[test]
+fn stalled_save_gives_its_copy_up() {
+    let mut etcd = Etcd::default();
+    (2..100).for_each(|revision| etcd.put(revision, &revision.to_string(), 10_000));
+    let copy = SnapshotCopy::new(etcd.state());
+    let mut client = WriteFn(|bytes: &[u8]| {
+        copy.abort("memory is short");
+        Ok(bytes.len())
+    });
+    assert_eq!(save(&copy, &[], &mut client).unwrap_err().to_string(), "memory is short");
 }
 
 #[test]
@@ -307,13 +342,8 @@ fn users_and_roles_survive_both_directions() {
 fn database_without_a_required_bucket_is_rejected() {
     for missing in [META, LEASES, AUTH, USERS, ROLES] {
         let file = NamedTempFile::new().unwrap();
-        let mut out = bolt::Writer::new(file.as_file());
-        for bucket in [KEYS, META, LEASES, AUTH, USERS, ROLES] {
-            if bucket != missing {
-                out.end_bucket(bucket).unwrap();
-            }
-        }
-        out.finish().unwrap();
+        let others = [KEYS, META, LEASES, AUTH, USERS, ROLES].into_iter().filter(|bucket| *bucket != missing);
+        bolt::write(&mut file.as_file(), |out| others.clone().try_for_each(|bucket| out.end_bucket(bucket))).unwrap();
 
         let error = load(file.path()).err().unwrap();
         assert_eq!(error.to_string(), format!("it is corrupt: the bucket \"{}\" is missing", missing.escape_ascii()));

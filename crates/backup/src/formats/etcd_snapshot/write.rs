@@ -1,7 +1,7 @@
 //! Writes a state as a snapshot of etcd 3.5, which later versions read as well.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
@@ -10,19 +10,23 @@ use raftkv_base::counted;
 use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_store::backup::{Access, Auth, Bounds, PasswordHash, ROOT, State};
+use raftkv_log::status::MemberStatus;
+use raftkv_store::backup::{self as store, Access, Auth, Bounds, PasswordHash, ROOT, SnapshotCopy, State};
 
+use super::members::write_members;
 use super::{
     ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, COMPACTIONS, KEYS, LEASES, Lease, META, ROLES, TOMBSTONE, USERS, sha256,
     warn_of_large_values,
 };
-use crate::formats::bolt::Writer;
+use crate::formats::bolt::{self, Writer};
 
 /// etcd's defaults and limits.
 const BCRYPT_COST: u32 = 10;
 const PASSWORD_BYTES_MAX: usize = 72;
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 const QUOTA_BYTES: u64 = 2 << 30;
+
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Returns whether etcd would require a login, and could not verify a password of `root`.
 pub fn needs_root_password(state: &State) -> bool {
@@ -39,23 +43,16 @@ pub fn hash_password(password: &str) -> Result<PasswordHash, String> {
 }
 
 /// Writes a snapshot into an empty file. Returns warnings about what etcd cannot represent.
-pub fn write(state: &State, root_password: Option<&PasswordHash>, file: &File) -> io::Result<Vec<String>> {
-    let mut warnings = Vec::new();
-    let mut out = Writer::new(file);
-    write_keys(state, &mut out)?;
-    write_meta(state, &mut out)?;
-    write_leases(state, &mut out, &mut warnings)?;
-    write_users(state.auth(), root_password, &mut out, &mut warnings)?;
-    write_roles(state.auth(), &mut out)?;
-    out.put(AUTH_ENABLED, [u8::from(state.auth().is_enabled())])?;
-    out.put(AUTH_REVISION, state.auth().version().to_be_bytes())?;
-    out.end_bucket(AUTH)?;
-    for empty in [ALARMS, b"cluster", b"members", b"members_removed"] {
-        out.end_bucket(empty)?;
-    }
-    let database_bytes = out.finish()?;
+pub fn write(state: &State, root_password: Option<&PasswordHash>, mut file: &File) -> io::Result<Vec<String>> {
+    let database_bytes = write_database(&SnapshotCopy::new(state.clone()), root_password, &[], &mut file)?;
     file.write_all_at(&sha256(file, database_bytes)?, database_bytes)?;
 
+    let mut warnings = warn_of_leases(state);
+    for name in state.auth().users_without_bcrypt().filter(|name| name != ROOT || root_password.is_none()) {
+        warnings.push(format!(
+            "etcd cannot verify the password hash of user {name:?}; set its password with `etcdctl user passwd`"
+        ));
+    }
     warnings.extend(warn_of_large_values(state, "etcd's --max-request-bytes"));
     if state.alarm().is_some() {
         warnings.push("the NOSPACE alarm is not copied, so etcd will accept writes".to_owned());
@@ -66,26 +63,58 @@ pub fn write(state: &State, root_password: Option<&PasswordHash>, file: &File) -
     Ok(warnings)
 }
 
-fn write_keys(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
+/// Streams the database for `etcdctl snapshot save`, without the SHA-256. It converts the same as
+/// [`write()`], and fails only if `out` does, or if the copy is aborted.
+pub fn save(copy: &SnapshotCopy, members: &[MemberStatus], out: &mut dyn Write) -> io::Result<()> {
+    write_database(copy, None, members, out).map(drop)
+}
+
+/// Returns the size of the database.
+fn write_database(
+    copy: &SnapshotCopy,
+    root_password: Option<&PasswordHash>,
+    members: &[MemberStatus],
+    out: &mut dyn Write,
+) -> io::Result<u64> {
+    let auth = copy.with(|state| state.auth().clone())?;
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
+    let database_bytes = bolt::write(&mut out, |out| {
+        write_keys(copy, out)?;
+        write_meta(copy, out)?;
+        write_leases(copy, out)?;
+        write_users(&auth, root_password, out)?;
+        write_roles(&auth, out)?;
+        out.put(AUTH_ENABLED, [u8::from(auth.is_enabled())])?;
+        out.put(AUTH_REVISION, auth.version().to_be_bytes())?;
+        out.end_bucket(AUTH)?;
+        write_members(members, out)?;
+        [ALARMS, b"cluster", b"members_removed"].into_iter().try_for_each(|empty| out.end_bucket(empty))
+    })?;
+    out.flush()?;
+    Ok(database_bytes)
+}
+
+fn write_keys(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
     let mut last = 1;
     let mut position = 0;
-    state.visit_versions(|revision, key, version| {
+    copy.visit_versions(|revision, key, after| {
         position = if revision == last { position + 1 } else { 0 };
         last = revision;
-        let mut change = KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
-        if let Some(after) = version.read() {
+        let name = change_name(revision, position, after.is_none());
+        let mut change = KeyValue { key, ..KeyValue::default() };
+        if let Some(after) = after {
             change.create_revision = after.revisions.create.cast_signed();
             change.mod_revision = after.revisions.modify.cast_signed();
             change.version = after.revisions.version.cast_signed();
             change.lease = after.revisions.lease.cast_signed();
             change.value = after.value;
         }
-        out.put(change_name(revision, position, !version.exists()), change.encode_to_vec())
+        out.put(name, change.encode_to_vec())
     })?;
     // `--bump-revision` counts from the last change, so the newest revision must have one. A
     // deletion with an empty key serves as that change. In a backup, which has no history, the
     // first complete revision is the one after the current revision.
-    let newest = state.revision().max(state.first_complete_revision());
+    let newest = copy.with(|state| state.revision().max(state.first_complete_revision()))?;
     if last < newest {
         out.put(change_name(newest, 0, true), Vec::new())?;
     }
@@ -101,14 +130,14 @@ pub(super) fn change_name(revision: u64, position: u64, is_deletion: bool) -> Ve
     name
 }
 
-fn write_meta(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
+fn write_meta(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
     // etcd recognizes the format of 3.5 by `confState` and `term`. A restore has its own raft
     // state.
     out.put("confState", r#"{"voters":[1]}"#)?;
     out.put("consistent_index", 1_u64.to_be_bytes())?;
     // etcd lets a watcher start at the compacted revision, so all changes of that one must be
     // there.
-    let compacted = state.first_complete_revision();
+    let compacted = copy.with(|state| state.first_complete_revision())?;
     if compacted > 1 {
         for name in COMPACTIONS {
             out.put(name, change_name(compacted, 0, false))?;
@@ -118,19 +147,31 @@ fn write_meta(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
     out.end_bucket(META)
 }
 
-fn write_leases(state: &State, out: &mut Writer<'_>, warnings: &mut Vec<String>) -> io::Result<()> {
+fn write_leases(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
+    let now_millis = copy.with(|state| state.time().clock_millis)?;
+    for position in 0.. {
+        let Some((id, lease)) = copy.with(|state| state.leases().iter_from(position).next())? else { break };
+        out.put(id.to_be_bytes(), Lease { id, ttl_seconds: ttl_seconds(lease, now_millis) }.encode_to_vec())?;
+    }
+    out.end_bucket(LEASES)
+}
+
+/// A lease that stands for a single key's TTL gets only its remaining time. A granted lease gets
+/// its full TTL.
+fn ttl_seconds(lease: store::Lease, now_millis: u64) -> u64 {
+    let ttl_millis = if lease.is_of_key { lease.deadline_millis.saturating_sub(now_millis) } else { lease.ttl_millis };
+    ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX)
+}
+
+fn warn_of_leases(state: &State) -> Vec<String> {
+    let mut warnings = Vec::new();
     let mut of_keys = 0;
     let mut rounded = 0;
     let mut negative = 0;
     for (id, lease) in state.leases().iter() {
-        let left_millis = lease.deadline_millis.saturating_sub(state.time().clock_millis);
-        // A lease that stands for a single key's TTL gets only its remaining time. A granted lease
-        // gets its full TTL.
-        let ttl_millis = if lease.is_of_key { left_millis } else { lease.ttl_millis };
-        let ttl_seconds = ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX);
-        out.put(id.to_be_bytes(), Lease { id, ttl_seconds }.encode_to_vec())?;
         of_keys += u64::from(lease.is_of_key);
-        rounded += u64::from(!lease.is_of_key && ttl_seconds * 1000 != ttl_millis);
+        rounded +=
+            u64::from(!lease.is_of_key && ttl_seconds(lease, state.time().clock_millis) * 1000 != lease.ttl_millis);
         negative += u64::from(id.cast_signed() < 0);
     }
     if of_keys > 0 {
@@ -144,15 +185,10 @@ fn write_leases(state: &State, out: &mut Writer<'_>, warnings: &mut Vec<String>)
         let leases = counted(negative, "lease");
         warnings.push(format!("etcd 3.4 would drop {leases} with a negative ID; use a current version"));
     }
-    out.end_bucket(LEASES)
+    warnings
 }
 
-fn write_users(
-    auth: &Auth,
-    root_password: Option<&PasswordHash>,
-    out: &mut Writer<'_>,
-    warnings: &mut Vec<String>,
-) -> io::Result<()> {
+fn write_users(auth: &Auth, root_password: Option<&PasswordHash>, out: &mut Writer<'_>) -> io::Result<()> {
     for (name, user) in auth.users() {
         let hash = match root_password {
             Some(hash) if name == ROOT => Some(hash),
@@ -160,13 +196,7 @@ fn write_users(
         };
         let password = match hash {
             Some(hash) if hash.bcrypt_cost().is_some() => Bytes::from(hash.0.clone()),
-            Some(_) => {
-                warnings.push(format!(
-                    "etcd cannot verify the password hash of user {name:?}; set its password with `etcdctl user passwd`"
-                ));
-                Bytes::new()
-            }
-            None => Bytes::new(),
+            Some(_) | None => Bytes::new(),
         };
         // No password matches an empty hash. With `no_password`, etcd would also ignore a new one.
         let options = Some(UserAddOptions { no_password: hash.is_none() });

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
+use super::policy::{LoginPolicy, TokenTtl};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::watch::Watchers;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Login, Result, Session};
@@ -29,7 +30,8 @@ const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// How often a member looks for tokens that are in use, and have ended or need a renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A token is 32 random bytes in hexadecimal.
+/// A token is 32 random bytes in hexadecimal. With [`TokenTtl::SinceLogin`], a dot and its deadline
+/// on the store's clock follow. The stored hash covers both, so a client cannot move the deadline.
 const TOKEN_DIGITS: usize = 64;
 
 /// Tokens in one renewal. Further ones wait for the next.
@@ -48,6 +50,7 @@ pub enum Credentials<'a> {
 /// The local state of the logins at one member.
 pub(crate) struct Logins {
     pub passwords: Arc<Passwords>,
+    token_ttl: Option<TokenTtl>,
     /// The tokens that a request has used since their last renewal, or that an open stream holds.
     tokens: Mutex<BTreeMap<TokenHash, Arc<Login>>>,
     /// Wakes the idle streams when a login may have ended.
@@ -55,8 +58,9 @@ pub(crate) struct Logins {
 }
 
 impl Logins {
-    pub fn new(hashing_bytes: u64) -> Arc<Self> {
-        Arc::new(Logins { passwords: Passwords::new(hashing_bytes), tokens: Mutex::default(), revoked: Notify::new() })
+    pub fn new(LoginPolicy { hasher, token_ttl }: LoginPolicy, hashing_bytes: u64) -> Arc<Self> {
+        let passwords = Passwords::new(hasher, hashing_bytes);
+        Arc::new(Logins { passwords, token_ttl, tokens: Mutex::default(), revoked: Notify::new() })
     }
 
     /// Wakes the idle streams whose login may have ended. Busy ones check it with each message.
@@ -93,8 +97,13 @@ impl Logins {
     pub async fn renew_tokens(&self, log: &Handle<Store>) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            let (tokens, now_millis) =
-                log.read_stale(|store| (store.auth().tokens().clone(), store.summary().time.clock_millis));
+            let (tokens, summary) = log.read_stale(|store| (store.auth().tokens().clone(), store.summary()));
+            // The store's clock advances only with entries, but a member's own TTL also runs in
+            // between.
+            let now_millis = match self.token_ttl {
+                Some(TokenTtl::SinceUse(_)) => summary.time_at(log.now()).clock_millis,
+                Some(TokenTtl::SinceLogin(_)) | None => summary.time.clock_millis,
+            };
             let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
             let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX.get()));
             if due.is_empty() {
@@ -123,7 +132,12 @@ fn is_held_by_client(login: &Arc<Login>) -> bool {
 
 /// Returns whether a token looks like those from [`Session::issue_token`].
 fn is_well_formed(token: &[u8]) -> bool {
-    token.len() == TOKEN_DIGITS && token.iter().all(u8::is_ascii_hexdigit)
+    let is_complete = token.len() == TOKEN_DIGITS || deadline_millis(token).is_some();
+    is_complete && token[..TOKEN_DIGITS].iter().all(u8::is_ascii_hexdigit)
+}
+
+fn deadline_millis(token: &[u8]) -> Option<u64> {
+    str::from_utf8(token.get(TOKEN_DIGITS..)?.strip_prefix(b".")?).ok()?.parse().ok()
 }
 
 impl Session<'_> {
@@ -139,7 +153,7 @@ impl Session<'_> {
                 let password = &password[..password.len().min(PASSWORD_BYTES_MAX + 1)];
                 let attempt = Attempt { session: *self, address: self.caller.address.ip(), user, password, last };
                 let proof = self.prove(attempt).await?;
-                Arc::new(Login { user: user.to_owned(), proof, token: None })
+                Arc::new(Login { user: user.to_owned(), proof, token: None, deadline_millis: None })
             }
         };
         Ok(Caller { login: Some(login), ..self.caller.clone() })
@@ -153,7 +167,12 @@ impl Session<'_> {
         let credentials = Credentials::Password { user: user.as_bytes(), password: password.as_bytes(), last };
         let caller = self.log_in(credentials).await.map_err(|error| self.reject(error))?;
 
-        let token = raftkv_base::hex(&random_bytes());
+        let mut token = raftkv_base::hex(&random_bytes());
+        if let Some(TokenTtl::SinceLogin(ttl)) = self.service.logins.token_ttl {
+            // The clock of a member that has just started is behind.
+            self.wait_for(Consistency::Linearizable).await?;
+            token += &format!(".{}", self.service.now().clock_millis.saturating_add(ttl.as_millis() as u64));
+        }
         let command = Command::IssueToken(Sha256::digest(&token).into());
         let issued = self.service.session(&caller).write(command, None).await?;
         Ok(issued.map(|_| token))
@@ -177,9 +196,22 @@ impl Session<'_> {
         }
     }
 
+    /// Returns whether the caller's token has passed its deadline since its stream began.
+    pub fn has_expired_token(&self) -> bool {
+        self.is_past(self.caller.login.as_ref().and_then(|login| login.deadline_millis))
+    }
+
+    fn is_past(&self, deadline_millis: Option<u64>) -> bool {
+        deadline_millis.is_some_and(|deadline| deadline < self.service.now().clock_millis)
+    }
+
     async fn token_login(&self, token: &[u8]) -> std::result::Result<Arc<Login>, Error> {
+        let deadline_millis = deadline_millis(token);
+        if self.is_past(deadline_millis) {
+            return Ok(Login::invalid());
+        }
         let hash = Sha256::digest(token).into();
-        if let Some(login) = self.find_token(&hash) {
+        if let Some(login) = self.find_token(&hash, deadline_millis) {
             return Ok(login);
         }
         // For example, a proxy has passed on its own token. No member can have issued that.
@@ -187,14 +219,20 @@ impl Session<'_> {
             return Ok(Login::invalid());
         }
         self.catch_up_before_rejecting().await?;
-        Ok(self.find_token(&hash).unwrap_or_else(Login::invalid))
+        Ok(self.find_token(&hash, deadline_millis).unwrap_or_else(Login::invalid))
     }
 
-    fn find_token(&self, hash: &TokenHash) -> Option<Arc<Login>> {
+    fn find_token(&self, hash: &TokenHash, deadline_millis: Option<u64>) -> Option<Arc<Login>> {
         self.service.log.read_stale(|state| {
-            let Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
+            let token @ Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
+            if let Some(TokenTtl::SinceUse(ttl)) = self.service.logins.token_ttl {
+                let now_millis = state.summary().time_at(self.service.log.now()).clock_millis;
+                if Duration::from_millis(token.age_millis(now_millis)) > ttl {
+                    return None;
+                }
+            }
             let proof = Proof::Login { auth_version: *auth_version };
-            let login = || Login { user: user.clone(), proof, token: Some(*hash) };
+            let login = || Login { user: user.clone(), proof, token: Some(*hash), deadline_millis };
             Some(self.service.logins.tokens.lock().entry(*hash).or_insert_with(|| Arc::new(login())).clone())
         })
     }

@@ -2,4 +2,5 @@
 
 pub(super) mod login;
 pub(super) mod passwords;
+pub(super) mod policy;
 pub(super) mod users;

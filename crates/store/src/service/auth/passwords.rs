@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::Argon2;
-use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use argon2::password_hash::PasswordVerifier;
 use hmac::digest::CtOutput;
 use hmac::{Hmac, KeyInit, Mac};
 use parking_lot::Mutex;
@@ -29,6 +29,7 @@ use sha2::Sha256;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use super::policy::Hasher;
 use crate::command::PasswordHash;
 use crate::service::{AuditEvent, AuditOutcome, Error, Session};
 
@@ -94,6 +95,7 @@ pub(crate) struct Attempt<'a> {
 
 /// The cache of verified passwords, and the queue for hashing.
 pub(crate) struct Passwords {
+    pub hasher: Hasher,
     /// Keyed with random bytes, which never leave the process.
     hmac: Hmac<Sha256>,
     /// The verified password of each user that has logged in.
@@ -108,8 +110,9 @@ pub(crate) struct Passwords {
 
 impl Passwords {
     /// Concurrent hashes take at most `memory_bytes`, but one can always run.
-    pub fn new(memory_bytes: u64) -> Arc<Self> {
+    pub fn new(hasher: Hasher, memory_bytes: u64) -> Arc<Self> {
         Arc::new(Passwords {
+            hasher,
             hmac: Hmac::new_from_slice(&random_bytes()).expect("HMAC accepts any key length"),
             cache: Mutex::default(),
             user_locks: KeyedLocks::default(),
@@ -123,8 +126,9 @@ impl Passwords {
     pub async fn hash(self: &Arc<Self>, address: IpAddr, password: &[u8]) -> Result<PasswordHash, Error> {
         let passwords = self.clone();
         let password = password.to_vec();
+        let hasher = self.hasher;
         // The task keeps its permit if the client leaves, because the hash still runs.
-        let task = tokio::spawn(async move { passwords.queue_hashing(address, move || hash(&password)).await });
+        let task = tokio::spawn(async move { passwords.queue_hashing(address, move || hasher.hash(&password)).await });
         blocking::finished(task).await
     }
 
@@ -166,8 +170,9 @@ impl Passwords {
         let caller = session.caller.clone();
         // The task keeps the lock and logs a failure even if the client leaves.
         let task = tokio::spawn(async move {
+            let hasher = passwords.hasher;
             let has_password = stored.is_some();
-            let verified = passwords.queue_hashing(address, move || matches(&password, stored.as_ref())).await;
+            let verified = passwords.queue_hashing(address, move || matches(&password, stored.as_ref(), hasher)).await;
             if verified == Ok(true) {
                 passwords.cache.lock().insert(user, digest);
             } else {
@@ -209,14 +214,10 @@ impl Passwords {
     }
 }
 
-fn hash(password: &[u8]) -> PasswordHash {
-    PasswordHash(Argon2::default().hash_password(password).expect("the default parameters are valid").to_string())
-}
-
-fn matches(password: &[u8], stored: Option<&PasswordHash>) -> bool {
+fn matches(password: &[u8], stored: Option<&PasswordHash>, hasher: Hasher) -> bool {
     let Some(stored) = stored else {
         // Take as long as for an existing user.
-        std::hint::black_box(hash(password));
+        std::hint::black_box(hasher.hash(password));
         return false;
     };
     if stored.bcrypt_cost().is_some() {
@@ -260,8 +261,8 @@ mod tests {
     async fn abandoned_guess_delays_only_its_own_address() {
         let member = Member::start();
         let session = member.session();
-        let passwords = Passwords::new(u64::MAX);
-        let stored = hash(b"correct");
+        let passwords = Passwords::new(Hasher::Argon2id, u64::MAX);
+        let stored = Hasher::Argon2id.hash(b"correct");
         let [logged_in, attacker, other] = Default::default();
         let verify = |address: u8, password: &'static str, last| {
             let address = IpAddr::from([10, 0, 0, address]);
@@ -282,8 +283,8 @@ mod tests {
     async fn last_password_confirms_no_other_user() {
         let member = Member::start();
         let session = member.session();
-        let passwords = Passwords::new(u64::MAX);
-        let stored = hash(b"own");
+        let passwords = Passwords::new(Hasher::Argon2id, u64::MAX);
+        let stored = Hasher::Argon2id.hash(b"own");
         let last = LastPassword::default();
         let own = Attempt { session, address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
@@ -298,7 +299,7 @@ mod tests {
     async fn full_queues_of_some_addresses_admit_another() {
         let member = Member::start();
         let session = member.session();
-        let passwords = Passwords::new(u64::MAX);
+        let passwords = Passwords::new(Hasher::Argon2id, u64::MAX);
         let last = LastPassword::default();
         let busy = passwords.hashing.acquire_many(CONCURRENT_HASHES_MAX as u32).await.unwrap();
         let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
@@ -322,8 +323,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_queue_rejects_users_and_other_names_alike() {
         let member = Member::start();
-        let passwords = Passwords::new(u64::MAX);
-        let stored = hash(b"own");
+        let passwords = Passwords::new(Hasher::Argon2id, u64::MAX);
+        let stored = Hasher::Argon2id.hash(b"own");
         let last = LastPassword::default();
         let address = [10, 0, 0, 1].into();
         let own = Attempt { session: member.session(), address, user: "app", password: b"own", last: &last };
@@ -341,7 +342,7 @@ mod tests {
     #[test]
     fn bcrypt_hash_checks_the_first_72_bytes() {
         let stored = PasswordHash(bcrypt::hash([b'p'; 72], 4).unwrap());
-        let verdicts = [0, 71, 72, 73].map(|len| matches(&vec![b'p'; len], Some(&stored)));
+        let verdicts = [0, 71, 72, 73].map(|len| matches(&vec![b'p'; len], Some(&stored), Hasher::Argon2id));
         assert_eq!(verdicts, [false, false, true, true]);
     }
 

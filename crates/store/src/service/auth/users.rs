@@ -8,9 +8,7 @@ use std::sync::atomic::Ordering;
 
 use raftkv_log::{Failure, Rejection};
 
-use crate::command::{
-    Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PASSWORD_BYTES_MAX, PasswordHash, ROOT, is_valid_name,
-};
+use crate::command::{Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PasswordHash, ROOT, is_valid_name};
 use crate::service::session::Guarded;
 use crate::service::{Consistency, Error, Result, Service, Session};
 use crate::state::{Auth, AuthError, Requirement, Role, User, WorkLimit};
@@ -65,11 +63,12 @@ impl Session<'_> {
         })
     }
 
-    /// Hashes a new password of 1 to 1024 bytes, for an [`AuthChange`].
+    /// Hashes a new password of 1 to 1024 bytes, or to 72 with bcrypt, for an [`AuthChange`].
     pub async fn hash_password(&self, password: &str) -> Result<PasswordHash> {
         self.authorize(Requirement::Root).await?;
-        if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
-            return Err(self.reject(Error::InvalidPassword));
+        let max = self.service.logins.passwords.hasher.password_bytes_max();
+        if !(1..=max).contains(&password.len()) {
+            return Err(self.reject(Error::InvalidPassword { max }));
         }
         let hash = self.service.logins.passwords.hash(self.caller.address.ip(), password.as_bytes()).await;
         self.now(hash).split()

@@ -7,12 +7,15 @@ use raftkv_log::verdict::{Problem, ProblemKind, Verdict};
 use tokio::time::{sleep, timeout};
 
 use crate::service::limits::quota;
-use crate::service::{Error, Result, Service, Session};
+use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
 use crate::state::Requirement;
 
 /// The share of the quota from which the store counts as filling.
 const FILLING_PERCENT: u64 = 90;
+
+/// The users that one problem names.
+const NAMED_USERS_MAX: usize = 20;
 
 /// The pause between two verdicts for the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,6 +40,7 @@ impl Service {
         let mut reports = reports.map_err(Error::NotApplied)?;
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
+        own.problems.extend(self.password_problem());
         Ok(Verdict::new(self.id, &self.node_status().await?.members, &reports))
     }
 
@@ -52,6 +56,25 @@ impl Service {
             let verdict = timeout(METRICS_AGE_MAX, self.verdict()).await;
             show(verdict.ok().and_then(|verdict| verdict.ok()));
         }
+    }
+
+    /// A member hashes with bcrypt so that its snapshots in etcd's format have all passwords.
+    fn password_problem(&self) -> Option<Problem> {
+        if self.logins.passwords.hasher == Hasher::Argon2id {
+            return None;
+        }
+        let auth = self.log.read_stale(|store| store.auth().clone());
+        let mut users = auth.users_without_bcrypt().map(|name| format!("{name:?}"));
+        let mut names = Vec::from_iter(users.by_ref().take(NAMED_USERS_MAX)).join(", ");
+        if names.is_empty() {
+            return None;
+        }
+        if let more @ 1.. = users.count() {
+            names += &format!(" and {more} more");
+        }
+        let cause = format!("`etcdctl snapshot save` leaves out the passwords of these users: {names}");
+        let action = "set each password again with `etcdctl user passwd`, which hashes it as etcd does";
+        Some(Problem::new(ProblemKind::BackupLacksPasswords, None, cause, action))
     }
 
     fn quota_problem(&self) -> Option<Problem> {

@@ -64,6 +64,12 @@ impl Auth {
         named(&self.users)
     }
 
+    /// Returns the names of the users that have a password, but no hash that etcd can verify.
+    pub fn users_without_bcrypt(&self) -> impl Iterator<Item = String> {
+        let has_other_hash = |user: &User| user.password.as_ref().is_some_and(|hash| hash.bcrypt_cost().is_none());
+        self.users().filter(move |(_, user)| has_other_hash(user)).map(|(name, _)| name)
+    }
+
     /// Returns all roles, by name.
     pub fn roles(&self) -> impl Iterator<Item = (String, &Arc<Role>)> {
         named(&self.roles)

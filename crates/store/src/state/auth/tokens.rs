@@ -33,7 +33,7 @@ pub struct Token {
 
 impl Token {
     /// Returns the time since the login or the last renewal.
-    fn age_millis(&self, now_millis: u64) -> u64 {
+    pub(crate) fn age_millis(&self, now_millis: u64) -> u64 {
         TOKEN_TTL_MILLIS.saturating_sub(self.deadline_millis.saturating_sub(now_millis))
     }
 }

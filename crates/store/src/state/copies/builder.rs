@@ -1,19 +1,16 @@
-//! Converts between the state and the contents of another store, for migrations from and to etcd.
-//!
-//! [`StateBuilder`] imports a snapshot of etcd, and [`State::visit_versions`] lists the keys for an
-//! export.
+//! Builds a state from the contents of another store, for a migration from etcd. `versions.rs` has
+//! the other direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{KeyRange, PasswordHash};
+use crate::command::PasswordHash;
 use crate::state::State;
 use crate::state::auth::User;
 use crate::state::auth::role::{Permissions, Role};
-use crate::state::cost::{Cost, WorkLimit};
-use crate::state::history::{Author, Version};
+use crate::state::history::Author;
 use crate::state::leases::Lease;
 use crate::state::map::value::{KeyValue, Value};
 
@@ -106,40 +103,5 @@ impl StateBuilder {
             self.state.compact(self.compacted, &()).expect("the revision exists, and only earlier ones are compacted");
         }
         self.state
-    }
-}
-
-impl State {
-    /// Returns the first revision from which the history has all changes. In a backup, that is the
-    /// revision after the current one.
-    pub fn first_complete_revision(&self) -> u64 {
-        let is_complete = self.compacted == 1 || self.history.first() == Some(self.compacted);
-        if is_complete { self.compacted } else { self.compacted + 1 }
-    }
-
-    /// Visits each readable version of each key with its revision, from the oldest to the newest.
-    pub fn visit_versions<E>(&self, mut visit: impl FnMut(u64, &[u8], Version<'_>) -> Result<(), E>) -> Result<(), E> {
-        let first = self.first_complete_revision();
-        let all = KeyRange::ALL;
-        let work_limit = WorkLimit::new(Cost { keys: usize::MAX, ..Cost::LONG });
-
-        // The versions that were written before the history begins come first.
-        let mut older = Vec::new();
-        for found in self.range_at(&all, self.compacted, &work_limit) {
-            let (key, version) = found.expect("the work is unlimited");
-            let (revisions, _) = version.parts().expect("a range has only keys that exist");
-            if revisions.modify < first {
-                older.push((revisions.modify, key, version));
-            }
-        }
-        older.sort_by_key(|(revision, ..)| *revision);
-        for (revision, key, version) in older {
-            visit(revision, key, version)?;
-        }
-
-        for change in self.changes(first, 0) {
-            visit(change.revision, change.key, change.after)?;
-        }
-        Ok(())
     }
 }

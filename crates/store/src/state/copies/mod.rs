@@ -6,3 +6,4 @@
 pub mod builder;
 pub mod replay;
 pub mod snapshot;
+mod versions;

@@ -95,6 +95,8 @@ pub enum ProblemKind {
     BackupDamaged,
     /// As the leader, a voter would back up to another place, with other keys, or not at all.
     BackupMisconfigured,
+    /// A snapshot in etcd's format cannot have the passwords of some users.
+    BackupLacksPasswords,
     /// A clone of the cluster writes to its backup target.
     BackupTargetShared,
     /// Backups take the disk space that a member's log needs.
@@ -105,7 +107,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::WritesTimingOut,
@@ -125,6 +127,7 @@ impl ProblemKind {
         Self::BackupFailing,
         Self::BackupDamaged,
         Self::BackupMisconfigured,
+        Self::BackupLacksPasswords,
         Self::BackupTargetShared,
         Self::BackupsFillingDisk,
         Self::CertificateExpired,
@@ -158,6 +161,7 @@ impl ProblemKind {
             | Self::BackupFailing
             | Self::BackupDamaged
             | Self::BackupMisconfigured
+            | Self::BackupLacksPasswords
             | Self::BackupTargetShared
             | Self::BackupsFillingDisk => Severity::Warning,
         }

@@ -154,7 +154,7 @@ impl ApiError {
             | store::Error::BeforeHistory(_)
             | store::Error::FutureTime { .. }
             | store::Error::InvalidName
-            | store::Error::InvalidPassword
+            | store::Error::InvalidPassword { .. }
             | store::Error::EmptyRange
             | store::Error::TooManyLogins
             | store::Error::Apply(_) => format!("not applied: {error}"),
@@ -240,7 +240,7 @@ fn status(error: store::Error) -> StatusCode {
         store::Error::EmptyKey
         | store::Error::EmptyRange
         | store::Error::InvalidName
-        | store::Error::InvalidPassword => StatusCode::BAD_REQUEST,
+        | store::Error::InvalidPassword { .. } => StatusCode::BAD_REQUEST,
         store::Error::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
         store::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
         store::Error::ValueTooLarge { .. }

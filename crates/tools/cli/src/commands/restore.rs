@@ -152,7 +152,7 @@ impl Restore {
 
     /// Restores a snapshot of etcd, and returns a summary.
     fn restore_etcd(&self, source: &LocalBackup, own: Member) -> Result<String> {
-        let Loaded { state, warnings } = etcd_snapshot::load(source.path())
+        let Loaded { state, members, warnings } = etcd_snapshot::load(source.path())
             .map_err(|why| CommandError::Failed(format!("cannot restore {}: {why}", source.url())))?;
         for warning in warnings {
             warn(format_args!("warning: {warning}"));
@@ -161,7 +161,7 @@ impl Restore {
         let auth = restore::summarize_auth(&state);
         let first = self.first_revision();
         let summary =
-            restore::restore_etcd(state, Vec::new(), &self.data_dir, own, first).map_err(CommandError::failed)?;
+            restore::restore_etcd(state, members, &self.data_dir, own, first).map_err(CommandError::failed)?;
         Ok(format!("{summary} restored, {auth}"))
     }
 

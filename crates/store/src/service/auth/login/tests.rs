@@ -76,6 +76,36 @@ async fn token_expires_unless_it_is_used() {
     assert_eq!(tokens.map(|token| member.has_token(token)), [false, false, true, false]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn token_ends_with_the_ttl_of_its_member() {
+    let minute = Duration::from_secs(60);
+    for (ttl, valid_millis) in [(TokenTtl::SinceLogin(minute), 60_000), (TokenTtl::SinceUse(minute), 180_000)] {
+        let mut member = Member::start();
+        let policy = LoginPolicy { token_ttl: Some(ttl), ..LoginPolicy::default() };
+        let (service, anonymous) = (member.service.clone().logins(policy, u64::MAX), caller());
+        let (session, last) = (service.session(&anonymous), LastPassword::default());
+        member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
+        member.set_password("secret");
+        let token = member.serve(session.issue_token(ROOT, "secret", &last), Member::commit).await.unwrap().value;
+        let is_valid = async |token: &str| {
+            let caller = session.log_in(Credentials::Token(token.as_bytes())).await.unwrap();
+            let is_valid = service.session(&caller).check(Requirement::User).is_ok();
+            drop(caller);
+            timeout(2 * RENEWAL_INTERVAL, service.logins.renew_tokens(&service.log)).await.unwrap_err();
+            is_valid
+        };
+        let is_fixed = matches!(ttl, TokenTtl::SinceLogin(_));
+        let stream = session.log_in(Credentials::Token(token.as_bytes())).await.ok().filter(|_| is_fixed);
+        for now_millis in [60_000, 120_000, 180_001] {
+            member.set_clock(now_millis);
+            let found = member.serve(is_valid(&token), Member::commit).await;
+            assert_eq!(found, now_millis <= valid_millis, "{ttl:?} at {now_millis}");
+            assert!(stream.iter().all(|stream| service.session(stream).has_expired_token() != found));
+        }
+        assert!(!member.serve(is_valid(&format!("{token}0")), Member::commit).await, "a later deadline");
+    }
+}
+
 /// The member was cut off for an hour, and could not renew the token.
 #[tokio::test(start_paused = true)]
 async fn expired_token_ends_its_idle_streams() {

@@ -32,6 +32,7 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
 pub struct SnapshotCopy(Mutex<Result<State, &'static str>>);
 
 impl SnapshotCopy {
+    /// Returns a copy that only its holders can abort.
     pub fn new(state: State) -> Arc<Self> {
         Arc::new(SnapshotCopy(Mutex::new(Ok(state))))
     }

@@ -1,0 +1,59 @@
+//! The member list in etcd's database.
+
+use std::io;
+use std::path::Path;
+
+use raftkv_log::status::MemberStatus;
+use raftkv_log::{Member, PeerUrl};
+use serde::{Deserialize, Serialize};
+
+use super::Snapshot;
+use crate::formats::bolt::{Writer, corrupt};
+
+const MEMBERS: &[u8] = b"members";
+
+/// A member as etcd stores it.
+#[derive(Serialize, Deserialize)]
+pub struct StoredMember {
+    id: u64,
+    /// Empty for a member that has never started.
+    #[serde(default)]
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+}
+
+/// Returns the members that a snapshot, or the database of a stopped etcd, lists.
+pub fn read_members(path: &Path) -> io::Result<Vec<StoredMember>> {
+    Snapshot::open(path)?.stored_members()
+}
+
+impl Snapshot {
+    /// Returns the members, without the URLs that raftkv cannot have, such as Unix sockets.
+    pub(super) fn members(&self) -> io::Result<Vec<Member>> {
+        let convert = |StoredMember { id, peer_urls, .. }| Member {
+            id,
+            urls: peer_urls.iter().filter_map(|url| PeerUrl::parse(url).ok()).collect(),
+        };
+        Ok(self.stored_members()?.into_iter().map(convert).collect())
+    }
+
+    fn stored_members(&self) -> io::Result<Vec<StoredMember>> {
+        let mut members = Vec::new();
+        self.database.visit_if_exists(MEMBERS, &mut |_, json| {
+            members.push(serde_json::from_slice(json).map_err(|_| corrupt("it is corrupt: a member is invalid"))?);
+            Ok(())
+        })?;
+        Ok(members)
+    }
+}
+
+pub(super) fn write_members(members: &[MemberStatus], out: &mut Writer<'_>) -> io::Result<()> {
+    let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.id), member)));
+    by_key.sort_by(|(key, _), (other, _)| key.cmp(other));
+    for (key, MemberStatus { id, urls, profile, .. }) in by_key {
+        let peer_urls = urls.iter().map(ToString::to_string).collect();
+        out.put(key, serde_json::to_vec(&StoredMember { id: *id, name: profile.name.clone(), peer_urls })?)?;
+    }
+    out.end_bucket(MEMBERS)
+}

@@ -1,0 +1,96 @@
+//! Lists the versions of all keys by revision, which is the order of etcd's database.
+//!
+//! The history is already in that order. The versions from before it are sorted through an index of
+//! 16 bytes per key. The visitor may block on a client, so the copy is locked only to fetch one
+//! version, and the member can abort it in between.
+
+use std::io;
+
+use bytes::Bytes;
+
+use super::snapshot::SnapshotCopy;
+use crate::state::State;
+use crate::state::map::value::KeyValue;
+
+/// Where to find a version that was written before the history begins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct OldVersion {
+    revision: u64,
+    /// How many revisions after the oldest readable one a change has replaced it, or 0 if the
+    /// version is current.
+    replaced_after: u32,
+    /// The position of that change in its revision, or else the position of the key.
+    position: u32,
+}
+
+impl SnapshotCopy {
+    /// Visits the revision, the key and the content of each readable version, from the oldest to
+    /// the newest. The content of a deletion is `None`.
+    pub fn visit_versions(
+        &self,
+        mut visit: impl FnMut(u64, Bytes, Option<KeyValue>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut old_versions = self.with(|state| state.old_versions())?;
+        old_versions.sort_unstable();
+        for old in old_versions {
+            let (key, content) = self.with(|state| state.read_old_version(old))?;
+            visit(old.revision, key, content)?;
+        }
+
+        for revision in self.with(|state| state.first_complete_revision()..=state.revision)? {
+            for position in 0.. {
+                let Some((key, content)) = self.with(|state| state.read_change(revision, position))? else { break };
+                visit(revision, key, content)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    /// Returns the first revision from which the history has all changes. In a backup, that is the
+    /// revision after the current one.
+    pub fn first_complete_revision(&self) -> u64 {
+        let is_complete = self.compacted == 1 || self.history.first() == Some(self.compacted);
+        if is_complete { self.compacted } else { self.compacted + 1 }
+    }
+
+    fn old_versions(&self) -> Vec<OldVersion> {
+        let first = self.first_complete_revision();
+        let mut versions = Vec::with_capacity(self.keys.len());
+        for (position, (_, value)) in (0..).zip(self.keys.iter()) {
+            let revision = value.revisions().modify;
+            if revision < first {
+                versions.push(OldVersion { revision, replaced_after: 0, position });
+            }
+        }
+        for (replaced_after, replaced_at) in (1..).zip(self.compacted + 1..=self.revision) {
+            let changes = self.changes(replaced_at, 0).take_while(|change| change.revision == replaced_at);
+            for (position, change) in (0..).zip(changes) {
+                if let Some((before, _)) = change.before.parts()
+                    && before.modify < first
+                {
+                    versions.push(OldVersion { revision: before.modify, replaced_after, position });
+                }
+            }
+        }
+        versions
+    }
+
+    fn read_old_version(&self, old: OldVersion) -> (Bytes, Option<KeyValue>) {
+        let position = old.position as usize;
+        if old.replaced_after == 0 {
+            let (key, value) = self.keys.nth(position).expect("a copy does not change");
+            return (Bytes::copy_from_slice(key), Some(value.read()));
+        }
+        let replaced_at = self.compacted + u64::from(old.replaced_after);
+        let change = self.changes(replaced_at, position).next().expect("a copy does not change");
+        (Bytes::copy_from_slice(change.key), change.before.read())
+    }
+
+    /// Returns `None` if `position` is the number of changes in the revision.
+    fn read_change(&self, revision: u64, position: usize) -> Option<(Bytes, Option<KeyValue>)> {
+        let change = self.changes(revision, position).next().filter(|change| change.revision == revision)?;
+        Some((Bytes::copy_from_slice(change.key), change.after.read()))
+    }
+}
