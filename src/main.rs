@@ -50,6 +50,7 @@ fn run(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
 /// Starts the member, and shuts it down at a signal.
 async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
     let is_temporary = config.temporary;
+    let is_drop_in = config.etcd.drop_in.is_some();
     let stop = CancellationToken::new();
     let stop_signals = Signals::listen().map_err(Error::Runtime)?;
     tokio::spawn(signals::stop_then_exit(stop_signals, stop.clone()));
@@ -76,6 +77,7 @@ async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
         () = stop.cancelled() => systemd::report_stopping(),
         () = server.stopped() => {}
         never = signals::reload_on_hangup(&mut hangups, &server) => match never {},
+        never = daemon::log_readiness(&server), if is_drop_in => match never {},
         Err(error) = daemon::print_addresses(&server), if is_temporary => return Err(error),
     }
     server.shutdown().await

@@ -4,6 +4,8 @@
 pub mod signals;
 pub mod systemd;
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::io::{self, Write};
 use std::process;
 
@@ -33,6 +35,14 @@ pub fn log_notices(notices: Vec<Notice>) {
             Notice::Warning(text) => warn!("{text}"),
         }
     }
+}
+
+/// Logs etcd's line once the member is ready. Start scripts and test harnesses wait for it.
+pub async fn log_readiness(server: &Server) -> Infallible {
+    if server.ready().await.is_ok() {
+        info!("ready to serve client requests");
+    }
+    pending().await
 }
 
 /// Prints one line of JSON once the member is ready.

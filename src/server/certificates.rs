@@ -45,7 +45,9 @@ impl Reloader {
         let sources = config.tls.sources();
         let warning = sources.secret.as_ref().and_then(|secret| secret.warning());
         let peer_names = Arc::new(PeerNames::new(config.tls.peer_tls_name.clone().unwrap_or_default()));
-        let keyring = Keyring::load(sources, peer_names.clone())?.with_policy(config.tls.client_policy(false));
+        let drop_in = config.etcd.drop_in;
+        let keyring =
+            Keyring::load(sources, peer_names.clone())?.with_policy(config.tls.client_policy(drop_in.is_some()));
         if let Some(warning) = warning {
             warn!("{warning}");
         }
@@ -58,7 +60,9 @@ impl Reloader {
         publisher.warn_about_expiry();
 
         let reloader = Reloader(Arc::new(Mutex::new(publisher)));
-        Ok((reloader, Tls { credentials, allows_plain, peer_names, plain, ..Tls::default() }))
+        let verifies_peer_address = drop_in.is_some_and(|drop_in| drop_in.verifies_peer_address);
+        let peer_source = drop_in.and_then(|drop_in| drop_in.peer_source);
+        Ok((reloader, Tls { credentials, allows_plain, peer_names, verifies_peer_address, peer_source, plain }))
     }
 
     /// Adds hosts to the derived certificate. A member knows its own URLs only after startup.

@@ -31,6 +31,8 @@ pub enum Error {
     /// has had.
     #[error("cannot use {}: {source}", path.display())]
     Secured { path: PathBuf, source: io::Error },
+    #[error("cannot keep etcd out of the data directory: {0}")]
+    LockOutEtcd(io::Error),
     #[error(transparent)]
     Stopped(#[from] Arc<Stopped>),
     #[error("cannot start the runtime: {0}")]
@@ -114,6 +116,7 @@ impl Error {
             Error::Usage(_) | Error::Tls(_) => USAGE,
             Error::Bind { .. }
             | Error::Secured { .. }
+            | Error::LockOutEtcd(_)
             | Error::Stopped(_)
             | Error::Runtime(_)
             | Error::CreateTemporary { .. }

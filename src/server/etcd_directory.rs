@@ -1,11 +1,12 @@
-//! Keeps a member from creating an empty store beside the data of etcd, which also has
-//! `--data-dir`.
+//! Keeps raftkv and etcd from ignoring each other's data. Both have a `--data-dir`.
 //!
-//! Clients would conclude that all keys were deleted. Kubernetes, for example, would stop all pods.
+//! With an empty store, clients would conclude that all keys were deleted. Kubernetes, for example,
+//! would stop all pods. With an old store, an operator's restore would silently have no effect.
 
 use std::path::Path;
 
-use raftkv_backup::etcd_directory::{find, find_renamed};
+use raftkv_backup::etcd_directory::{self, MEMBER, RENAMED, find, find_renamed, unused_path};
+use raftkv_log::offline::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
 use tracing::warn;
 
 use super::error::Error;
@@ -15,21 +16,32 @@ use super::error::Error;
 pub(super) enum Permit {
     /// The member may resume, bootstrap or join.
     Any,
-    /// The operator has moved etcd's data aside, so that this member joins a restored one.
+    /// The operator has moved an earlier store aside, so that this member joins a restored one.
     JoinOnly,
 }
 
-/// Fails if the directory has etcd's data, and no store of raftkv.
-pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<Permit, Error> {
+/// Fails if the directory has etcd's data. Only `raftkv serve` tolerates it beside its own store.
+pub(super) fn check(data_dir: &Path, has_store: bool, is_drop_in: bool) -> Result<Permit, Error> {
+    if is_drop_in && data_dir.join(MEMBER).is_dir() {
+        return Err(refusal(data_dir, &data_dir.join(MEMBER), has_store));
+    }
     let Some(member) = find(data_dir) else {
+        let file = Some(data_dir.join(MEMBER)).filter(|path| path.is_file());
         if has_store {
+            if is_drop_in && file.is_none() {
+                warn!("{} has no `member`, but a store of raftkv, which this member resumes", data_dir.display());
+            }
             return Ok(Permit::Any);
         }
-        let Some(moved) = find_renamed(data_dir) else { return Ok(Permit::Any) };
+        let Some(left) = find_renamed(data_dir).or(file) else { return Ok(Permit::Any) };
         warn!(
-            "{} has data of etcd, so this member only joins a cluster; run `raftkv restore` on one member",
-            moved.display()
+            "{} is left from an earlier store, so this member only joins a cluster; run `raftkv restore` on one member",
+            left.display()
         );
+        // This member may wait for long, and etcd would start empty meanwhile.
+        if is_drop_in {
+            lock_out_etcd(data_dir)?;
+        }
         return Ok(Permit::JoinOnly);
     };
     if member == data_dir {
@@ -42,18 +54,43 @@ pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<Permit, Error> {
         );
         return Ok(Permit::Any);
     }
-    let [dir, member] = [data_dir, &member].map(quote);
-    Err(Error::Usage(format!(
-        "{member} has data of etcd, and raftkv would start with an empty store beside it. Nothing was changed.\n\
-         To migrate, stop the writers, and run this on one member:\n  \
-           etcdctl snapshot save etcd.db    # while etcd still runs\n  \
-           raftkv restore etcd.db --data-dir {dir}\n\
-         If etcd has already stopped, use the files of the member that stopped last:\n  \
+    Err(refusal(data_dir, &member, has_store))
+}
+
+/// Makes etcd refuse to start in the directory.
+pub(super) fn lock_out_etcd(data_dir: &Path) -> Result<(), Error> {
+    etcd_directory::lock_out_etcd(data_dir).map_err(Error::LockOutEtcd)
+}
+
+/// Returns the commands that restore etcd's directory `member`, or put it away.
+fn refusal(data_dir: &Path, member: &Path, has_store: bool) -> Error {
+    let renamed = unused_path(member.parent().unwrap_or(data_dir), RENAMED);
+    let [dir, member, renamed] = [data_dir, member, &renamed].map(quote);
+    let situation = if has_store {
+        let old = quote(&unused_path(data_dir, "raftkv.old"));
+        let store = [IDENTITY, LOG_DIR, SNAPSHOT_DIR].map(|name| quote(&data_dir.join(name))).join(" ");
+        format!(
+            "{member} has data of etcd, for example from `etcdutl snapshot restore`, and there is a store of raftkv \
+             beside it. Nothing was changed.\n\
+             To keep the store of raftkv, put etcd's data away:\n  \
+               mv {member} {renamed}\n\
+             To serve etcd's data instead, stop all members, and run this on each one:\n  \
+               mkdir {old} && mv {store} {old}\n\
+             Then run this on one member:"
+        )
+    } else {
+        format!(
+            "{member} has data of etcd, and raftkv would start with an empty store beside it. Nothing was changed.\n\
+             To serve that data, stop all members, and run this on one of them. If etcd has run there, choose the one \
+             that stopped last:"
+        )
+    };
+    Error::Usage(format!(
+        "{situation}\n  \
            raftkv restore {member}/snap/db --data-dir {dir}\n\
          On each other member, which then copies the data from that one:\n  \
-           mv {member} {member}.etcd\n\
-         With kubeadm, restore on the machine of `kubeadm init`, and run `etcdctl member add` for the others."
-    )))
+           mv {member} {renamed} && touch {member}"
+    ))
 }
 
 /// Returns a path as one word of a shell command.
@@ -77,12 +114,13 @@ mod tests {
         fs::write(member.join("snap/db"), "").unwrap();
         for dir in member.ancestors().take(3) {
             assert_eq!(find(dir).as_ref(), Some(&member));
-            assert!(check(dir, false).is_err() && check(dir, true).is_err() == (dir == member));
+            assert!(check(dir, false, false).is_err() && check(dir, true, false).is_err() == (dir == member));
+            assert_eq!(check(dir, true, true).is_ok(), dir.ends_with("etcd"));
         }
         fs::rename(&member, member.with_extension("etcd")).unwrap();
         for dir in member.ancestors().skip(1).take(2) {
-            assert_eq!(check(dir, false).unwrap(), Permit::JoinOnly);
+            assert_eq!(check(dir, false, false).unwrap(), Permit::JoinOnly);
         }
-        assert_eq!(check(root.path(), false).unwrap(), Permit::Any);
+        assert_eq!(check(root.path(), false, false).unwrap(), Permit::Any);
     }
 }

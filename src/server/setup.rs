@@ -79,7 +79,12 @@ impl Setup {
         // `during` awaits a step, and rejects clients if the start is slow. The first `?` is for
         // the ports, and the second for the step.
         let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;
-        ports.during("writing to the data directory", protections.record(&mut log)).await??;
+        let writing = "writing to the data directory";
+        ports.during(writing, protections.record(&mut log)).await??;
+        if config.etcd.drop_in.is_some() {
+            let data_dir = config.data_dir();
+            ports.during(writing, blocking::run(move || etcd_directory::lock_out_etcd(&data_dir))).await??;
+        }
         let ports = ports.finish(log.own_urls()).await?;
 
         let advertised = Advertised::new(config, log.id(), log.own_urls(), &ports).map_err(Error::Runtime)?;
@@ -97,7 +102,8 @@ impl Setup {
         let has_store = !matches!(owner, Ok(None));
 
         let data_dir = options.data_dir.clone();
-        let checking = blocking::run(move || etcd_directory::check(&data_dir, has_store));
+        let is_drop_in = self.config.etcd.drop_in.is_some();
+        let checking = blocking::run(move || etcd_directory::check(&data_dir, has_store, is_drop_in));
         let permit = ports.during(reading, checking).await??;
         // A member that has seen a cluster never bootstraps one. Here, that cluster was etcd's.
         options.startup.has_seen_cluster = permit == Permit::JoinOnly;
@@ -117,7 +123,10 @@ impl Setup {
         let service = Service::new(log.id(), log, config.max_value_bytes as usize)
             // Password hashes must fit into the headroom. They allocate memory faster than closing
             // connections can free it.
-            .logins(raftkv_store::LoginPolicy::default(), shares.memory_bytes / HEADROOM_DIVISOR)
+            .logins(
+                config.etcd.drop_in.map(|drop_in| drop_in.logins).unwrap_or_default(),
+                shares.memory_bytes / HEADROOM_DIVISOR,
+            )
             // With --allow-plain, the operator is securing a running cluster, and enables
             // authentication later.
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
@@ -191,6 +200,7 @@ impl Setup {
             txn_ops_max: self.config.max_txn_ops,
             etcd_version: self.config.etcd.version().expect("the settings are checked"),
             etcd_progress_interval: self.config.etcd.etcd_progress_interval,
+            etcd_snapshot_encoder: self.config.etcd.drop_in.and(Some(backup::etcd_snapshot::save)),
             ..Limits::default()
         }
     }

@@ -8,28 +8,35 @@ use std::sync::Arc;
 
 use raftkv_tls::{ClientConfig, ClientSettings};
 
-use crate::harness::{KillOnDrop, command, free_port, must_run, raftkv, request, run, stdout_of, wait_for, wait_ready};
+use crate::harness::{
+    KillOnDrop, command, free_port, must_run, raftkv, request, run, stdout_of, wait_for, wait_for_or, wait_ready,
+};
 use crate::requirements::require_program;
 use crate::security::tls::certificates::Pki;
 use crate::security::tls::client::Https;
 
-/// Starts the binary under the name `etcd`, in `dir`.
-fn start(dir: &Path, name: &str, flags: &str) -> KillOnDrop {
+pub const READY: &str = "ready to serve client requests";
+
+/// Starts the binary under the name `etcd`, in `dir`. A word like `ETCD_NAME=a` sets a variable.
+pub fn start(dir: &Path, name: &str, flags: &str) -> KillOnDrop {
     let program = dir.join("etcd");
     if !program.exists() {
         symlink(raftkv(&[]).get_program(), &program).unwrap();
     }
     let mut etcd = command(program.to_str().unwrap());
-    etcd.args(flags.split_whitespace()).current_dir(dir).env("ETCD_NAME", name);
+    let (variables, flags): (Vec<_>, Vec<_>) = flags.split_whitespace().partition(|word| word.starts_with("ETCD_"));
+    etcd.envs(variables.iter().map(|word| word.split_once('=').unwrap()));
+    etcd.args(flags).current_dir(dir).env("ETCD_NAME", name);
     spawn(&mut etcd, &dir.join(format!("{name}.log")))
 }
 
-fn spawn(server: &mut Command, log: &Path) -> KillOnDrop {
+pub fn spawn(server: &mut Command, log: &Path) -> KillOnDrop {
     KillOnDrop(server.env("RAFTKV_WAL_SEGMENT_BYTES", "16MiB").stderr(File::create(log).unwrap()).spawn().unwrap())
 }
 
-fn wait_logged(log: &Path, text: &str) {
-    wait_for(text, || fs::read_to_string(log).unwrap().contains(text).then_some(()));
+pub fn wait_logged(log: &Path, text: &str) {
+    let read = || fs::read_to_string(log).unwrap();
+    wait_for_or(|| format!("{text:?} in {}", read()), || read().contains(text).then_some(()));
 }
 
 fn status(method: &str, port: u16, path: &str) -> u16 {
@@ -45,7 +52,8 @@ fn cluster_starts_and_restarts_without_initial_flags() {
     let listen = |at: usize| {
         format!(
             "--listen-client-urls http://localhost:{} --listen-peer-urls https://localhost:{},https://localhost:{} \
-             --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt",
+             --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
+             --peer-skip-client-san-verification",
             clients[at],
             free_port(),
             peers[at]
@@ -68,21 +76,42 @@ fn cluster_starts_and_restarts_without_initial_flags() {
     assert_eq!(status("GET", clients[2], "/key"), 200);
 }
 
-/// kubeadm lists only the earlier members, so one that loses its disk does not trust the later ones.
+/// A member that has lost its disk does not trust the later members, which its list lacks.
 #[test]
 fn untrusted_caller_of_the_peer_ca_stops_bootstrap() {
     let (pki, peers) = (Pki::new(), [free_port(), free_port()]);
     pki.issue("later", &["later.raftkv.invalid"], 2100);
     let flags = format!(
-        "--listen-client-urls http://localhost:0 --listen-peer-urls https://localhost:{0} \
-         --initial-cluster a=https://127.0.0.1:{0},b=https://127.0.0.1:{1} \
-         --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt",
+        "--port 0 --advertise-peer https://127.0.0.1:{0} --cluster https://127.0.0.1:{0},https://127.0.0.1:{1} \
+         --peer-tls-cert peer.crt --peer-tls-key peer.key --peer-tls-ca ca.crt",
         peers[0], peers[1]
     );
-    let (_member, log) = (start(pki.dir.path(), "a", &flags), pki.dir.path().join("a.log"));
+    let log = pki.dir.path().join("a.log");
+    let _member = spawn(raftkv(&[]).args(flags.split_whitespace()).current_dir(&pki.dir), &log);
     wait_logged(&log, "needs 2 of its 2 members");
     pki.client("later").request(peers[0], "GET /v1/discovery", "").unwrap_err();
     wait_logged(&log, &format!("later.raftkv.invalid:{} has data", peers[0]));
+}
+
+#[test]
+fn peer_certificate_works_only_as_in_etcd() {
+    for (host, skips, is_accepted) in
+        [("localhost", false, true), ("192.0.2.1", false, false), ("192.0.2.1", true, true)]
+    {
+        let (pki, client, peer) = (Pki::new(), free_port(), free_port());
+        pki.issue("peer", &[host, "kv.raftkv.invalid"], 2100);
+        let flags = format!(
+            "--listen-client-urls https://127.0.0.1:{client} --cert-file server.crt --key-file server.key \
+             --listen-peer-urls https://127.0.0.1:{peer} --peer-skip-client-san-verification={skips} \
+             --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt"
+        );
+        let _member = start(pki.dir.path(), "a", &flags);
+        wait_logged(&pki.dir.path().join("a.log"), READY);
+        let mut copy = Https { host: "kv.raftkv.invalid", ..pki.client("peer") };
+        Arc::make_mut(&mut copy.config).alpn_protocols = vec![b"raftkv-member".to_vec()];
+        assert_eq!(copy.request(peer, "GET /v1/discovery", "").is_ok(), is_accepted, "{host}");
+        assert!(copy.request(client, "GET /key", "").is_err(), "the client port has no peer handshake");
+    }
 }
 
 #[test]
@@ -151,20 +180,19 @@ fn no_store_is_created_beside_the_data_of_etcd() {
         [&["serve"][..], &["etcd"], &["etcd", "--initial-cluster-state=existing"], &["--join=http://127.0.0.1:1"]]
     {
         let (code, _, error) = run(&[mode, &["--data-dir", dir.to_str().unwrap()]].concat());
-        assert!(code == Some(2) && error.contains("raftkv restore etcd.db --data-dir"), "{mode:?}: {error}");
+        assert!(code == Some(2) && error.contains("member/snap/db --data-dir"), "{mode:?}: {error}");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     }
     let flags = format!("--listen-client-urls http://127.0.0.1:{port} --listen-peer-urls http://localhost:0");
     fs::rename(dir.join("member"), dir.join("member.etcd")).unwrap();
-    let waiting = start(root.path(), "a", &flags);
-    wait_logged(&root.path().join("a.log"), "belongs to an existing cluster");
-    drop(waiting);
-    for (from, to) in [("member.etcd", "../elsewhere"), ("../elsewhere", "member")] {
-        fs::rename(dir.join(from), dir.join(to)).unwrap();
-        let _member = start(root.path(), "a", &flags);
-        wait_ready(port);
+    for left in ["member.etcd", "member"] {
+        let waiting = start(root.path(), "a", &flags);
+        wait_logged(&root.path().join("a.log"), "belongs to an existing cluster");
+        drop(waiting);
+        fs::rename(dir.join(left), root.path().join(left)).unwrap();
     }
-    wait_logged(&root.path().join("a.log"), "has data of etcd");
+    let _member = start(root.path(), "a", &flags);
+    wait_ready(port);
 }
 
 #[test]

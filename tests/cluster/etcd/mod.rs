@@ -1,13 +1,16 @@
 //! Tests the etcd API through the JSON gateway, etcdctl and client libraries.
 
 mod flags;
+mod installers;
+mod runbooks;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
+use raftkv_etcd_proto::etcdserverpb::range_request::SortTarget;
+use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest, RangeStreamResponse};
 use raftkv_test_support::grpc;
 use serde_json::{Value, json};
 
@@ -546,4 +549,18 @@ fn documented_clients_work() {
         let printed = stdout_of(command(interpreter).args([flag, &program])).replace("[b'hello']", "hello");
         assert_eq!(printed, "hello\nlock acquired\n", "{language}");
     }
+}
+
+#[test]
+fn range_stream_sorts_by_a_target_without_order() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.must_put("k1", "z");
+    node.must_put("k2", "a");
+    let sort_target = SortTarget::Value as i32;
+    let range = RangeRequest { key: "k".into(), range_end: "l".into(), sort_target, ..Default::default() };
+    let response: RangeStreamResponse = block_on(async {
+        grpc::Client::connect(node.port).await.unwrap().call("/etcdserverpb.KV/RangeStream", &range).await.unwrap()
+    });
+    assert_eq!(Vec::from_iter(response.range_response.unwrap().kvs.into_iter().map(|kv| kv.value)), ["a", "z"]);
 }

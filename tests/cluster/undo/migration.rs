@@ -98,6 +98,10 @@ fn database_of_a_killed_etcd_is_not_restored() {
         let call = |path| request("POST", port, path, br#"{"key": "YQ=="}"#).ok().filter(|reply| reply.status == 200);
         wait_for("etcd", || call("/v3/kv/range"));
         (0..3).for_each(|_| drop(call("/v3/kv/put").unwrap()));
+        // These requests change nothing, so etcd 3.4 does not record that it has applied them.
+        for _ in 0..3 {
+            assert_eq!(request("POST", port, "/v3/kv/deleterange", br#"{"key": "Yg=="}"#).unwrap().status, 200);
+        }
         kill_process(Pid::from_child(&server.0), signal).unwrap();
         server.0.wait().unwrap();
         let mut restore = raftkv(&["restore", "default.etcd/member/snap/db", "--data-dir", "new"]);

@@ -1,9 +1,11 @@
 //! The flags for etcd's clients and tools.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::Args;
 use raftkv_front_end::{ETCD_VERSION, EtcdVersion};
+use raftkv_store::LoginPolicy;
 
 use crate::kind::Declare;
 use crate::ranges;
@@ -26,6 +28,22 @@ pub struct EtcdFlags {
     /// Time between progress notifications, for idle watchers that ask for them
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration(ranges::ETCD_PROGRESS_INTERVAL))]
     pub etcd_progress_interval: Duration,
+
+    /// This is not a flag: `raftkv etcd` sets it.
+    #[arg(skip)]
+    pub drop_in: Option<DropIn>,
+}
+
+/// The settings of a member that is a drop-in replacement for etcd. `docs/design/etcd-flags.md`
+/// lists what such a member does differently.
+#[derive(Debug, Clone, Copy)]
+pub struct DropIn {
+    /// From `--bcrypt-cost`, `--auth-token` and `--auth-token-ttl`.
+    pub logins: LoginPolicy,
+    /// Whether a peer's certificate must name the address that it connects from.
+    pub verifies_peer_address: bool,
+    /// The address from which this member connects to its peers. `None` leaves it to the system.
+    pub peer_source: Option<IpAddr>,
 }
 
 impl EtcdFlags {

@@ -26,7 +26,7 @@ pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
-pub use self::etcd::EtcdFlags;
+pub use self::etcd::{DropIn, EtcdFlags};
 use self::kind::Declare;
 pub use self::logging::{LogFormat, Notice};
 pub use self::shares::Shares;
@@ -438,7 +438,7 @@ impl Config {
                 listen: self.listen_peer.clone(),
                 rejoins_manually: !self.auto_rejoin,
                 has_seen_cluster: false,
-                replaces_etcd: false,
+                replaces_etcd: self.etcd.drop_in.is_some(),
             },
             data_dir: self.data_dir(),
             durability: if self.temporary { Durability::Temporary } else { Durability::Durable },

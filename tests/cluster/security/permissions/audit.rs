@@ -233,3 +233,13 @@ fn logout_revokes_only_its_token() {
     assert_eq!([ended, other].map(|client| client.request("PUT", "/m", "v").status), [401, 204]);
     wait_audited(&secured.cluster.nodes[0], &["log out", r#"user="app""#]);
 }
+
+#[test]
+fn join_through_the_peer_port_is_audited() {
+    let mut cluster = Cluster::start(1);
+    let machine = cluster.new_machine(0);
+    cluster.nodes[machine].start();
+    let (node, action) = (&cluster.nodes[0], format!("add a member at {}", cluster.nodes[machine].url()));
+    wait_audited(node, &[r#"event="member" outcome="ok" address=127.0.0.1:"#, &action]);
+    assert!(node.get("metrics").unwrap().text().contains(r#"audit_events_total{event="member",outcome="ok"}"#));
+}

@@ -1,9 +1,12 @@
 //! `raftkv restore`.
 
 use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use raftkv_backup::etcd_directory::{MEMBER, RENAMED};
 use raftkv_backup::etcd_snapshot::{self, Loaded};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, Location, etcd_directory};
@@ -18,13 +21,15 @@ use crate::source::{BackupAccess, MomentArg};
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
   1. Stop all members, and move their data directories aside.
+     With etcd's flags, give each a new one with an empty file named member in it.
   2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.
 
 If a restore fails, run it again. Until it succeeds, no member starts from the directory.
 
-A snapshot of etcd is copied with its revisions, leases, users and roles. If anything in a local file does not fit, the
-restore lists it and leaves the directory unchanged. The directory may still hold etcd's own data.
+A snapshot of etcd is copied with its revisions, leases, users and roles. If anything in a local
+file does not fit, the restore lists it and leaves the directory unchanged. If the directory has
+etcd's own data in member, the restore renames that to member.etcd, and etcd no longer starts there.
 
 To put keys back into a running cluster, use `raftkv revert` instead.
 
@@ -33,9 +38,12 @@ Examples:
   raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv
   raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
-/// What the operator does after a restore or a recovery.
-pub const NEXT_STEPS: &str =
-    "start this member with its usual flags. Once it is ready, start the others with empty data directories";
+/// What the operator does after a restore or a recovery. With etcd's flags, a machine may list only
+/// itself, and would bootstrap in an empty directory.
+pub const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
+    data directories.\n\
+    With etcd's flags, first run `touch DIR/member` on each of the others, or they may create an empty store. If DIR \
+    has only etcd's data, rename `member` to `member.etcd` before that. Otherwise start over with a new DIR.";
 
 /// Create the data directory of a new cluster from a backup or an etcd snapshot
 #[derive(Debug, Args)]
@@ -101,6 +109,8 @@ impl Restore {
             is_local_etcd_snapshot = etcd_snapshot::is_snapshot(path);
         }
 
+        let _etcd_lock = self.lock_etcd_database()?;
+
         // After a failed restore, a member must not bootstrap an empty cluster in the directory. So
         // the mark of an unfinished restore is set before the source is read, with two exceptions
         // for a migration from etcd, which may have to keep using the directory:
@@ -127,10 +137,45 @@ impl Restore {
             self.restore_backup(&source, own)?
         };
 
+        if is_etcd_snapshot || self.data_dir.join(MEMBER).is_dir() {
+            self.lock_out_etcd().map_err(|error| {
+                let member = self.data_dir.join(MEMBER);
+                CommandError::Failed(format!(
+                    "{summary}, but cannot replace {}: {error}; move it away",
+                    member.display()
+                ))
+            })?;
+        }
         if self.access.identity.is_some() {
             warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
         }
         succeed(format_args!("{summary}; {NEXT_STEPS}"))
+    }
+
+    fn etcd_database(&self) -> PathBuf {
+        etcd_directory::database(&self.data_dir.join(MEMBER))
+    }
+
+    /// Fails if etcd runs in the data directory, and keeps it from starting there meanwhile.
+    fn lock_etcd_database(&self) -> Result<Option<File>> {
+        let database = self.etcd_database();
+        match File::open(&database).and_then(|file| etcd_snapshot::lock(&file).map(|()| file)) {
+            Ok(file) => Ok(Some(file)),
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+            Err(error) => Err(CommandError::Failed(format!("cannot lock {}: {error}", database.display()))),
+        }
+    }
+
+    /// Replaces etcd's directory with a file. Otherwise etcd could start with old data, or with
+    /// none.
+    fn lock_out_etcd(&self) -> io::Result<()> {
+        let member = self.data_dir.join(MEMBER);
+        if member.is_dir() {
+            let renamed = etcd_directory::unused_path(&self.data_dir, RENAMED);
+            fs::rename(&member, &renamed)?;
+            warn(format_args!("etcd's files are now in {}", renamed.display()));
+        }
+        etcd_directory::lock_out_etcd(&self.data_dir)
     }
 
     fn first_revision(&self) -> FirstRevision {
@@ -168,7 +213,7 @@ impl Restore {
     /// Warns if etcd's own database in the data directory has later writes than the snapshot. With
     /// `--keep-revision`, that is an error.
     fn check_newest(&self, snapshot: &Path, revision: u64) -> Result<()> {
-        let database = self.data_dir.join("member/snap/db");
+        let database = self.etcd_database();
         if database == snapshot || !database.exists() {
             return Ok(());
         }
@@ -196,7 +241,7 @@ fn reject_etcd_directory(source: &Path) -> Result<()> {
         return Err(CommandError::Usage(format!(
             "{} is a directory of etcd; restore a snapshot, or {}",
             source.display(),
-            member.join("snap/db").display()
+            etcd_directory::database(&member).display()
         )));
     }
     Ok(())

@@ -30,6 +30,10 @@ pub struct Value {
 }
 
 impl Value {
+    pub fn is_default(&self) -> bool {
+        self.text == self.setting.default
+    }
+
     /// Returns an error message about this value.
     pub fn invalid(&self, advice: impl Display) -> String {
         format!("{} is {:?}: {advice}", self.place, self.text)
@@ -60,6 +64,10 @@ impl Values {
             return Ok(None);
         }
         Ok(Some(number.try_into().unwrap_or(u64::MAX)))
+    }
+
+    pub fn remove(&mut self, name: &str) -> Option<Value> {
+        self.0.remove(name)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Value> {
@@ -100,14 +108,14 @@ pub fn read(flags: &[String], variables: &Variables, notices: &mut Vec<Notice>) 
         values.0.entry(name).or_insert(variable);
     }
 
-    let Some(Value { text: path, .. }) = values.0.remove("config-file") else { return Ok(Request::Serve(values)) };
+    let Some(Value { text: path, .. }) = values.remove("config-file") else { return Ok(Request::Serve(values)) };
     let file = read_file(&path, notices)?;
     for value in values.iter() {
         if file.text(value.setting.name) == Some(&value.text) {
             continue;
         }
         let problem = format!("{} has no effect, because {path} replaces all flags and variables", value.place);
-        if value.setting.is_security {
+        if value.setting.is_security && !value.is_default() {
             return Err(format!("{problem}; move it into that file, or remove it"));
         }
         notices.push(Notice::Warning(problem));

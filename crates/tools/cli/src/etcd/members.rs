@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::Path;
+
+use raftkv_backup::{etcd_directory, etcd_snapshot};
 
 use super::input::Values;
 use super::urls::{Url, join};
@@ -17,7 +20,7 @@ const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 pub struct Membership {
     /// The peer URLs by name. etcd allows any order, but raftkv needs the same on all members.
     pub members: BTreeMap<String, Vec<Url>>,
-    /// If this is empty, the member keeps the URLs in its log.
+    /// If this is empty, the member keeps the URLs that it has had.
     pub own_urls: Vec<Url>,
     pub may_bootstrap: bool,
 }
@@ -56,12 +59,24 @@ impl Membership {
             }
             // From here on, `--initial-cluster` is unset or stale.
             _ if !advertised.is_empty() => advertised,
-            // The member may not listen at the default URL, so it keeps the URLs in its log.
+            // The member may not listen at the default URL, so it keeps the URLs that it has had.
             _ if values.get("listen-peer-urls").is_some() && has_store() => Vec::new(),
             _ => vec![Url::localhost(PEER_PORT)],
         };
         Ok(Membership { members, own_urls, may_bootstrap })
     }
+}
+
+/// Returns the peer URLs of the member `name` in the database that a migration has left, if any.
+pub fn urls_in_etcd(data_dir: &Path, name: &str) -> Result<Vec<Url>, String> {
+    let database = etcd_directory::find_renamed(data_dir).map(|member| etcd_directory::database(&member));
+    let Some(database) = database.filter(|path| path.exists()) else { return Ok(Vec::new()) };
+    let failed = |why: String| {
+        format!("cannot read this member's URLs from {}: {why}; set --initial-advertise-peer-urls", database.display())
+    };
+    let members = etcd_snapshot::read_members(&database).map_err(|error| failed(error.to_string()))?;
+    let urls = members.into_iter().find(|member| member.name == name).map(|own| own.peer_urls).unwrap_or_default();
+    urls.iter().map(|url| Url::parse(url).map(Url::dialed).map_err(|why| failed(why.into()))).collect()
 }
 
 /// Parses `--initial-cluster`, such as `a=http://kv1:2380,b=http://kv2:2380`. A name may repeat.

@@ -6,6 +6,7 @@
 //!
 //! `table.rs` says what happens to each setting. `docs/design/etcd-flags.md` gives the reasons.
 
+mod drop_in;
 mod input;
 mod members;
 mod table;
@@ -21,7 +22,6 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, FromArgMatches};
 use raftkv_config::sources::Variables;
 use raftkv_config::{Config, Notice, sources};
-use raftkv_front_end::ETCD_VERSION;
 
 use self::input::{Request, Values};
 use self::table::{Action, SETTINGS, Setting};
@@ -29,6 +29,9 @@ use crate::arguments::DEFAULT_COMMAND;
 
 /// The name of the command. A program with this name runs it, too.
 const NAME: &str = "etcd";
+
+/// The release of etcd that this command stands in for. `scripts/compatibility` runs its tests.
+const VERSION: &str = "3.7.4";
 
 /// Start a server with etcd's flags, ETCD_* variables or configuration file
 ///
@@ -53,17 +56,24 @@ impl Etcd {
     /// Translates the settings. The error says which ones to change.
     pub fn translate(&self, variables: &Variables) -> Result<Outcome, String> {
         let mut notices = Vec::new();
-        let values = match input::read(&self.flags, variables, &mut notices)? {
+        let mut values = match input::read(&self.flags, variables, &mut notices)? {
             Request::Serve(values) => values,
             Request::Help => {
                 let help = Etcd::augment_args(Command::new("raftkv etcd")).term_width(0).render_long_help();
                 return Ok(Outcome::Print(help.to_string()));
             }
-            Request::Version => return Ok(Outcome::Print(version(variables))),
+            Request::Version => {
+                // Installers parse the first line.
+                let (etcd, own) = (version(variables), env!("CARGO_PKG_VERSION"));
+                return Ok(Outcome::Print(format!("etcd Version: {etcd}\nraftkv Version: {own}\n")));
+            }
         };
+        translate::remove_unused_tls(&mut values, &mut notices)?;
         classify(&values, &mut notices)?;
         let flags = translate::flags(&values, variables, &mut notices)?;
         let mut config = parse_native(&flags, variables)?;
+        config.etcd.drop_in = Some(drop_in::settings(&values, &config, &mut notices)?);
+        config.etcd.etcd_version = version(variables).to_owned();
         translate::check_tls(&values, &config)?;
         translate::limit_quota(&values, &mut config, &mut notices)?;
         notices.push(Notice::Info(format!("translated etcd's settings to: raftkv {}", flags.join(" "))));
@@ -80,8 +90,13 @@ fn classify(values: &Values, notices: &mut Vec<Notice>) -> Result<(), String> {
         match value.setting.action {
             Action::Translate(_) => {}
             Action::Ignore(reason) => notices.push(Notice::Info(format!("ignoring {place}: {reason}"))),
-            Action::Reject { unless, .. } if unless.accepts(&value.text) => {}
-            Action::Reject { advice, .. } => rejected.push(format!("{place} is not supported: {advice}")),
+            Action::Warn(_) | Action::Reject(_) if value.is_default() => {}
+            Action::Warn(reason) if !(value.setting.is_security && place.starts_with("--")) => {
+                notices.push(Notice::Warning(format!("ignoring {place}: {reason}")));
+            }
+            Action::Warn(advice) | Action::Reject(advice) => {
+                rejected.push(format!("{place} is not supported: {advice}"))
+            }
         }
     }
     if rejected.is_empty() { Ok(()) } else { Err(rejected.join("\n")) }
@@ -104,11 +119,10 @@ fn parse_native(flags: &[String], variables: &Variables) -> Result<Config, Strin
     Ok(config)
 }
 
-/// Returns the output of `--version`. Installers parse the first line.
-fn version(variables: &Variables) -> String {
+/// Returns the etcd version to report.
+fn version(variables: &Variables) -> &str {
     let chosen = variables.get(&OsString::from(sources::variable_for("etcd-version")));
-    let version = chosen.and_then(|text| text.to_str()).filter(|text| !text.is_empty()).unwrap_or(ETCD_VERSION);
-    format!("etcd Version: {version}\nraftkv Version: {}\n", env!("CARGO_PKG_VERSION"))
+    chosen.and_then(|text| text.to_str()).filter(|text| !text.is_empty()).unwrap_or(VERSION)
 }
 
 /// Lists all settings for `--help`. Each starts a line, because Kubernetes' envtest passes only the
@@ -120,14 +134,14 @@ fn describe_settings() -> String {
     for Setting { name, action, .. } in SETTINGS {
         let (section, text) = match action {
             Action::Translate(target) => (&mut translated, target),
-            Action::Ignore(reason) => (&mut ignored, reason),
-            Action::Reject { advice, .. } => (&mut rejected, advice),
+            Action::Ignore(reason) | Action::Warn(reason) => (&mut ignored, reason),
+            Action::Reject(advice) => (&mut rejected, advice),
         };
         *section += &format!("  --{name:<38}{text}\n");
     }
     format!(
-        "Translated:\n{translated}\nIgnored, with a line in the log:\n{ignored}\nRejected, unless raftkv already \
-         does what the value asks for:\n{rejected}\nA flag means the same with the prefix experimental-."
+        "Translated:\n{translated}\nIgnored, with a line in the log:\n{ignored}\nRejected, unless the value is \
+         the default:\n{rejected}\nA flag means the same with the prefix experimental-."
     )
 }
 

@@ -3,8 +3,6 @@
 //!
 //! The texts appear in `raftkv etcd --help`, and in the messages at startup.
 
-use self::Condition::{AtLeast, Is, Unset};
-
 pub const SETTINGS: &[Setting] = &[
     // The member and its cluster.
     translate("config-file", "replaces all flags and variables, as in etcd"),
@@ -16,18 +14,18 @@ pub const SETTINGS: &[Setting] = &[
     ignore("initial-cluster-token", "each cluster gets a random ID"),
     ignore("strict-reconfig-check", "the leader always rejects a change that would lose the quorum").boolean(),
     ignore("max-learners", "learners have no limit of their own"),
-    reject_unless("force-new-cluster", Is("false"), "remove it, and run `raftkv recover` once").boolean(),
-    reject_unless("discovery", Unset, DISCOVERY),
-    reject_unless("discovery-srv", Unset, DISCOVERY),
-    reject_unless("discovery-endpoints", Unset, DISCOVERY),
-    reject_unless("discovery-token", Unset, DISCOVERY),
-    reject_unless("discovery-cacert", Unset, DISCOVERY).security(),
-    reject_unless("discovery-cert", Unset, DISCOVERY).security(),
-    reject_unless("discovery-key", Unset, DISCOVERY).security(),
-    reject_unless("discovery-user", Unset, DISCOVERY).security(),
-    reject_unless("discovery-password", Unset, DISCOVERY).security(),
-    reject_unless("discovery-insecure-skip-tls-verify", Is("false"), DISCOVERY).boolean().security(),
-    reject_unless("discovery-insecure-transport", Is("true"), DISCOVERY).boolean().security(),
+    reject("force-new-cluster", "remove it, and run `raftkv recover` once").boolean(),
+    reject("discovery", DISCOVERY),
+    reject("discovery-srv", DISCOVERY),
+    reject("discovery-endpoints", DISCOVERY),
+    reject("discovery-token", DISCOVERY),
+    reject("discovery-cacert", DISCOVERY).security(),
+    reject("discovery-cert", DISCOVERY).security(),
+    reject("discovery-key", DISCOVERY).security(),
+    reject("discovery-user", DISCOVERY).security(),
+    reject("discovery-password", DISCOVERY).security(),
+    reject("discovery-insecure-skip-tls-verify", DISCOVERY).boolean().security(),
+    reject("discovery-insecure-transport", DISCOVERY).boolean().default("true").security(),
     ignore("discovery-fallback", NO_DISCOVERY),
     ignore("discovery-proxy", NO_DISCOVERY),
     ignore("discovery-srv-name", NO_DISCOVERY),
@@ -41,6 +39,7 @@ pub const SETTINGS: &[Setting] = &[
     translate("listen-peer-urls", "to --listen-peer"),
     translate("listen-metrics-urls", "to --listen-metrics"),
     translate("advertise-client-urls", "to --advertise-client"),
+    translate("feature-gates", "only SetMemberLocalAddr has an effect"),
     ignore("socket-reuse-address", "a restarted member can always bind its ports").boolean(),
     ignore("socket-reuse-port", "a restarted member can always bind its ports").boolean(),
     ignore("grpc-keepalive-interval", OWN_TIMEOUTS),
@@ -58,31 +57,31 @@ pub const SETTINGS: &[Setting] = &[
     translate("peer-trusted-ca-file", "to --peer-tls-ca").security(),
     translate("peer-client-cert-auth", "members with certificates always verify each other").boolean().security(),
     translate("cipher-suites", "to --tls12-cipher-suites").security(),
-    translate("tls-min-version", "to --tls12-cipher-suites").security(),
-    translate("cors", "to --allow-origin").security(),
-    reject_unless("tls-max-version", Is("TLS1.3"), "TLS 1.3 cannot be turned off; remove it").security(),
-    reject_unless("auto-tls", Is("false"), AUTO_TLS).boolean().security(),
-    reject_unless("peer-auto-tls", Is("false"), AUTO_TLS).boolean().security(),
-    reject_unless("self-signed-cert-validity", Is("1"), AUTO_TLS).security(),
-    reject_unless("client-crl-file", Unset, "there are no revocation lists; replace the CA").security(),
-    reject_unless("peer-crl-file", Unset, "there are no revocation lists; replace the CA").security(),
-    reject_unless("client-cert-allowed-hostname", Unset, "give these clients their own CA, or use users").security(),
-    reject_unless("peer-cert-allowed-cn", Unset, PEER_NAMES).security(),
-    reject_unless("peer-cert-allowed-hostname", Unset, PEER_NAMES).security(),
-    reject_unless("peer-skip-client-san-verification", Is("false"), PEER_NAMES).boolean().security(),
-    reject_unless("client-cert-file", Unset, "a member never connects to itself; remove it").security(),
-    reject_unless("client-key-file", Unset, "a member never connects to itself; remove it").security(),
-    reject_unless("peer-client-cert-file", Unset, ONE_PEER_CERTIFICATE).security(),
-    reject_unless("peer-client-key-file", Unset, ONE_PEER_CERTIFICATE).security(),
-    reject_unless("ca-file", Unset, "use --trusted-ca-file").security(),
-    reject_unless("peer-ca-file", Unset, "use --peer-trusted-ca-file").security(),
-    reject_unless("host-whitelist", Is("*"), "remove it, and use TLS against DNS rebinding").security(),
-    reject_unless("auth-token", Is("simple"), "tokens work at all members without JWT; remove it").security(),
-    reject_unless("auth-token-ttl", AtLeast(3600), "tokens expire after 3600 s without use; remove it").security(),
-    reject_unless("bcrypt-cost", Is("10"), "new passwords are hashed with argon2id; remove it").security(),
-    reject_unless("enable-grpc-gateway", Is("true"), "the JSON gateway is always on; remove it").boolean().security(),
+    translate("tls-min-version", "to --tls12-cipher-suites").default("TLS1.2").security(),
+    translate("cors", "to --allow-origin").default("*").security(),
+    reject("tls-max-version", "TLS 1.3 cannot be turned off; remove it").default("TLS1.3").security(),
+    reject("auto-tls", AUTO_TLS).boolean().security(),
+    reject("peer-auto-tls", AUTO_TLS).boolean().security(),
+    ignore("self-signed-cert-validity", "there are no self-signed certificates"),
+    reject("client-crl-file", "there are no revocation lists; replace the CA").security(),
+    reject("peer-crl-file", "there are no revocation lists; replace the CA").security(),
+    reject("client-cert-allowed-hostname", "give these clients their own CA, or use users").security(),
+    reject("peer-cert-allowed-cn", PEER_NAMES).security(),
+    reject("peer-cert-allowed-hostname", PEER_NAMES).security(),
+    translate("peer-skip-client-san-verification", "turns off the check of a peer's address").boolean(),
+    reject("client-cert-file", "a member never connects to itself; remove it").security(),
+    reject("client-key-file", "a member never connects to itself; remove it").security(),
+    reject("peer-client-cert-file", ONE_PEER_CERTIFICATE).security(),
+    reject("peer-client-key-file", ONE_PEER_CERTIFICATE).security(),
+    warn("ca-file", "etcd has removed it, too; use --trusted-ca-file").security(),
+    warn("peer-ca-file", "etcd has removed it, too; use --peer-trusted-ca-file").security(),
+    reject("host-whitelist", "remove it, and use TLS against DNS rebinding").default("*").security(),
+    translate("auth-token", "tokens are opaque; jwt only sets their TTL").default("simple").security(),
+    translate("auth-token-ttl", "as in etcd, up to an hour").default("300").security(),
+    translate("bcrypt-cost", "as in etcd").default("10").security(),
+    reject("enable-grpc-gateway", "the JSON gateway is always on; remove it").boolean().default("true").security(),
     // etcd lacks this setting, but popular container images enable authentication with it.
-    reject_unless("root-password", Unset, "remove it, and run `etcdctl auth enable` once").security(),
+    warn("root-password", "only the start script of an image reads it; check `etcdctl auth status`"),
     // Timing and limits.
     translate("heartbeat-interval", "to --tick"),
     translate("election-timeout", "to --election-ticks and --request-timeout"),
@@ -119,7 +118,6 @@ pub const SETTINGS: &[Setting] = &[
     ignore("compact-hash-check-time", INTEGRITY),
     ignore("corrupt-check-time", INTEGRITY),
     ignore("downgrade-check-time", "it concerns etcd's internals"),
-    ignore("feature-gates", "it concerns etcd's internals"),
     // Monitoring.
     translate("log-level", "to --log-level"),
     translate("log-format", "to --log-format"),
@@ -140,9 +138,9 @@ pub const SETTINGS: &[Setting] = &[
     ignore("distributed-tracing-sampling-rate", NO_TRACING),
     ignore("distributed-tracing-service-name", NO_TRACING),
     // The v2 API.
-    reject_unless("enable-v2", Is("false"), V2).boolean(),
-    reject_unless("enable-v2v3", Unset, V2),
-    reject_unless("proxy", Is("off"), "there is no proxy mode; give clients the members' URLs"),
+    warn("enable-v2", NO_V2).boolean(),
+    warn("enable-v2v3", NO_V2),
+    reject("proxy", "there is no proxy mode; give clients the members' URLs").default("off"),
     ignore("v2-deprecation", NO_V2),
     ignore("proxy-dial-timeout", NO_V2),
     ignore("proxy-failure-wait", NO_V2),
@@ -163,7 +161,6 @@ const NO_BBOLT: &str = "there is no bbolt database";
 const INTEGRITY: &str = "members always check for corruption";
 const STDERR: &str = "the log goes to stderr";
 const NO_TRACING: &str = "there is no distributed tracing";
-const V2: &str = "there is no v2 API; remove it if all clients use v3";
 const NO_V2: &str = "there is no v2 API";
 
 pub struct Setting {
@@ -171,7 +168,10 @@ pub struct Setting {
     pub name: &'static str,
     pub action: Action,
     pub is_boolean: bool,
-    /// A setting about security either takes effect, or stops the start.
+    /// The value that asks for nothing, and so is always accepted. The table has it only where
+    /// another value can stop the start.
+    pub default: &'static str,
+    /// A setting about security either takes effect as in etcd, or stops the start.
     pub is_security: bool,
 }
 
@@ -181,27 +181,11 @@ pub enum Action {
     Translate(&'static str),
     /// The setting has no effect. The text says why that is harmless.
     Ignore(&'static str),
-    /// The start fails with the advice, unless the value meets the condition.
-    Reject { unless: Condition, advice: &'static str },
-}
-
-/// The values of an unsupported setting that are accepted, because raftkv already behaves that way.
-#[derive(Clone, Copy)]
-pub enum Condition {
-    /// No value is accepted: the setting must be absent.
-    Unset,
-    Is(&'static str),
-    AtLeast(u64),
-}
-
-impl Condition {
-    pub fn accepts(self, text: &str) -> bool {
-        match self {
-            Unset => false,
-            Is(accepted) => text == accepted,
-            AtLeast(min) => text.parse().is_ok_and(|number: u64| number >= min),
-        }
-    }
+    /// Like `Ignore`, for a setting that etcd 3.7 also ignores with a warning, as a variable. If
+    /// it is about security, its flag fails the start, as in etcd.
+    Warn(&'static str),
+    /// The start fails with this advice, unless the value is the default.
+    Reject(&'static str),
 }
 
 impl Setting {
@@ -211,11 +195,15 @@ impl Setting {
     }
 
     const fn new(name: &'static str, action: Action) -> Self {
-        Setting { name, action, is_boolean: false, is_security: false }
+        Setting { name, action, is_boolean: false, default: "", is_security: false }
     }
 
     const fn boolean(self) -> Self {
-        Setting { is_boolean: true, ..self }
+        Setting { is_boolean: true, default: "false", ..self }
+    }
+
+    const fn default(self, default: &'static str) -> Self {
+        Setting { default, ..self }
     }
 
     const fn security(self) -> Self {
@@ -232,6 +220,10 @@ const fn ignore(name: &'static str, reason: &'static str) -> Setting {
     Setting::new(name, Action::Ignore(reason))
 }
 
-const fn reject_unless(name: &'static str, unless: Condition, advice: &'static str) -> Setting {
-    Setting::new(name, Action::Reject { unless, advice })
+const fn warn(name: &'static str, reason: &'static str) -> Setting {
+    Setting::new(name, Action::Warn(reason))
+}
+
+const fn reject(name: &'static str, advice: &'static str) -> Setting {
+    Setting::new(name, Action::Reject(advice))
 }

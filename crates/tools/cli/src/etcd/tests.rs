@@ -2,6 +2,7 @@ use std::fs;
 use std::time::Duration;
 
 use raftkv_config::Join;
+use raftkv_store::{Hasher, LoginPolicy, TokenTtl};
 
 use super::*;
 
@@ -67,6 +68,11 @@ fn settings_become_the_flags_of_a_server() {
             "--experimental-initial-corrupt-check --auth-token-ttl=3600",
             "ignoring --experimental-initial-corrupt-check: ",
         ),
+        ("ETCD_CA_FILE=ca", "Warning(\"ignoring ETCD_CA_FILE"),
+        ("ETCD_ENABLE_V2=true", "Warning(\"ignoring ETCD_ENABLE_V2"),
+        ("--cert-file=c --key-file=k --peer-auto-tls", "Warning(\"ignoring --cert-file"),
+        (&format!("{HTTPS} --auto-tls"), "--cert-file takes precedence"),
+        ("--auth-token=jwt,priv-key=k", "opaque, and it accepts no token from elsewhere"),
         ("ETCD_SERVICE_HOST=10.0.0.1", "ignoring ETCD_SERVICE_HOST"),
     ] {
         let (_, notices) = start(line).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -83,16 +89,22 @@ fn unusable_setting_is_rejected_with_advice() {
         ("--client-cert-auth false", "--flag=false"),
         ("--client-cert-auth=", "use true or false"),
         ("--name=a ETCD_NAME=b", "--name and ETCD_NAME have different values"),
-        ("--force-new-cluster ETCD_AUTO_TLS=1", "RAFTKV_SECRET_FILE\n--force-new-cluster is not supported"),
-        ("--auth-token-ttl=3599", "--auth-token-ttl is not supported"),
+        (
+            "--force-new-cluster --listen-client-urls=https://a:1 ETCD_AUTO_TLS=1",
+            "RAFTKV_SECRET_FILE\n--force-new-cluster is not supported",
+        ),
+        ("--auth-token=jwt,pub-key=k,sign-method=RS256", "raftkv accepts none of those"),
+        ("--auth-token=jwt,ttl=600", "a ttl like 10m"),
+        ("--auth-token=JWT", "use simple or jwt"),
+        ("--ca-file=ca", "use --trusted-ca-file"),
+        ("ETCD_PROXY=on", "there is no proxy mode"),
         ("ETCD_CLIENT_CRL_FILE=x", "ETCD_CLIENT_CRL_FILE is not supported"),
         ("--listen-client-urls=https://10.0.0.1:1", "add --cert-file"),
         ("--listen-peer-urls=https://10.0.0.1:1", "add --peer-cert-file"),
         ("--listen-metrics-urls=https://10.0.0.1:1", "has no TLS"),
         ("--listen-client-urls=unix://a:1", "no Unix sockets"),
-        ("--cert-file=c --key-file=k", "--cert-file has no effect"),
         (&format!("{HTTPS} --client-cert-auth --trusted-ca-file="), "needs --trusted-ca-file"),
-        ("--peer-client-cert-auth", "needs --peer-trusted-ca-file"),
+        ("--listen-peer-urls=https://a:1 --peer-client-cert-auth", "needs --peer-trusted-ca-file"),
         ("--initial-cluster=a=http://a:1", "--name is \"default\""),
         (
             "--initial-cluster=default=http://10.0.0.1:1 --initial-advertise-peer-urls=http://10.0.0.2:1",
@@ -104,6 +116,21 @@ fn unusable_setting_is_rejected_with_advice() {
     ] {
         let error = start(line).expect_err(line);
         assert!(error.contains(expected), "{line}: {error}");
+    }
+}
+
+#[test]
+fn tokens_and_passwords_follow_the_settings() {
+    let seconds = Duration::from_secs;
+    for (line, ttl, cost) in [
+        ("", TokenTtl::SinceUse(seconds(300)), 10),
+        ("--auth-token=simple --auth-token-ttl=30 --bcrypt-cost=12", TokenTtl::SinceUse(seconds(30)), 12),
+        ("--auth-token-ttl=29 --bcrypt-cost=32", TokenTtl::SinceLogin(seconds(29)), 10),
+        ("--auth-token=jwt,priv-key=k --auth-token-ttl=30", TokenTtl::SinceLogin(seconds(300)), 10),
+        ("--auth-token=jwt,priv-key=k,ttl=10m0s", TokenTtl::SinceLogin(seconds(600)), 10),
+    ] {
+        let logins = start(line).unwrap().0.etcd.drop_in.unwrap().logins;
+        assert_eq!(logins, LoginPolicy { hasher: Hasher::Bcrypt { cost }, token_ttl: Some(ttl) }, "{line}");
     }
 }
 
@@ -144,10 +171,11 @@ fn file_replaces_flags_and_variables() {
         proxy: off
         log-outputs: [stderr]
         listen-client-urls: https://10.0.0.1:2379
+        listen-peer-urls: https://10.0.0.1:2380
         watch-progress-notify-interval: 5000000000
         client-transport-security: {cert-file: c, key-file: k, trusted-ca-file: ca, client-cert-auth: yes, allowed-cn: }
         peer-transport-security: {cert-file: pc, key-file: pk, trusted-ca-file: pca, auto-tls: false}";
-    let (config, notices) = start_with_file("ETCD_DATA_DIR=elsewhere --cert-file=c", yaml).unwrap();
+    let (config, notices) = start_with_file("ETCD_DATA_DIR=elsewhere ETCD_AUTO_TLS=false --cert-file=c", yaml).unwrap();
     assert_eq!((config.data_dir(), config.etcd.etcd_progress_interval), ("a.etcd".into(), Duration::from_secs(5)));
     assert_eq!((config.tls.tls_client_ca, config.tls.peer_tls_ca), (Some("ca".into()), Some("pca".into())));
     assert!(config.tls.tls_cert_login && notices.contains("ETCD_DATA_DIR has no effect"), "{notices}");

@@ -14,7 +14,7 @@ use raftkv_config::{Config, Notice, Shares, ranges};
 use raftkv_tls::Tls12Suite;
 
 use super::input::Values;
-use super::members::{Membership, PEER_PORT};
+use super::members::{Membership, PEER_PORT, urls_in_etcd};
 use super::urls::{Url, join};
 
 // The defaults of etcd.
@@ -82,7 +82,13 @@ impl Translation<'_> {
                 data_dir.display()
             )));
         }
-        let Membership { members, own_urls, may_bootstrap } = Membership::new(self.values, name, || *has_store)?;
+        let Membership { members, mut own_urls, may_bootstrap } = Membership::new(self.values, name, || *has_store)?;
+        if own_urls.is_empty() {
+            match urls_in_etcd(&data_dir, name) {
+                Ok(urls) => own_urls = urls,
+                Err(why) => self.notices.push(Notice::Warning(why)),
+            }
+        }
         self.set("name", name);
         self.set("data-dir", data_dir.display());
         self.set("cluster", join(members.values().map(|urls| join(urls, "+")), ","));
@@ -258,12 +264,13 @@ impl Translation<'_> {
     }
 }
 
-/// Returns whether a directory has a store of raftkv or of etcd, or is unreadable. The server
-/// reports the last two cases when it starts, with a better message than the translation could
-/// give.
+/// Returns whether a directory has or had a store of raftkv or of etcd, or is unreadable. The
+/// server reports the last two cases when it starts, with a better message than the translation
+/// could give.
 fn may_have_store(data_dir: &Path) -> bool {
     let is_unused = matches!(raftkv_log::owner(data_dir), Ok(None));
-    !is_unused || etcd_directory::find(data_dir).is_some()
+    let had_store = data_dir.join(etcd_directory::MEMBER).exists() || etcd_directory::find_renamed(data_dir).is_some();
+    !is_unused || had_store || etcd_directory::find(data_dir).is_some()
 }
 
 /// Fails if the setting `name` is enabled without the setting `needed`.
@@ -277,25 +284,41 @@ fn require(values: &Values, name: &str, needed: &str) -> Result<(), String> {
 /// Checks that the schemes match the certificates. In etcd, an `https://` URL turns TLS on. In
 /// raftkv, a certificate does.
 pub fn check_tls(values: &Values, config: &Config) -> Result<(), String> {
-    let has_https = |names: &[&str]| -> Result<bool, String> {
-        let lists: Result<Vec<_>, _> = names.iter().map(|name| Url::list(values, name)).collect();
-        Ok(lists?.iter().flatten().any(|url| url.is_https))
-    };
     for (names, certificate, is_set) in [
         (&CLIENT_LISTENERS[..], "cert-file", config.tls.tls_cert.is_some()),
         (&["listen-peer-urls"], "peer-cert-file", config.tls.peer_tls_cert.is_some()),
     ] {
-        if has_https(names)? && !is_set && !config.has_secret() {
+        if has_https(values, names)? && !is_set && !config.has_secret() {
             return Err(format!("--{} has an https:// URL; add --{certificate}, or use http://", names[0]));
         }
     }
-    match values.get("cert-file") {
-        Some(certificate) if !has_https(&CLIENT_LISTENERS)? => Err(format!(
-            "{} has no effect, because --listen-client-urls has no https:// URL; add one, or remove the certificate",
-            certificate.place
-        )),
-        _ => Ok(()),
+    Ok(())
+}
+
+/// Removes the TLS settings that etcd ignores with a warning.
+pub fn remove_unused_tls(values: &mut Values, notices: &mut Vec<Notice>) -> Result<(), String> {
+    for (urls, prefix) in [(&CLIENT_LISTENERS[..], ""), (&["listen-peer-urls", "initial-advertise-peer-urls"], "peer-")]
+    {
+        let (unused, reason) = if !has_https(values, urls)? {
+            let all = &["auto-tls", "cert-file", "key-file", "trusted-ca-file", "client-cert-auth"];
+            (&all[..], format!("--{} has no https:// URL, so that port has no TLS", urls[0]))
+        } else if let Some(certificate) = values.get(&format!("{prefix}cert-file")) {
+            (&["auto-tls"][..], format!("{} takes precedence", certificate.place))
+        } else {
+            continue;
+        };
+        for name in unused {
+            if let Some(value) = values.remove(&format!("{prefix}{name}")).filter(|value| !value.is_default()) {
+                notices.push(Notice::Warning(format!("ignoring {}: {reason}", value.place)));
+            }
+        }
     }
+    Ok(())
+}
+
+fn has_https(values: &Values, names: &[&str]) -> Result<bool, String> {
+    let lists: Result<Vec<_>, _> = names.iter().map(|name| Url::list(values, name)).collect();
+    Ok(lists?.iter().flatten().any(|url| url.is_https))
 }
 
 /// Sets the quota, unless the memory holds less. etcd's quota limits a file, and is often many

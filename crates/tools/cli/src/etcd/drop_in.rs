@@ -1,0 +1,88 @@
+//! Reads the settings of etcd for which `raftkv serve` has no flag.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use raftkv_config::{Config, DropIn, Notice};
+use raftkv_store::state::TOKEN_TTL_MILLIS;
+use raftkv_store::{Hasher, LoginPolicy, TokenTtl};
+
+use super::input::{Value, Values};
+
+// The defaults and limits of etcd.
+const TOKEN_TTL: Duration = Duration::from_secs(300);
+const BCRYPT_COST: u64 = 10;
+const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
+
+/// A shorter TTL counts from the login, because the store records a token's use only every 10 s.
+const SINCE_USE_MIN: Duration = Duration::from_secs(30);
+
+/// Returns these settings. `config` has the translated ones.
+pub fn settings(values: &Values, config: &Config, notices: &mut Vec<Notice>) -> Result<DropIn, String> {
+    let logins = LoginPolicy { hasher: hasher(values, notices)?, token_ttl: Some(token_ttl(values, notices)?) };
+    // A certificate from the cluster secret names no host.
+    let verifies_peer_address =
+        config.tls.peer_tls_cert.is_some() && values.enabled("peer-skip-client-san-verification").is_none();
+    Ok(DropIn { logins, verifies_peer_address, peer_source: peer_source(values, config) })
+}
+
+fn hasher(values: &Values, notices: &mut Vec<Notice>) -> Result<Hasher, String> {
+    let mut cost = values.number("bcrypt-cost")?.unwrap_or(BCRYPT_COST);
+    if !BCRYPT_COSTS.contains(&cost) {
+        let (min, max) = BCRYPT_COSTS.into_inner();
+        notices.push(Notice::Warning(format!("ignoring --bcrypt-cost {cost}: use {min} to {max}")));
+        cost = BCRYPT_COST;
+    }
+    Ok(Hasher::Bcrypt { cost: cost as u32 })
+}
+
+fn token_ttl(values: &Values, notices: &mut Vec<Notice>) -> Result<TokenTtl, String> {
+    let jwt = values.get("auth-token").filter(|value| value.text.split(',').next() != Some("simple"));
+    let ttl = match jwt {
+        Some(value) => {
+            let ttl = jwt_ttl(value)?;
+            notices.push(Notice::Warning(format!(
+                "{} asks for JWTs, but raftkv's tokens are opaque, and it accepts no token from elsewhere. They work \
+                 at all members, and expire {ttl:?} after the login",
+                value.place
+            )));
+            ttl
+        }
+        None => values.number("auth-token-ttl")?.map_or(TOKEN_TTL, Duration::from_secs),
+    };
+    if ttl > Duration::from_millis(TOKEN_TTL_MILLIS) {
+        notices.push(Notice::Warning(format!("tokens have a TTL of {ttl:?}, but expire after an hour without use")));
+    }
+    Ok(if jwt.is_some() || ttl < SINCE_USE_MIN { TokenTtl::SinceLogin(ttl) } else { TokenTtl::SinceUse(ttl) })
+}
+
+/// Parses a value such as `jwt,priv-key=FILE,sign-method=RS256,ttl=10m`.
+fn jwt_ttl(value: &Value) -> Result<Duration, String> {
+    let mut parts = value.text.split(',');
+    if parts.next() != Some("jwt") {
+        return Err(value.invalid("use simple or jwt"));
+    }
+    let options: Option<BTreeMap<_, _>> = parts.map(|option| option.split_once('=')).collect();
+    let options = options.ok_or_else(|| value.invalid("write each option as NAME=VALUE"))?;
+    if options.contains_key("pub-key") && !options.contains_key("priv-key") {
+        return Err(value.invalid(
+            "without priv-key, etcd accepts only tokens from elsewhere, and raftkv accepts none of those; let clients \
+             log in with passwords or certificates, and remove this setting",
+        ));
+    }
+    match options.get("ttl") {
+        Some(ttl) => raftkv_store::duration::parse(ttl).ok_or_else(|| value.invalid("use a ttl like 10m")),
+        None => Ok(TOKEN_TTL),
+    }
+}
+
+/// Returns the advertised address if the member should connect from it. On loopback, the system
+/// would choose 127.0.0.1 for all members.
+fn peer_source(values: &Values, config: &Config) -> Option<IpAddr> {
+    let gates = values.text("feature-gates").unwrap_or_default();
+    let is_requested = gates.split(',').any(|gate| gate.trim().eq_ignore_ascii_case("SetMemberLocalAddr=true"));
+    let hosts = config.advertise_peer.iter().flatten().map(|url| url.host().trim_matches(['[', ']']));
+    hosts.filter_map(|host| host.parse::<IpAddr>().ok()).find(|address| address.is_loopback() != is_requested)
+}
