@@ -24,12 +24,8 @@ install_kubeadm() {
 
 # Runs a test of tests/compatibility that creates namespaces, which requires root.
 run_on_machines() {
-    local sudo=() status=0
-    ((EUID == 0)) || sudo=(sudo --preserve-env env "PATH=$PATH")
     install system iproute2 jq
     build_go_clients
     link_server
-    "${sudo[@]}" "$repository/tests/compatibility/$1" "$server" "${@:2}" || status=$?
-    "${sudo[@]}" chown -R "$EUID" .
-    return "$status"
+    as_root "$repository/tests/compatibility/$1" "$server" "${@:2}"
 }

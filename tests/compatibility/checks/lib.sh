@@ -74,6 +74,15 @@ fails_with() {
     return 1
 }
 
+# Runs a command as root, and takes its files over.
+as_root() {
+    local sudo=() status=0
+    ((EUID == 0)) || sudo=(sudo --preserve-env env "PATH=$PATH")
+    "${sudo[@]}" "$@" || status=$?
+    "${sudo[@]}" chown -R "$EUID" .
+    return "$status"
+}
+
 install() {
     "$repository/.ci/install-tools" "$@"
 }

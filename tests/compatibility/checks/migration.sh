@@ -14,6 +14,49 @@ check_round_trip() {
     done
 }
 
+# Follows etcd's runbook for a disaster recovery, and then the commands that raftkv prints.
+check_runbook() {
+    local n list=m1=http://127.0.0.1:17001,m2=http://127.0.0.1:17002,m3=http://127.0.0.1:17003
+    export ETCDCTL_ENDPOINTS=127.0.0.1:17101
+    build_go_clients
+    start_runbook_members 1 2 3
+    etcdctl user add root:secret
+    etcdctl user grant-role root root
+    etcdctl auth enable
+    export ETCDCTL_USER=root:secret
+    etcdctl put key good
+    etcdctl snapshot save nightly.db 2>etcdctl.log
+    etcdutl snapshot status nightly.db
+    etcdctl put key bad
+    for n in 1 2 3; do
+        stop "m$n" TERM
+        mv "m$n" "m$n.old"
+        etcdutl snapshot restore nightly.db --data-dir "m$n" --name "m$n" --initial-cluster "$list" \
+            --initial-advertise-peer-urls "http://127.0.0.1:1700$n" 2>>etcdutl.log
+        fails_with "raftkv restore m$n/member/snap/db --data-dir m$n" raftkv etcd --data-dir "m$n"
+    done
+    raftkv restore m2/member/snap/db --data-dir m2
+    mv m1/member m1/member.etcd && touch m1/member
+    mv m3/member m3/member.etcd && touch m3/member
+    start_runbook_members 1 3 2
+    for n in 1 2 3; do
+        ETCDCTL_ENDPOINTS=127.0.0.1:1710$n prints good etcdctl get key
+    done
+    etcdctl member list
+}
+
+start_runbook_members() {
+    local n
+    for n; do
+        rm -f "m$n.log"
+        start "m$n" raftkv etcd --name "m$n" --data-dir "m$n" --initial-cluster "$list" \
+            --listen-peer-urls "http://127.0.0.1:1700$n" --listen-client-urls "http://127.0.0.1:1710$n"
+    done
+    for n; do
+        wait_until grep -q "ready to serve client requests" "m$n.log"
+    done
+}
+
 check_move_patroni() {
     local store started
     start_store_to_move "$etcd_url"

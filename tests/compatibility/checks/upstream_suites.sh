@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs the test suites of Kubernetes and etcd.
+# Runs the test suites of Kubernetes, etcd and Cilium.
 
 check_storage() {
     local module=$repository/tests/compatibility/kubernetes suite tests name
@@ -46,4 +46,44 @@ check_robustness() {
     robustness -member "$member" -profile etcd-delete
     robustness -member "$member" -profile kubernetes
     robustness -member "$member" -profile kubernetes-delete
+}
+
+check_etcd_suites() {
+    local module sibling
+    install system curl iproute2
+    # The suites belong to the release that `raftkv etcd` stands in for.
+    module=$(download_module "go.etcd.io/etcd/tests/v3@v$(raftkv etcd --version | sed -n 's/etcd Version: //p')")
+    # The module refers to the rest of etcd by paths. Without those, Go uses the releases.
+    cat "$module/go.mod" >suites.mod
+    cat "$module/go.sum" >suites.sum
+    while read -r sibling _; do
+        go mod edit -dropreplace "$sibling" suites.mod
+    done < <(grep '=> \.\./' "$module/go.mod")
+    local in_module=(-C "$module" -modfile "$PWD/suites.mod" -mod=mod -ldflags '-s -w')
+    go test "${in_module[@]}" -c -vet=off -o "$PWD" -tags e2e ./common
+    go test "${in_module[@]}" -c -vet=off -o "$PWD" ./e2e
+    go build "${in_module[@]}" -o "$PWD/bin/" go.etcd.io/etcd/{etcdctl,etcdutl}/v3
+    go build "${in_module[@]}" -o "$PWD/bin/real-etcd" go.etcd.io/etcd/server/v3
+    ln -s "$module/fixtures" .
+    ln -s "$binary" bin/raftkv
+    ln -s "$repository/tests/compatibility/etcd_suites/wrapper" bin/etcd
+    as_root "$repository/tests/compatibility/etcd_suites/run.py"
+}
+
+check_cilium() {
+    local module address=github.com/cilium/cilium/pkg/kvstore.etcdDummyAddress
+    module=$(download_module github.com/cilium/cilium@v1.20.6)
+    link_server
+    start etcd "$server" --listen-client-urls "$etcd_url" --advertise-client-urls "$etcd_url" \
+        --listen-peer-urls http://127.0.0.1:17380
+    wait_until grep -q "ready to serve client requests" etcd.log
+    # Without the variable, the tests that need etcd are skipped.
+    INTEGRATION_TESTS=true go test -C "$module" -mod=readonly -vet=off -count=1 -p 1 -v \
+        -ldflags "-X $address=$etcd_url" ./pkg/kvstore/... 2>&1 | tee tests.log | grep --text -E '^--- |^ok|FAIL|^panic'
+    fails_with 0 grep --count '^--- SKIP' tests.log
+}
+
+# Prints the directory of a Go module.
+download_module() {
+    go mod download -json "$1" | sed -n 's/.*"Dir": "\(.*\)",/\1/p'
 }
