@@ -59,10 +59,10 @@ class Generator:
             values["written"] = cost["written"] / operations
         return values
 
-    def offer(self, cluster, seconds, rate):
+    def offer(self, cluster, seconds, rate, *flags):
         """Sends writes at a rate, however slow the responses are. Returns {metric: value}."""
         timing = ["--warm-up", "200ms", "--duration", f"{seconds}s", "--rate", str(rate)]
-        report = self.run(cluster, *timing, clients=OPEN_LOOP_CLIENTS)
+        report = self.run(cluster, *timing, *flags, clients=OPEN_LOOP_CLIENTS)
         latency = report["writes"]["latency"]
         return {
             "rate": report["operations_per_second"],
@@ -73,7 +73,11 @@ class Generator:
 
     def fill(self, cluster, keys, value_bytes):
         """Writes each key once."""
-        flags = ["--keys", str(keys), "--distribution", "sequential", "--stop-after", str(keys), "--warm-up", "0s"]
-        report = self.run(cluster, *flags, "--value-bytes", str(value_bytes), "--timeout", "60s", clients=256)
+        self.visit(cluster, keys, "--value-bytes", str(value_bytes))
+
+    def visit(self, cluster, keys, *flags):
+        """Sends one request for each key."""
+        order = ["--keys", str(keys), "--distribution", "sequential", "--stop-after", str(keys), "--warm-up", "0s"]
+        report = self.run(cluster, *order, *flags, "--timeout", "60s", clients=256)
         if report["failed"]:
-            print(f"{cluster.name}: filling: {report['failures']}", flush=True)
+            raise Failed(f"{cluster.name}: the requests for some keys have failed: {report['failures']}")

@@ -22,7 +22,7 @@ from . import pages, redis
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
 from .servers import (
-    HOME, ApiServer, CompactingEtcd, Echo, Etcd, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, written_bytes,
+    HOME, ApiServer, CompactingEtcd, EmptyServer, Etcd, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, written_bytes,
 )
 
 KEYS = 100_000
@@ -53,6 +53,11 @@ NO_SPACE = "grpc-status 8"
 REJOIN_STARTS = 3
 # The loads of `wear` ignore `--seconds`, because a short run would have too few requests.
 WEAR_SECONDS = 10
+# The load of `peak-memory` also ignores `--seconds`. It lasts until raftkv's history is full.
+PEAK_DATA_BYTES = 300_000_000
+PEAK_VALUE_BYTES = 3000
+PEAK_RATE = 1500
+PEAK_SECONDS = 15
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -69,6 +74,7 @@ COSTS = [
     ("written to disk per operation", "written", "bytes"),
     ("peak memory of a member, since its start", "memory", "MB"),
 ]
+SWITCHES = ("context switches of all servers per operation", "switches", "")
 READ_COSTS = [metric for metric in COSTS if metric[1] in ("cpu", "generator", "memory")]
 READS_OF_OBJECTS = [
     ("read of one object", "get-p50", "ms"),
@@ -152,24 +158,15 @@ class Bench:
             values["memory"] = cluster.peak_bytes() / 1e6
             collect(results, cluster.name, values, prefix + name)
 
-    def fdatasync_baseline(self, processes=1):
-        """Returns the median milliseconds of one fdatasync after a write of 512 bytes, in
-        concurrent processes."""
-        directories = [HOME / f"fdatasync-{number}" for number in range(processes)]
-        for directory in directories:
-            directory.mkdir(parents=True, exist_ok=True)
-        commands = [[self.programs["baselines"], "fdatasync", str(directory)] for directory in directories]
-        running = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
-        outputs = [process.communicate()[0] for process in running]
-        if any(process.returncode for process in running):
-            raise Failed("cannot measure fdatasync")
-        return statistics.median(json.loads(output)["p50_us"] for output in outputs) / 1000
+    def fdatasync_floor(self):
+        """Returns {metric: value} for one write of 512 bytes with its fdatasync."""
+        cost = json.loads(run(self.programs["floors"], "fdatasync", HOME))
+        return {"p50": cost["p50_us"] / 1000, "cpu": cost["cpu_us"]}
 
-    def memory_baseline(self, megabytes):
+    def memory_floor(self, megabytes):
         """Returns the nanoseconds of a read at a random address, for dependent and for independent
         reads."""
-        command = [self.programs["baselines"], "memory", str(megabytes)]
-        result = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+        result = json.loads(run(self.programs["floors"], "memory", megabytes))
         return result["dependent"], result["independent"]
 
     def compare(self, clusters, loads, keys=KEYS):
@@ -422,19 +419,64 @@ def build_api_server():
 def lone(bench):
     """Latency of a single client that sends one write at a time."""
     results = bench.compare([bench.start(system, 3) for system in bench.systems], {"writes": (1, [])})
-    metrics = [*LATENCIES[:3], COSTS[0], ("context switches of all servers per operation", "switches", "")]
+    metrics = [*LATENCIES[:3], COSTS[0], SWITCHES]
     return "\nThree members, one client:\n\n" + pages.compare(metrics, results, "writes"), results
 
 
-def baselines(bench):
-    """One node beside an HTTP server that stores nothing, and the latency of fdatasync."""
-    loads = {clients: (clients, []) for clients in (1, 64)}
-    results = bench.compare([bench.start(system, 1) for system in [*bench.systems, Echo]], loads)
-    text = f"\nOne fdatasync takes {pages.number(bench.fdatasync_baseline())} ms alone, and "
-    text += f"{pages.number(bench.fdatasync_baseline(processes=3))} ms in three processes at once.\n"
-    for clients in loads:
-        text += f"\nWrites to one member, clients: {clients}.\n\n" + pages.compare(LATENCIES + COSTS, results, clients)
-    return text, results
+def floors(bench):
+    """Reads and writes beside an HTTP server that does nothing, and a loop of fdatasync."""
+    reading = {f"reads-{clients}": (clients, ["--reads", "100"]) for clients in (1, 64)}
+    writing = {f"writes-{clients}": (clients, []) for clients in (1, 64, 1000)}
+    clusters = [*(bench.start_filled(system) for system in bench.systems), bench.start(EmptyServer)]
+    # Writes cause snapshots in the background, which must not overlap with the reads or the syncs.
+    results = bench.compare(clusters, reading)
+    for system, values in bench.compare(clusters, writing).items():
+        results[system] |= values
+    bench.stop()
+    disk = {}
+    for _ in range(bench.pairs):
+        collect(disk, "fdatasync", bench.fdatasync_floor())
+
+    sync = disk["fdatasync"]
+    text = f"\nA write of 512 bytes with its `fdatasync` takes {pages.spread(sync['p50'])} ms, and "
+    text += f"{pages.spread(sync['cpu'])} µs of CPU time. The clusters have three members, and {KEYS:,} keys with "
+    text += f"values of {VALUE_BYTES} bytes.\n"
+    metrics = [*LATENCIES[:3], LATENCIES[4], COSTS[0], SWITCHES]
+    for load, (clients, flags) in (reading | writing).items():
+        text += f"\n{'Linearizable reads' if flags else 'Writes'}, clients: {clients:,}.\n\n"
+        text += pages.compare(metrics if flags else [*metrics, COSTS[2]], results, load)
+    return text, results | disk
+
+
+def peak_memory(bench):
+    """Peak memory of a member that has been filled with data, under steady overwrites and after reads."""
+    keys = PEAK_DATA_BYTES // PEAK_VALUE_BYTES
+    flags = ["--keys", str(keys), "--value-bytes", str(PEAK_VALUE_BYTES)]
+    results = {}
+    for pair, system in itertools.product(range(bench.long_pairs), bench.grpc_systems):
+        print(f"pair {pair + 1}: {system.name}, peak memory", flush=True)
+        cluster = bench.start(system, 3)
+        bench.generator.fill(cluster, keys, PEAK_VALUE_BYTES)
+        filled = cluster.peak_bytes() / 1e6
+        values = bench.generator.offer(cluster, PEAK_SECONDS, PEAK_RATE, *flags)
+        if values["rate"] < SUSTAINED_SHARE * PEAK_RATE:
+            raise Failed(f"{system.name} takes only {values['rate']:.0f} of {PEAK_RATE} writes per second")
+        written = cluster.peak_bytes() / 1e6
+        # etcd maps its database, so a page counts toward its memory only after it has been read.
+        bench.generator.visit(cluster, keys, "--reads", "100")
+        read = cluster.peak_bytes() / 1e6
+        collect(results, system.name, values | {"filled": filled, "written": written, "read": read})
+        bench.stop()
+    metrics = [
+        ("peak memory of a member, after the fill", "filled", "MB"),
+        ("the same after the overwrites", "written", "MB"),
+        ("the same after each key has been read", "read", "MB"),
+        *LATENCIES[:3],
+        LATENCIES[4],
+    ]
+    text = f"\nThree members, {keys:,} keys with values of {PEAK_VALUE_BYTES:,} bytes, then {PEAK_RATE:,} overwrites "
+    text += f"per second for {PEAK_SECONDS} s; runs of each system: {bench.long_pairs}.\n\n"
+    return text + pages.compare(metrics, results), results
 
 
 def memory(bench):
@@ -753,8 +795,8 @@ def growth(bench):
         ("peak memory of a member", "memory-10000000", "MB"),
     ]
     text = "\nThree members, 64 clients:\n\n" + pages.compare(metrics, results)
-    (small, _), (large, independent) = bench.memory_baseline(10), bench.memory_baseline(2000)
-    text += f"\nBaseline: a read at a random address takes {small:.0f} ns in 10 MB and {large:.0f} ns in 2 GB if its "
+    (small, _), (large, independent) = bench.memory_floor(10), bench.memory_floor(2000)
+    text += f"\nThe floor: a read at a random address takes {small:.0f} ns in 10 MB and {large:.0f} ns in 2 GB if its "
     return text + f"address depends on the read before it. Independent reads take {independent:.0f} ns each in 2 GB.\n", results
 
 
@@ -892,10 +934,13 @@ MAINTENANCE = {
     "rejoin": rejoin,
     "wear": wear,
 }
-PUBLISHED = SPEED | MAINTENANCE
+OVERHEAD = {
+    "floors": floors,
+    "peak-memory": peak_memory,
+}
+PUBLISHED = SPEED | OVERHEAD | MAINTENANCE
 # These only print their results.
 ON_REQUEST = {
-    "baselines": baselines,
     "growth": growth,
     "overload": overload,
     "scripts": scripts,

@@ -1,4 +1,4 @@
-"""Clusters of raftkv and of etcd on loopback, and the echo server. Starts and stops them, finds
+"""Clusters of raftkv and of etcd on loopback, and the empty server. Starts and stops them, finds
 their leader, and reads their costs from the kernel and from their metrics. Their data is in
 target/bench/."""
 
@@ -287,14 +287,14 @@ class CompactingEtcd(Etcd):
             node.command += ["--auto-compaction-retention", "1s"]
 
 
-class Echo(Cluster):
-    """The baseline of a request: an HTTP server that stores nothing. It is always one node."""
+class EmptyServer(Cluster):
+    """The floor of a request: an HTTP server that stores nothing. It is always one node."""
 
-    name, program = "echo", "baselines"
+    name, program = "empty server", "floors"
 
-    def __init__(self, binary, _count=1):
+    def __init__(self, binary):
         port = free_port_block()
-        super().__init__([Node("echo", port, [binary, "echo", f"127.0.0.1:{port}"])])
+        super().__init__([Node("empty-server", port, [binary, "serve", f"127.0.0.1:{port}"])])
 
     def load_flags(self, clients):
         return ["--protocol", "plain", "--connections", str(clients)]

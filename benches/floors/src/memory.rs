@@ -1,4 +1,4 @@
-//! The baseline of a lookup in a large store: a read of a random address that no CPU cache holds.
+//! The floor of a lookup in a large store: a read of a random address that no CPU cache holds.
 
 use std::hint::black_box;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! The baseline of a request: a bare hyper server. It responds to each PUT with 204 and to each GET
+//! The floor of a request: a bare hyper server. It responds to each PUT with 204 and to each GET
 //! with 128 bytes, and stores nothing. It accepts connections as `raftkv-net` does.
 
 use std::convert::Infallible;
