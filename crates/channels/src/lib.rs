@@ -98,6 +98,8 @@ pub enum Request<A> {
     /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },
+    /// Concurrent reads and writes, which wake the node only once. Each has its own outcome.
+    Batch(Vec<Request<A>>),
     /// Changes the membership or the leader. Completes when this node knows the outcome.
     Reconfigure { change: Change, reply: ChangeReply },
     /// Asks for the node's status.
@@ -278,7 +280,8 @@ impl<A> fmt::Debug for Commit<A> {
 /// Creates the channel from the service's clients to the node. Besides writes, it carries reads,
 /// membership changes and status requests.
 ///
-/// While `requests_max` requests wait in it, the clients' handles reject further ones as busy.
+/// While `requests_max` requests wait in it, the clients' handles reject further ones as busy. A
+/// batch counts as one request.
 pub fn propose_channel<A>(requests_max: usize) -> (ProposeSender<A>, ProposeReceiver<A>) {
     mpsc::channel(requests_max)
 }

@@ -21,9 +21,11 @@ use raftkv_cluster::{ClusterId, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::apply::View;
 use crate::backup::Backup;
+use crate::batcher::Batcher;
 use crate::state_machine::StateMachine;
 
 /// How long the first stale reads after a restart wait for a leader.
@@ -35,6 +37,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Handle<S: StateMachine> {
     pub(crate) id: u64,
     pub(crate) propose_channel: ProposeSender<S::Output>,
+    pub(crate) batcher: Arc<Batcher<S::Output>>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) settings: watch::Receiver<SharedSettings>,
     pub(crate) view: View<S>,
@@ -50,6 +53,7 @@ impl<S: StateMachine> Clone for Handle<S> {
         Handle {
             id: self.id,
             propose_channel: self.propose_channel.clone(),
+            batcher: self.batcher.clone(),
             leadership: self.leadership.clone(),
             settings: self.settings.clone(),
             view: self.view.clone(),
@@ -64,7 +68,8 @@ impl<S: StateMachine> Clone for Handle<S> {
 impl<S: StateMachine> Handle<S> {
     /// Replicates a command, and returns its result once this member has applied it.
     ///
-    /// If the caller drops the future, the command may still be applied.
+    /// Concurrent commands are applied in any order. If the caller drops the future, the command
+    /// may still be applied, even after later ones.
     ///
     /// # Errors
     ///
@@ -76,7 +81,7 @@ impl<S: StateMachine> Handle<S> {
             return Err(Failure::Rejected(Rejection::TooLarge));
         }
         let (reply, response) = oneshot::channel();
-        self.send(Request::Write { command, reply }).map_err(Failure::Rejected)?;
+        let _in_flight = self.send_batched(Request::Write { command, reply }).map_err(Failure::Rejected)?;
         // If the member stops first, the write may already be in a log.
         response.await.unwrap_or(Err(Failure::Unknown))
     }
@@ -140,7 +145,7 @@ impl<S: StateMachine> Handle<S> {
     /// request timeout.
     pub async fn barrier(&self) -> Result<(), Rejection> {
         let (reply, response) = oneshot::channel();
-        self.send(Request::Read { reply })?;
+        let _in_flight = self.send_batched(Request::Read { reply })?;
         response.await.unwrap_or(Err(Rejection::Stopping))
     }
 
@@ -300,6 +305,15 @@ impl<S: StateMachine> Handle<S> {
         response.await.map_err(|_| Rejection::Stopping)
     }
 
+    /// Sends a read or a write, which counts as in flight until the token is dropped.
+    fn send_batched(&self, request: Request<S::Output>) -> Result<TaskTrackerToken, Rejection> {
+        let backlog = self.propose_channel.max_capacity() - self.propose_channel.capacity();
+        if let Some(declined) = self.batcher.offer(request, backlog) {
+            self.send(declined)?;
+        }
+        Ok(self.batcher.in_flight.token())
+    }
+
     fn send(&self, request: Request<S::Output>) -> Result<(), Rejection> {
         self.propose_channel.try_send(request).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Rejection::Busy,
@@ -307,3 +321,6 @@ impl<S: StateMachine> Handle<S> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -121,6 +121,7 @@
 
 mod apply;
 mod backup;
+mod batcher;
 mod data_dir;
 mod disk_usage;
 mod handle;

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::apply::Applier;
+use crate::batcher::Batcher;
 use crate::data_dir::Opened;
 use crate::handle::Handle;
 use crate::options::{Options, StartError};
@@ -109,6 +110,7 @@ impl<S: StateMachine> Prepared<S> {
         };
         let node = tokio::spawn(node);
         let applier = tokio::spawn(applier.run(commit_channel));
+        let handle = Handle { batcher: Batcher::spawn(handle.propose_channel.clone()), ..handle };
         Ok(Replica::new(handle, node, applier, replaced, stop))
     }
 }
@@ -157,7 +159,9 @@ pub fn wire<S: StateMachine>(
     let scrubber = Scrubber::new(&wal, identity);
     let handle = Handle {
         id,
-        propose_channel: propose_sender,
+        propose_channel: propose_sender.clone(),
+        // `Prepared::start` replaces this. The simulations have one thread, and need no batches.
+        batcher: Batcher::new(propose_sender),
         leadership: leadership_out,
         settings: replay.watch_settings(),
         view,

@@ -8,6 +8,7 @@ use raftkv_net::Tls;
 use tokio::sync::watch;
 
 use crate::apply::{SharedState, View};
+use crate::batcher::Batcher;
 use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl<'a> Entry<'a> {
@@ -29,6 +30,7 @@ impl<S: StateMachine> Handle<S> {
         let in_flight_bytes_max = raftkv_node::Policy::default().in_flight_bytes_max();
         Handle {
             id: 1,
+            batcher: Batcher::new(propose_channel.clone()),
             propose_channel,
             leadership,
             settings,

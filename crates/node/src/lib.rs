@@ -496,6 +496,11 @@ impl<A: Send + 'static> Node<A> {
                 channel::respond(reply, Err(Rejection::Diverged))
             }
             Request::Read { reply } => self.reads.accept(reply, deadline),
+            Request::Batch(requests) => {
+                for request in requests {
+                    self.on_request(request);
+                }
+            }
             // Allowed on a full disk, because it may add members with free space.
             Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
                 Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
