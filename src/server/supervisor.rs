@@ -30,9 +30,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a drop waits for the supervisor, which may itself hang on a temporary directory.
 const DROP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most I/O events that a thread takes from one poll of the kernel. With hundreds, committed
-/// writes wait behind new requests, and their connections leave the CPU cache.
-const READY_SOCKETS_MAX: usize = 32;
+/// The most I/O events that a thread takes from one poll of the kernel. Their requests reach the
+/// node as one batch. With hundreds, committed writes wait behind new requests, and their
+/// connections leave the CPU cache.
+const READY_SOCKETS_MAX: usize = 56;
 
 /// The handle to a supervisor thread. Dropping it aborts the member, and waits for the thread.
 pub struct Supervisor {
