@@ -10,58 +10,20 @@
 
 use std::future::poll_fn;
 use std::iter;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use raftkv_channels::{Failure, ProposeReceiver, ProposeSender, Rejection, Request, respond};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio_util::task::TaskTracker;
 
 /// The capacity of the batcher's queue. While it is full, requests go directly to the node.
-const REQUESTS_MAX: usize = 256;
+const REQUESTS_MAX: usize = 1024;
 
-/// While this many items wait in the propose channel, requests are not batched. The node has been
-/// woken already, and more batches would multiply the number of requests that the channel holds.
-const BACKLOG_MAX: usize = 4;
-
-/// Decides which requests are batched. All handles of a member share it.
-#[derive(Debug)]
-pub struct Batcher<A> {
-    queue: ProposeSender<A>,
-    /// Counts the reads and writes that wait for their replies.
-    pub in_flight: TaskTracker,
-    /// Whether the previous request found no other in flight.
-    was_alone: AtomicBool,
-}
-
-impl<A: Send + 'static> Batcher<A> {
-    /// Starts the batcher's task on the current runtime.
-    pub fn spawn(propose_channel: ProposeSender<A>) -> Arc<Self> {
-        let (queue, requests) = mpsc::channel(REQUESTS_MAX);
-        tokio::spawn(send_batches(requests, propose_channel));
-        Batcher::new(queue)
-    }
-
-    /// Returns a batcher without a task, which sends each request into `queue`.
-    pub fn new(queue: ProposeSender<A>) -> Arc<Self> {
-        Arc::new(Batcher { queue, in_flight: TaskTracker::new(), was_alone: AtomicBool::new(true) })
-    }
-
-    /// Adds a request to the next batch, or returns it if it should go directly to the node.
-    /// `backlog` is the length of the propose channel.
-    ///
-    /// A single client's requests are always alone, so it pays nothing for batching. One such
-    /// request is not enough to tell, because it may be the first of a burst.
-    pub fn offer(&self, request: Request<A>, backlog: usize) -> Option<Request<A>> {
-        let is_alone = self.in_flight.is_empty();
-        let was_alone = self.was_alone.swap(is_alone, Ordering::Relaxed);
-        if (is_alone && was_alone) || backlog >= BACKLOG_MAX {
-            return Some(request);
-        }
-        self.queue.try_send(request).err().map(TrySendError::into_inner)
-    }
+/// Starts a batcher on the current runtime, and returns its queue.
+pub fn spawn<A: Send + 'static>(propose_channel: ProposeSender<A>) -> ProposeSender<A> {
+    let (queue, requests) = mpsc::channel(REQUESTS_MAX);
+    tokio::spawn(send_batches(requests, propose_channel));
+    queue
 }
 
 async fn send_batches<A>(mut requests: ProposeReceiver<A>, propose_channel: ProposeSender<A>) {

@@ -21,15 +21,18 @@ use raftkv_cluster::{ClusterId, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use tokio_util::task::task_tracker::TaskTrackerToken;
+use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 use crate::apply::View;
 use crate::backup::Backup;
-use crate::batcher::Batcher;
 use crate::state_machine::StateMachine;
 
 /// How long the first stale reads after a restart wait for a leader.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// While this many items wait in the propose channel, requests are not batched. The node has been
+/// woken already, and more batches would multiply the number of requests that the channel holds.
+const BATCHED_BACKLOG_MAX: usize = 4;
 
 /// A client of a running member, from [`Replica::handle`](crate::Replica::handle). Clones are
 /// cheap.
@@ -37,7 +40,10 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Handle<S: StateMachine> {
     pub(crate) id: u64,
     pub(crate) propose_channel: ProposeSender<S::Output>,
-    pub(crate) batcher: Arc<Batcher<S::Output>>,
+    /// The way to the node for concurrent reads and writes. See `batcher.rs`.
+    pub(crate) batcher: ProposeSender<S::Output>,
+    /// Counts the reads and writes of all handles that wait for their replies.
+    pub(crate) in_flight: TaskTracker,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) settings: watch::Receiver<SharedSettings>,
     pub(crate) view: View<S>,
@@ -54,6 +60,7 @@ impl<S: StateMachine> Clone for Handle<S> {
             id: self.id,
             propose_channel: self.propose_channel.clone(),
             batcher: self.batcher.clone(),
+            in_flight: self.in_flight.clone(),
             leadership: self.leadership.clone(),
             settings: self.settings.clone(),
             view: self.view.clone(),
@@ -306,12 +313,16 @@ impl<S: StateMachine> Handle<S> {
     }
 
     /// Sends a read or a write, which counts as in flight until the token is dropped.
+    ///
+    /// A request that is alone skips the batcher, so a single client pays nothing for it.
     fn send_batched(&self, request: Request<S::Output>) -> Result<TaskTrackerToken, Rejection> {
         let backlog = self.propose_channel.max_capacity() - self.propose_channel.capacity();
-        if let Some(declined) = self.batcher.offer(request, backlog) {
-            self.send(declined)?;
+        if self.in_flight.is_empty() || backlog >= BATCHED_BACKLOG_MAX {
+            self.send(request)?;
+        } else if let Err(full_or_closed) = self.batcher.try_send(request) {
+            self.send(full_or_closed.into_inner())?;
         }
-        Ok(self.batcher.in_flight.token())
+        Ok(self.in_flight.token())
     }
 
     fn send(&self, request: Request<S::Output>) -> Result<(), Rejection> {

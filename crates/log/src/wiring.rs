@@ -17,10 +17,11 @@ use raftkv_wal::writer::Writer;
 use raftkv_wal::{Scrubber, Wal, writer};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use crate::apply::Applier;
-use crate::batcher::Batcher;
+use crate::batcher;
 use crate::data_dir::Opened;
 use crate::handle::Handle;
 use crate::options::{Options, StartError};
@@ -110,7 +111,7 @@ impl<S: StateMachine> Prepared<S> {
         };
         let node = tokio::spawn(node);
         let applier = tokio::spawn(applier.run(commit_channel));
-        let handle = Handle { batcher: Batcher::spawn(handle.propose_channel.clone()), ..handle };
+        let handle = Handle { batcher: batcher::spawn(handle.propose_channel.clone()), ..handle };
         Ok(Replica::new(handle, node, applier, replaced, stop))
     }
 }
@@ -160,8 +161,9 @@ pub fn wire<S: StateMachine>(
     let handle = Handle {
         id,
         propose_channel: propose_sender.clone(),
-        // `Prepared::start` replaces this. The simulations have one thread, and need no batches.
-        batcher: Batcher::new(propose_sender),
+        // The simulations have only one thread, so they need no batcher.
+        batcher: propose_sender,
+        in_flight: TaskTracker::new(),
         leadership: leadership_out,
         settings: replay.watch_settings(),
         view,

@@ -6,9 +6,9 @@ use raftkv_channels::{Leadership, ProposeSender, Writes};
 use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
 use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
 
 use crate::apply::{SharedState, View};
-use crate::batcher::Batcher;
 use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl<'a> Entry<'a> {
@@ -30,8 +30,9 @@ impl<S: StateMachine> Handle<S> {
         let in_flight_bytes_max = raftkv_node::Policy::default().in_flight_bytes_max();
         Handle {
             id: 1,
-            batcher: Batcher::new(propose_channel.clone()),
+            batcher: propose_channel.clone(),
             propose_channel,
+            in_flight: TaskTracker::new(),
             leadership,
             settings,
             view,

@@ -236,7 +236,7 @@ impl Node {
                 let id = change.member();
                 channel::respond(reply, if id % 2 == 1 { Ok(id) } else { Err(Conflict::LastVoter(id).into()) });
             }
-            (Request::Batch(_), _) => unreachable!("this handle makes no batches"),
+            (Request::Batch(_), _) => unreachable!("the handle has no batcher"),
             (Request::Describe { reply }, _) => drop(reply.send(Default::default())),
             (Request::Lags { reply }, _) => {
                 channel::respond(

@@ -9,8 +9,8 @@ use raftkv_cluster::LogPosition;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::Error;
 use crate::apply::Applier;
+use crate::{Error, batcher};
 
 const CHANNEL_CAPACITY: usize = 1024;
 
@@ -43,7 +43,7 @@ fn connect() -> (Handle<Empty>, ProposeReceiver<()>) {
     let (sender, node) = propose_channel(CHANNEL_CAPACITY);
     let (_, leadership) = watch::channel(Leadership::default());
     let handle = Handle::new(sender.clone(), leadership, Applier::new(Empty).view(), Vec::new());
-    (Handle { batcher: Batcher::spawn(sender), ..handle }, node)
+    (Handle { batcher: batcher::spawn(sender), ..handle }, node)
 }
 
 fn start_reads(handle: &Handle<Empty>, count: usize) -> JoinSet<Result<(), Rejection>> {
@@ -83,11 +83,10 @@ async fn single_client_skips_the_batcher() {
 async fn runnable_requests_share_one_batch() {
     let on_worker = tokio::spawn(async {
         let (handle, mut node) = connect();
-        let earlier = start_reads(&handle, 2);
-        for _ in 0..2 {
-            receive(&mut node).await.into_iter().for_each(confirm);
-        }
-        earlier.join_all().await;
+        let _first = start_reads(&handle, 1);
+        let _unanswered = receive(&mut node).await;
+        // The batcher's task starts, and waits for requests.
+        tokio::task::yield_now().await;
 
         let _reads = start_reads(&handle, 32);
         receive(&mut node).await.len()
@@ -98,13 +97,13 @@ async fn runnable_requests_share_one_batch() {
 #[tokio::test(start_paused = true)]
 async fn burst_larger_than_a_batch_is_not_rejected() {
     let (handle, mut node) = connect();
-    let reads = start_reads(&handle, 1000);
+    let reads = start_reads(&handle, 1500);
     let mut requests = Vec::new();
-    while requests.len() < 1000 {
+    while requests.len() < 1500 {
         requests.extend(receive(&mut node).await);
     }
     requests.into_iter().for_each(confirm);
-    assert_eq!(reads.join_all().await, [Ok(()); 1000]);
+    assert_eq!(reads.join_all().await, [Ok(()); 1500]);
 }
 
 #[tokio::test(start_paused = true)]
