@@ -37,9 +37,17 @@ impl Http2 {
     }
 }
 
+/// Reads a body. The timeout applies to each frame, because a debug build takes seconds of CPU time
+/// to encode a long one.
 async fn text(response: Response<Incoming>) -> String {
-    let body = timeout(TIMEOUT, response.into_body().collect()).await.unwrap().unwrap();
-    String::from_utf8(body.to_bytes().to_vec()).unwrap()
+    let mut body = response.into_body();
+    let mut bytes = Vec::new();
+    while let Some(frame) = timeout(TIMEOUT, body.frame()).await.expect("the body has stalled") {
+        if let Some(data) = frame.unwrap().data_ref() {
+            bytes.extend_from_slice(data);
+        }
+    }
+    String::from_utf8(bytes).unwrap()
 }
 
 /// Waits until the server has closed all connections.
