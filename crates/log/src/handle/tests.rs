@@ -137,5 +137,6 @@ async fn batch_that_does_not_fit_is_rejected_as_busy() {
     assert!(batched.as_mut().poll(&mut context).is_pending());
 
     let _all_room = handle.propose_channel.try_reserve_many(CHANNEL_CAPACITY - 1).unwrap();
-    assert_eq!(batched.await, Err(Failure::Rejected(Rejection::Busy)));
+    let outcome = timeout(Duration::from_secs(1), batched).await;
+    assert_eq!(outcome, Ok(Err(Failure::Rejected(Rejection::Busy))));
 }
