@@ -204,6 +204,22 @@ async fn condition_on_users_and_roles_is_rejected() {
 }
 
 #[tokio::test]
+async fn lock_retry_with_a_key_reports_the_present_state() {
+    let server = Server::start().await;
+    prepare(&server).await;
+    let send = |(method, target)| server.ask(with_headers(method, target, "idempotency-key: 1\r\n", ""));
+    let [acquire, _, release] = LOCK_REQUESTS;
+
+    let (first, retry) = (send(acquire).await, send(acquire).await);
+    assert_eq!((first.status, retry.status), (200, 200));
+    assert_eq!(first.text(), retry.text(), "the fencing token stays the same");
+    assert_eq!((send(release).await.status, send(release).await.status), (204, 204));
+
+    assert_eq!(server.ask(with_headers("DELETE", "/v1/leases/7", "", "")).await.status, 204);
+    assert_eq!(send(acquire).await.status, 404, "the lease has ended");
+}
+
+#[tokio::test]
 async fn condition_on_a_lock_is_rejected() {
     let server = Server::start().await;
     prepare(&server).await;

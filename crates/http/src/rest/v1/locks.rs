@@ -23,8 +23,11 @@ struct Holder<'a> {
     token: u64,
 }
 
-pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     let name = target::decode_key(path)?;
+    // The lease already makes a retry safe, so the key is accepted but not used. A stored response
+    // could tell a client that it holds a lock that it has lost since.
+    request.headers.idempotency_key()?;
     match *request.method {
         Method::GET => holder(request, &name).await,
         Method::POST => acquire(request, &name).await,
