@@ -13,8 +13,7 @@ use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
 
-/// The limits of the cache. A *part* is the encoded result of one read by a watcher. The newest
-/// part stays even if it exceeds the size limit.
+/// The limits of the cache. The newest part stays even if it exceeds the size limit.
 const CACHE_BYTES_MAX: usize = 2 << 20;
 const CACHE_PARTS_MAX: usize = 64;
 
@@ -53,7 +52,8 @@ struct Recent {
 #[derive(Debug)]
 struct Part {
     keys: KeyRange<'static>,
-    format: Format,
+    /// Whether the events include the previous versions.
+    prev: bool,
     /// The positions of a watcher before and after these events.
     from: WatchPosition,
     next: WatchPosition,
@@ -70,53 +70,68 @@ impl SharedEvents {
         account: &Account,
     ) -> Result<Option<Encoded>, store::Error> {
         watcher.wait_for_turn().await;
+        match format {
+            Format::Stream { prev } => self.next_for_stream(watcher, prev, cluster_id, account).await,
+            Format::LongPoll { prev } => next_for_poll(watcher, prev, cluster_id, account).await,
+        }
+    }
+
+    async fn next_for_stream(
+        &self,
+        watcher: &mut Watcher,
+        prev: bool,
+        cluster_id: ClusterId,
+        account: &Account,
+    ) -> Result<Option<Encoded>, store::Error> {
         let from = watcher.position();
-        // Only streams use the cache. A long poll reads on to the end of its revision.
-        let is_stream = matches!(format, Format::Stream { .. });
-        if is_stream {
-            let recent = self.0.lock();
-            if let Some(part) = recent.find(watcher.keys(), format, from)
-                && account.has_space(part.events.text.len())
-            {
-                // Another watcher has read these events already, so this one skips past them.
-                watcher.follow(part.next, part.events.text.len())?;
-                return Ok(Some(part.events.clone()));
-            }
+        if let Some(part) = self.0.lock().find(watcher.keys(), prev, from)
+            && account.has_space(part.events.text.len())
+        {
+            // Another watcher has read these events already, so this one skips past them.
+            watcher.follow(part.next, part.events.text.len())?;
+            return Ok(Some(part.events.clone()));
         }
 
-        let Events { mut events, mut continues, .. } = watcher.read()?;
+        let events = watcher.read()?.events;
         if events.is_empty() {
             return Ok(None);
         }
-        let (Format::Stream { prev } | Format::LongPoll { prev }) = format;
-        let mut bytes = size_bytes(&events, prev);
-        // A client may start its next long poll at the next revision, so the last revision must be
-        // complete.
-        while continues && !is_stream && bytes < POLL_BYTES_MAX {
-            watcher.wait_for_turn().await;
-            let last_revision = events[events.len() - 1].revision;
-            let rest = watcher.read_until(last_revision)?;
-            bytes += size_bytes(&rest.events, prev);
-            events.extend(rest.events);
-            continues = rest.continues && watcher.position().revision == last_revision;
-        }
-
         // So far, the events share their large values with the store. Encoding copies them.
         let mut charge = account.charge(0);
-        charge.grow(bytes).await?;
+        charge.grow(size_bytes(&events, prev)).await?;
         let revision = watcher.seen();
-        let text = match format {
-            Format::Stream { prev } => encode_stream(&events, cluster_id, prev),
-            Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
-        };
-        let events = Encoded { text: text.into(), revision };
-        if is_stream {
-            let keys = watcher.keys().clone();
-            let next = watcher.position();
-            self.0.lock().keep(Part { keys, format, from, next, events: events.clone() });
-        }
-        Ok(Some(events))
+        let encoded = Encoded { text: encode_stream(&events, cluster_id, prev).into(), revision };
+
+        let part = Part { keys: watcher.keys().clone(), prev, from, next: watcher.position(), events: encoded.clone() };
+        self.0.lock().keep(part);
+        Ok(Some(encoded))
     }
+}
+
+/// Reads on to the end of the last revision, because the client may start its next poll at the
+/// revision after it. Such a result is not shared.
+async fn next_for_poll(
+    watcher: &mut Watcher,
+    prev: bool,
+    cluster_id: ClusterId,
+    account: &Account,
+) -> Result<Option<Encoded>, store::Error> {
+    let Events { mut events, mut continues, .. } = watcher.read()?;
+    let Some(last_revision) = events.last().map(|event| event.revision) else { return Ok(None) };
+    let mut bytes = size_bytes(&events, prev);
+    while continues && bytes < POLL_BYTES_MAX {
+        watcher.wait_for_turn().await;
+        let rest = watcher.read_until(last_revision)?;
+        bytes += size_bytes(&rest.events, prev);
+        events.extend(rest.events);
+        continues = rest.continues && watcher.position().revision == last_revision;
+    }
+
+    let mut charge = account.charge(0);
+    charge.grow(bytes).await?;
+    let revision = watcher.seen();
+    let text = encode_poll(&events, revision, watcher.position(), cluster_id, prev);
+    Ok(Some(Encoded { text: text.into(), revision }))
 }
 
 /// Returns the size of events. Their previous values count only with `prev`.
@@ -133,8 +148,8 @@ fn size_bytes(events: &[Event], prev: bool) -> usize {
 
 impl Recent {
     /// Returns the part that a watcher of these keys needs next.
-    fn find(&self, keys: &KeyRange<'static>, format: Format, from: WatchPosition) -> Option<&Part> {
-        self.parts.iter().find(|part| part.from == from && part.format == format && part.keys == *keys)
+    fn find(&self, keys: &KeyRange<'static>, prev: bool, from: WatchPosition) -> Option<&Part> {
+        self.parts.iter().find(|part| part.from == from && part.prev == prev && part.keys == *keys)
     }
 
     /// Adds a part, and drops the oldest parts that exceed the limits.
@@ -287,8 +302,7 @@ mod tests {
         let part = |bytes: usize| {
             let events = Encoded { text: vec![b'x'; bytes].into(), revision: 1 };
             let keys = KeyRange::ALL;
-            let format = Format::Stream { prev: false };
-            Part { keys, format, from: WatchPosition::start_of(1), next: WatchPosition::start_of(2), events }
+            Part { keys, prev: false, from: WatchPosition::start_of(1), next: WatchPosition::start_of(2), events }
         };
         for (bytes, kept) in [(CACHE_BYTES_MAX / 2, 1), (CACHE_BYTES_MAX / 2, 2), (1, 2), (2 * CACHE_BYTES_MAX, 1)] {
             recent.keep(part(bytes));
