@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::segment::Segment;
+use super::file_run::FileRun;
 use crate::{Damage, Kind, Listing, Name, RestorePoint, explain_flat_target};
 
 /// The replicated [`Record`](crate::Record) is in the log and in every snapshot, so it has at most
@@ -122,9 +122,9 @@ pub struct DamagedFiles {
 
 impl DamagedFiles {
     /// Describes an element of [`Listing::damaged`].
-    pub fn of(segment: &Segment) -> Self {
-        let damage = segment.last.damage().expect("the segment is damaged");
-        DamagedFiles { name: segment.first.to_string(), damage, files: segment.files }
+    pub fn of(run: &FileRun) -> Self {
+        let damage = run.last.damage().expect("the run is damaged");
+        DamagedFiles { name: run.first.to_string(), damage, files: run.files }
     }
 }
 
@@ -151,10 +151,10 @@ impl Coverage {
         let backups = listing.retained_backups(oldest);
         let mut coverage = Coverage { spans: find_spans(listing, &backups), ..Coverage::default() };
         coverage.add_gaps(listing, &backups, oldest);
-        for segment in &listing.damaged {
+        for run in &listing.damaged {
             // Manual backups never expire.
-            if segment.first.kind == Kind::Manual || segment.first.is_retained(oldest) {
-                coverage.damaged.push(DamagedFiles::of(segment));
+            if run.first.kind == Kind::Manual || run.first.is_retained(oldest) {
+                coverage.damaged.push(DamagedFiles::of(run));
             }
         }
         coverage
@@ -164,9 +164,9 @@ impl Coverage {
     fn add_gaps(&mut self, listing: &Listing, backups: &[Name], oldest: Option<Name>) {
         // Each of these files proves that its moment should be restorable.
         let mut expected = Vec::from_iter(oldest);
-        for segment in listing.unusable() {
-            if segment.first.kind != Kind::Manual && segment.first.is_retained(oldest) {
-                expected.push(segment.first);
+        for run in listing.unusable() {
+            if run.first.kind != Kind::Manual && run.first.is_retained(oldest) {
+                expected.push(run.first);
             }
         }
 
@@ -182,7 +182,7 @@ impl Coverage {
         for pair in self.spans.windows(2) {
             self.gaps.push(gap_between(listing, Some(pair[0].to), Some(pair[1].from)));
         }
-        if listing.next_unusable(*last).is_some_and(|segment| segment.first.kind != Kind::Manual) {
+        if listing.next_unusable(*last).is_some_and(|run| run.first.kind != Kind::Manual) {
             self.open_gap(listing);
         }
     }
@@ -219,12 +219,12 @@ fn find_spans(listing: &Listing, backups: &[Name]) -> Vec<Span> {
 /// one.
 fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
     let point_of = |name: Name| Some(RestorePoint::end_of(name));
-    let next = listing.damaged.partition_point(|segment| point_of(segment.first) <= after);
-    if let Some(segment) = listing.damaged.get(next)
-        && let Some(damage) = segment.last.damage()
-        && (until.is_none() || point_of(segment.first) <= until)
+    let next = listing.damaged.partition_point(|run| point_of(run.first) <= after);
+    if let Some(run) = listing.damaged.get(next)
+        && let Some(damage) = run.last.damage()
+        && (until.is_none() || point_of(run.first) <= until)
     {
-        return Gap { after, until, reason: format!("{} {damage}", segment.first) };
+        return Gap { after, until, reason: format!("{} {damage}", run.first) };
     }
     let reason = if listing.is_flat() { explain_flat_target() } else { FILES_MISSING.to_owned() };
     Gap { after, until, reason }

@@ -16,17 +16,17 @@
 //! 30, and the cluster returns to 11. Its next backup is then named with index 30, and the archive
 //! files 12 and 13 sort after that backup.
 //!
-//! Consecutive archive files are summarized as one [`Segment`]. A file whose predecessor is missing
+//! Consecutive archive files are summarized as one [`FileRun`]. A file whose predecessor is missing
 //! is an *orphan*.
 //!
-//! `scan` lists the files hour by hour, and `segment` summarizes the archive files. `coverage`
+//! `scan` lists the files hour by hour, and `file_run` summarizes the archive files. `coverage`
 //! computes the spans between two `restore_point`s, and the gaps. `timeline` tells two writers
 //! apart.
 
 pub mod coverage;
+pub mod file_run;
 pub mod restore_point;
 pub mod scan;
-pub mod segment;
 pub mod timeline;
 
 use std::cmp::Ordering;
@@ -35,7 +35,7 @@ use std::{fmt, iter};
 
 use raftkv_store::moment::{Moment, Time};
 
-use self::segment::Segment;
+use self::file_run::FileRun;
 use super::RestorePoint;
 use crate::files::file::{Condition, ListedFile};
 use crate::files::name::{Hash, Kind, Name};
@@ -46,13 +46,13 @@ pub struct Listing {
     /// The usable backups, from old to new.
     pub backups: Vec<ListedFile>,
     /// The usable archive files, by log index.
-    pub archives: Vec<Segment>,
+    pub archives: Vec<FileRun>,
     /// Damaged backups and archive files, by revision. They are not part of the chain.
-    pub damaged: Vec<Segment>,
+    pub damaged: Vec<FileRun>,
     /// Files that are being written, or were abandoned before they were verified.
-    pub unfinished: Vec<Segment>,
+    pub unfinished: Vec<FileRun>,
     /// Files of which only a marker exists. They prove no loss.
-    pub absent: Vec<Segment>,
+    pub absent: Vec<FileRun>,
     /// For each hash, the branch from there that ends last.
     successors: BTreeMap<Hash, Branch>,
     /// By hash: when the last backup with that hash was taken.
@@ -63,7 +63,7 @@ pub struct Listing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Branch {
     end: End,
-    /// The position of its first segment in [`Listing::archives`].
+    /// The position of its first run in [`Listing::archives`].
     start: usize,
 }
 
@@ -88,35 +88,35 @@ impl fmt::Display for End {
 }
 
 impl Listing {
-    pub(super) fn new(mut segments: Vec<Segment>) -> Self {
+    pub(super) fn new(mut runs: Vec<FileRun>) -> Self {
         let mut listing = Listing::default();
-        segments.sort_unstable_by_key(|segment| (segment.last.name.index, segment.last.name.time));
-        for segment in &segments {
-            match segment.last.condition {
-                Condition::Usable if segment.first.is_archive() => {}
-                Condition::Usable => listing.backups.push(segment.last),
-                Condition::Unfinished => listing.unfinished.push(*segment),
-                Condition::Absent => listing.absent.push(*segment),
-                Condition::Damaged(_) => listing.damaged.push(*segment),
+        runs.sort_unstable_by_key(|run| (run.last.name.index, run.last.name.time));
+        for run in &runs {
+            match run.last.condition {
+                Condition::Usable if run.first.is_archive() => {}
+                Condition::Usable => listing.backups.push(run.last),
+                Condition::Unfinished => listing.unfinished.push(*run),
+                Condition::Absent => listing.absent.push(*run),
+                Condition::Damaged(_) => listing.damaged.push(*run),
             }
         }
-        segments.retain(|segment| segment.last.condition == Condition::Usable && segment.first.is_archive());
-        listing.archives = segments;
-        listing.damaged.sort_by_key(|segment| RestorePoint::end_of(segment.first));
+        runs.retain(|run| run.last.condition == Condition::Usable && run.first.is_archive());
+        listing.archives = runs;
+        listing.damaged.sort_by_key(|run| RestorePoint::end_of(run.first));
 
         listing.taken = listing.backups.iter().filter_map(|file| Some((file.name.hash()?, file.name.time))).collect();
         // From new to old, because the end of a branch depends on the later files.
-        for (position, segment) in listing.archives.iter().enumerate().rev() {
-            let branch = Branch { end: listing.end(&segment.last.name), start: position };
-            let last = listing.successors.entry(segment.previous().expect("it is an archive file")).or_insert(branch);
+        for (position, run) in listing.archives.iter().enumerate().rev() {
+            let branch = Branch { end: listing.end(&run.last.name), start: position };
+            let last = listing.successors.entry(run.previous().expect("it is an archive file")).or_insert(branch);
             *last = branch.max(*last);
         }
         listing
     }
 
-    /// Returns the backups and the last file of each segment, whether usable or damaged.
+    /// Returns the backups and the last file of each run, whether usable or damaged.
     pub(super) fn names(&self) -> impl Iterator<Item = Name> {
-        self.backup_names().chain(self.archives.iter().chain(&self.damaged).map(|segment| segment.last.name))
+        self.backup_names().chain(self.archives.iter().chain(&self.damaged).map(|run| run.last.name))
     }
 
     /// Returns the usable backups, from old to new.
@@ -141,15 +141,15 @@ impl Listing {
 
     /// Returns the number of usable files that only their private key can verify.
     pub(super) fn unverifiable_files(&self) -> u64 {
-        let segments = self.backups.iter().copied().map(Segment::of).chain(self.archives.iter().copied());
-        segments.filter(|segment| segment.last.needs_key_to_verify()).map(|segment| segment.files).sum()
+        let runs = self.backups.iter().copied().map(FileRun::of).chain(self.archives.iter().copied());
+        runs.filter(|run| run.last.needs_key_to_verify()).map(|run| run.files).sum()
     }
 
     /// Returns an archive file that has a later time than the newest state, and does not lead to
     /// it.
     pub(super) fn later_branch(&self) -> Option<Name> {
         let end = self.end(&self.base(None)?);
-        let ends = self.archives.iter().map(|segment| segment.last.name);
+        let ends = self.archives.iter().map(|run| run.last.name);
         ends.filter(|name| name.time > end.time && self.end(name) != end).max_by_key(|name| name.time)
     }
 
@@ -173,10 +173,10 @@ impl Listing {
     }
 
     /// Returns the archive files that follow a file, on the branch that ends last.
-    pub(super) fn chain(&self, file: &Name) -> impl Iterator<Item = Segment> {
+    pub(super) fn chain(&self, file: &Name) -> impl Iterator<Item = FileRun> {
         let successor = |hash: Option<Hash>| self.successors.get(&hash?).map(|branch| self.archives[branch.start]);
         // The limit stops a cycle, which renamed files could form.
-        iter::successors(successor(file.hash()), move |segment| successor(segment.hash())).take(self.archives.len())
+        iter::successors(successor(file.hash()), move |run| successor(run.hash())).take(self.archives.len())
     }
 
     /// Whether one of the backups, or one of their successors on any branch, ends at `hash`.
@@ -186,55 +186,55 @@ impl Listing {
 
     /// Returns the hashes to which archive files lead from these backups.
     pub(super) fn archived_hashes(&self, backups: &[Name]) -> BTreeSet<Option<Hash>> {
-        self.reachable(backups).map(Segment::hash).collect()
+        self.reachable(backups).map(FileRun::hash).collect()
     }
 
     /// Returns the archive files that these backups lead to, on all branches.
-    pub(super) fn reachable(&self, backups: &[Name]) -> impl Iterator<Item = &Segment> + use<'_> {
+    pub(super) fn reachable(&self, backups: &[Name]) -> impl Iterator<Item = &FileRun> + use<'_> {
         let mut hashes = BTreeSet::from_iter(backups.iter().map(Name::hash));
-        self.archives.iter().filter(move |segment| {
-            let is_reachable = hashes.contains(&segment.previous());
+        self.archives.iter().filter(move |run| {
+            let is_reachable = hashes.contains(&run.previous());
             if is_reachable {
-                hashes.insert(segment.hash());
+                hashes.insert(run.hash());
             }
             is_reachable
         })
     }
 
-    /// Returns the nearest backup before a segment, and the segments from there through `last`.
-    pub(super) fn chain_to(&self, last: Segment) -> Option<(Name, Vec<Segment>)> {
+    /// Returns the nearest backup before a run, and the runs from there through `last`.
+    pub(super) fn chain_to(&self, last: FileRun) -> Option<(Name, Vec<FileRun>)> {
         let backups = Vec::from_iter(self.scheduled_backups());
         let bases = BTreeMap::from_iter(backups.iter().map(|backup| (backup.hash(), *backup)));
         let mut by_hash = BTreeMap::new();
-        for segment in self.reachable(&backups) {
-            by_hash.entry(segment.hash()).or_insert(segment);
+        for run in self.reachable(&backups) {
+            by_hash.entry(run.hash()).or_insert(run);
         }
-        let mut segments = vec![last];
+        let mut runs = vec![last];
         loop {
-            let previous = segments.last()?.previous();
+            let previous = runs.last()?.previous();
             if let Some(base) = bases.get(&previous) {
-                segments.reverse();
-                return Some((*base, segments));
+                runs.reverse();
+                return Some((*base, runs));
             }
-            segments.push(*by_hash.remove(&previous)?);
+            runs.push(*by_hash.remove(&previous)?);
         }
     }
 
-    /// Returns the archive files from old to new. A rollback repeats log indexes, so each segment
+    /// Returns the archive files from old to new. A rollback repeats log indexes, so each run
     /// also ranks above its predecessor, and thus above the backup that starts its chain.
-    pub(super) fn archives_in_order(&self) -> Vec<Segment> {
+    pub(super) fn archives_in_order(&self) -> Vec<FileRun> {
         let mut ranks = BTreeMap::<Option<Hash>, u64>::new();
         for backup in self.scheduled_backups() {
             ranks.entry(backup.hash()).or_insert(backup.index);
         }
-        for segment in &self.archives {
-            let rank_min = ranks.get(&segment.previous()).map_or(0, |rank| rank.saturating_add(segment.files));
-            let rank = ranks.entry(segment.hash()).or_insert(segment.last.name.index);
+        for run in &self.archives {
+            let rank_min = ranks.get(&run.previous()).map_or(0, |rank| rank.saturating_add(run.files));
+            let rank = ranks.entry(run.hash()).or_insert(run.last.name.index);
             *rank = rank_min.max(*rank);
         }
-        let mut segments = self.archives.clone();
-        segments.sort_by_key(|segment| ranks[&segment.hash()]);
-        segments
+        let mut runs = self.archives.clone();
+        runs.sort_by_key(|run| ranks[&run.hash()]);
+        runs
     }
 
     /// Whether a copy of this cluster, or this cluster before a rollback, has written changes that
@@ -244,8 +244,8 @@ impl Listing {
     /// The cluster itself may have uploaded one file after `journal_start`. But it advances the
     /// journal before it uploads the next. So a second file proves that another history wrote it.
     pub(super) fn is_ahead_of(&self, journal_start: Hash, revision: u64, backup_index: u64) -> bool {
-        let mut unreleased = self.archives.iter().filter(|segment| segment.previous() == Some(journal_start));
-        let is_continued = |segment: &Segment| self.chain(&segment.last.name).next().is_some() || segment.files > 1;
+        let mut unreleased = self.archives.iter().filter(|run| run.previous() == Some(journal_start));
+        let is_continued = |run: &FileRun| self.chain(&run.last.name).next().is_some() || run.files > 1;
         if unreleased.any(is_continued) {
             return true;
         }
@@ -307,21 +307,21 @@ impl Listing {
     }
 
     /// Returns the archive files whose predecessor is missing.
-    pub fn orphans(&self) -> impl Iterator<Item = &Segment> {
+    pub fn orphans(&self) -> impl Iterator<Item = &FileRun> {
         let hashes = BTreeSet::from_iter(self.names().map(|name| name.hash()));
-        self.archives.iter().filter(move |segment| !hashes.contains(&segment.previous()))
+        self.archives.iter().filter(move |run| !hashes.contains(&run.previous()))
     }
 
     /// Returns the files at which the chain is broken: the damaged ones, and the orphans.
-    pub(super) fn unusable(&self) -> impl Iterator<Item = &Segment> {
+    pub(super) fn unusable(&self) -> impl Iterator<Item = &FileRun> {
         self.damaged.iter().chain(self.orphans())
     }
 
     /// Returns the first unusable file after the chain of `base`, unless a scheduled backup lies
     /// between them.
-    pub(super) fn next_unusable(&self, base: Name) -> Option<&Segment> {
+    pub(super) fn next_unusable(&self, base: Name) -> Option<&FileRun> {
         let end = self.end(&base);
-        let end_hash = self.chain(&base).last().map_or(base.hash(), |segment| segment.hash());
+        let end_hash = self.chain(&base).last().map_or(base.hash(), |run| run.hash());
         // Whether a file comes after the end of the chain.
         let is_later = |name: &Name| {
             // If `base` was taken after a rollback, the abandoned files can have higher revisions.
@@ -334,8 +334,8 @@ impl Listing {
             continues || (is_newer && !is_abandoned && !has_same_state)
         };
 
-        let later = self.unusable().filter(|segment| is_later(&segment.last.name) || is_later(&segment.first));
-        let next = later.min_by_key(|segment| segment.first.index)?;
+        let later = self.unusable().filter(|run| is_later(&run.last.name) || is_later(&run.first));
+        let next = later.min_by_key(|run| run.first.index)?;
         let next_backup = self.scheduled_backups().find(is_later);
         match next_backup {
             Some(backup) if backup.index < next.first.index => None,

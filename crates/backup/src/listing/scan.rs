@@ -1,5 +1,5 @@
 //! Lists the backups and archive files in a target as a stream, with the files of one hour in
-//! memory. [`Scan::list`] summarizes them as [`Segment`]s, which are runs of consecutive archive
+//! memory. [`Scan::list`] summarizes them as [`FileRun`]s, which are runs of consecutive archive
 //! files.
 //!
 //! A path starts with the cluster ID and the time. So a range of paths has the files of one cluster
@@ -14,7 +14,7 @@ use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 use tokio::time::sleep;
 
-use super::segment::Segment;
+use super::file_run::FileRun;
 use crate::files::name::{Hash, hour_prefix, is_hour_directory};
 use crate::{Error, ListedFile, Listing, Name, Target};
 
@@ -23,11 +23,11 @@ const HOUR_MILLIS: u64 = 3_600_000;
 /// A background scan reads at most 20,000 names per second.
 const PAUSE_PER_FILE: Duration = Duration::from_micros(50);
 
-/// To bound its memory, a background scan fails if it finds more than this many segments beyond
-/// those of a healthy target. A healthy target has up to [`USUAL_SEGMENTS`] for each hour and for
+/// To bound its memory, a background scan fails if it finds more than this many runs beyond
+/// those of a healthy target. A healthy target has up to [`USUAL_RUNS`] for each hour and for
 /// each backup.
-const EXTRA_SEGMENTS_MAX: usize = 50_000;
-const USUAL_SEGMENTS: usize = 3;
+const EXTRA_RUNS_MAX: usize = 50_000;
+const USUAL_RUNS: usize = 3;
 
 /// The files of one cluster in a target, from some hour on.
 #[derive(Clone, Copy)]
@@ -76,7 +76,7 @@ impl<'a> Scan<'a> {
         self.list_split(&[], select).await
     }
 
-    /// Like [`Scan::list`], but ends a segment at each of these hashes, so that the caller can find
+    /// Like [`Scan::list`], but ends a run at each of these hashes, so that the caller can find
     /// them in the listing.
     pub(crate) async fn list_split(
         self,
@@ -85,12 +85,12 @@ impl<'a> Scan<'a> {
     ) -> Result<Listing, Error> {
         let mut summary = self.summarize(&mut select, hashes.iter().copied().collect()).await?;
         if summary.is_out_of_order {
-            // A file may link to the middle of an earlier hour's segment. The second pass ends the
-            // segment there.
-            drop(summary.segments);
+            // A file may link to the middle of an earlier hour's run. The second pass ends the
+            // run there.
+            drop(summary.runs);
             summary = self.summarize(&mut select, summary.boundaries).await?;
         }
-        Ok(Listing::new(summary.segments))
+        Ok(Listing::new(summary.runs))
     }
 
     async fn summarize(
@@ -99,26 +99,26 @@ impl<'a> Scan<'a> {
         boundaries: BTreeSet<Hash>,
     ) -> Result<Summary, Error> {
         let mut summary = Summary { boundaries, ..Summary::default() };
-        let mut segments_max = EXTRA_SEGMENTS_MAX;
+        let mut runs_max = EXTRA_RUNS_MAX;
         let mut hours = self.hours();
         while let Some(files) = hours.try_next().await? {
             let files = Vec::from_iter(files.into_iter().filter_map(&mut *select));
             summary.add_hour(&files);
             let backups = files.iter().filter(|file| !file.name.is_archive()).count();
-            segments_max += USUAL_SEGMENTS * (1 + backups);
-            if self.is_background && summary.segments.len() > segments_max {
-                return Err(Error::Fragmented { url: self.target.url(""), breaks: EXTRA_SEGMENTS_MAX });
+            runs_max += USUAL_RUNS * (1 + backups);
+            if self.is_background && summary.runs.len() > runs_max {
+                return Err(Error::Fragmented { url: self.target.url(""), breaks: EXTRA_RUNS_MAX });
             }
         }
         Ok(summary)
     }
 
-    /// Lists the hours of some segments again, and returns the segments' files in the same order.
-    pub async fn files_of(self, segments: &[Segment]) -> Result<Vec<ListedFile>, Error> {
+    /// Lists the hours of some runs again, and returns the runs' files in the same order.
+    pub async fn files_of(self, runs: &[FileRun]) -> Result<Vec<ListedFile>, Error> {
         let hour_of = |name: Name| name.time.0 / HOUR_MILLIS;
-        // A segment of one file already has that file's name.
-        let long = segments.iter().filter(|segment| segment.files > 1);
-        let wanted = Vec::from_iter(BTreeSet::from_iter(long.map(|segment| hour_of(segment.first))));
+        // A run of one file already has that file's name.
+        let long = runs.iter().filter(|run| run.files > 1);
+        let wanted = Vec::from_iter(BTreeSet::from_iter(long.map(|run| hour_of(run.first))));
 
         let mut by_hour = BTreeMap::<u64, Vec<ListedFile>>::new();
         for adjacent in Vec::from_iter(wanted.chunk_by(|hour, next| hour + 1 == *next)) {
@@ -132,21 +132,21 @@ impl<'a> Scan<'a> {
         }
 
         let mut files = Vec::new();
-        for segment in segments {
-            let found = segment.find_files(by_hour.entry(hour_of(segment.first)).or_default());
-            files.extend(found.ok_or_else(|| Error::Changed(self.target.url_of(segment.last.name)))?);
+        for run in runs {
+            let found = run.find_files(by_hour.entry(hour_of(run.first)).or_default());
+            files.extend(found.ok_or_else(|| Error::Changed(self.target.url_of(run.last.name)))?);
         }
         Ok(files)
     }
 }
 
-/// The segments of the hours so far.
+/// The runs of the hours so far.
 #[derive(Default)]
 struct Summary {
-    segments: Vec<Segment>,
-    /// The hashes at which a segment starts or ends.
+    runs: Vec<FileRun>,
+    /// The hashes at which a run starts or ends.
     boundaries: BTreeSet<Hash>,
-    /// The highest index and the highest revision in a segment of several files.
+    /// The highest index and the highest revision in a run of several files.
     index: u64,
     revision: u64,
     /// Whether a file is older than one from an earlier hour, as after a clock step or a rollback.
@@ -157,14 +157,14 @@ impl Summary {
     fn add_hour(&mut self, files: &[ListedFile]) {
         let mut linked = files.iter().map(|file| file.name).filter(|name| name.hash().is_some());
         self.is_out_of_order |= linked.any(|name| name.index <= self.index || name.revision < self.revision);
-        for segment in Segment::summarize(files, &self.boundaries) {
-            self.boundaries.extend(segment.previous());
-            self.boundaries.extend(segment.hash());
-            if segment.files > 1 {
-                self.index = self.index.max(segment.last.name.index);
-                self.revision = self.revision.max(segment.last.name.revision);
+        for run in FileRun::summarize(files, &self.boundaries) {
+            self.boundaries.extend(run.previous());
+            self.boundaries.extend(run.hash());
+            if run.files > 1 {
+                self.index = self.index.max(run.last.name.index);
+                self.revision = self.revision.max(run.last.name.revision);
             }
-            self.segments.push(segment);
+            self.runs.push(run);
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A cloned or rolled back cluster has the ID of the original, but makes other changes. So each
 //! file belongs to a timeline, and each timeline has one writer. The file `raftkv-ID.timelines` has
-//! the [`Token`] of that writer. A cluster that finds a token that it has not issued starts a new
-//! timeline:
+//! the [`WriterToken`] of that writer. A cluster that finds a token that it has not issued starts a
+//! new timeline:
 //!
 //! ```text
 //! timeline 00000000   a ◀── a-b ◀── b-c ◀── c-d          the original
@@ -77,18 +77,18 @@ impl Timeline {
 /// Identifies the cluster that writes a timeline. The leader replicates a token before it writes it
 /// to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token {
+pub struct WriterToken {
     number: u64,
     nonce: u32,
 }
 
 /// The last tokens that a cluster has issued, from old to new.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tokens(Vec<Token>);
+pub struct WriterTokens(Vec<WriterToken>);
 
-impl Tokens {
-    pub fn issue(&mut self, nonce: u32) -> Token {
-        let token = Token { number: self.0.last().map_or(0, |last| last.number + 1), nonce };
+impl WriterTokens {
+    pub fn issue(&mut self, nonce: u32) -> WriterToken {
+        let token = WriterToken { number: self.0.last().map_or(0, |last| last.number + 1), nonce };
         self.0.push(token);
         self.0.drain(..self.0.len().saturating_sub(TOKENS_MAX));
         token
@@ -97,7 +97,7 @@ impl Tokens {
     /// Whether another cluster has issued a token. A token that is older than all remembered tokens
     /// counts as this cluster's own, because the local directory of a former leader may still have
     /// it.
-    pub fn is_foreign(&self, token: Token) -> bool {
+    pub fn is_foreign(&self, token: WriterToken) -> bool {
         let is_too_old = self.0.first().is_some_and(|oldest| token.number < oldest.number);
         !is_too_old && !self.0.contains(&token)
     }
@@ -110,9 +110,9 @@ impl Tokens {
 /// A timeline's entry in `raftkv-ID.timelines`: who writes the timeline, and where its files begin
 /// and end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct TimelineClaim {
     pub timeline: Timeline,
-    pub token: Token,
+    pub token: WriterToken,
     /// The [sequence number](Timelines::next_sequence) of this claim.
     pub renewed: u64,
     /// The name of the oldest retained backup. Earlier files may be half deleted.
@@ -132,7 +132,7 @@ pub struct Claim {
     pub is_deleted: bool,
 }
 
-impl Claim {
+impl TimelineClaim {
     pub fn oldest_backup(&self) -> Option<Name> {
         Name::parse(self.oldest.as_deref()?)
     }
@@ -142,7 +142,7 @@ impl Claim {
 /// writer reads the file every few seconds, and repeats the claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timelines {
-    pub claims: Vec<Claim>,
+    pub claims: Vec<TimelineClaim>,
 }
 
 impl Timelines {
@@ -172,7 +172,7 @@ impl Timelines {
         self.get(id).is_some_and(|claim| claim.is_deleted)
     }
 
-    pub fn get(&self, id: TimelineId) -> Option<&Claim> {
+    pub fn get(&self, id: TimelineId) -> Option<&TimelineClaim> {
         self.claims.iter().find(|claim| claim.timeline.id == id)
     }
 
@@ -184,12 +184,12 @@ impl Timelines {
     }
 
     /// Whether another cluster has taken over a timeline from the one that has these tokens.
-    pub fn is_taken(&self, id: TimelineId, tokens: &Tokens) -> bool {
+    pub fn is_taken(&self, id: TimelineId, tokens: &WriterTokens) -> bool {
         self.get(id).is_some_and(|claim| tokens.is_foreign(claim.token))
     }
 
     /// Adds a claim, in place of the previous one for its timeline.
-    pub fn set(&mut self, claim: Claim) {
+    pub fn set(&mut self, claim: TimelineClaim) {
         self.claims.retain(|old| old.timeline.id != claim.timeline.id);
         self.claims.push(claim);
     }

@@ -4,8 +4,8 @@
 //! [`Catalog`] starts with the recent files, and the command extends it backward until it finds
 //! what it needs.
 //!
-//! A [timeline](crate::listing::timeline) is one history of a cluster. Its writer keeps a [`Claim`]
-//! in the target, which says where the timeline's oldest and newest files are.
+//! A [timeline](crate::listing::timeline)'s writer keeps a [`TimelineClaim`] in the target, which
+//! says where the timeline's oldest and newest files are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use raftkv_store::moment::Time;
 
 use crate::files::file::{Condition, Damage, ListedFile};
 use crate::listing::scan::Scan;
-use crate::listing::timeline::{Claim, Timeline, Timelines};
+use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
 use crate::{Coverage, Error, HistoryId, Listing, Name, RestorePoint, Span, Target, TimelineId};
 
 /// The first listing starts this long before the newest file. Each further one goes back
@@ -77,7 +77,7 @@ impl<'a> Catalog<'a> {
     /// Returns the timelines that may have files.
     async fn timeline_ids(&self) -> Result<BTreeSet<TimelineId>, Error> {
         let mut ids = BTreeSet::from_iter(self.listing.names().map(|name| name.timeline));
-        for Claim { timeline, is_deleted, newest_since, .. } in &self.timelines.claims {
+        for TimelineClaim { timeline, is_deleted, newest_since, .. } in &self.timelines.claims {
             // If the file with the claims was lost, only its heirs know of a timeline.
             let ancestors = timeline.ancestors.iter().map(|ancestor| ancestor.id);
             ids.extend(ancestors.filter(|id| self.timelines.get(*id).is_none()));
@@ -110,7 +110,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns the claim of the selected timeline, or else the most recent one.
-    pub(crate) fn claim(&self) -> Option<&Claim> {
+    pub(crate) fn claim(&self) -> Option<&TimelineClaim> {
         match &self.selection {
             Some(timeline) => self.timelines.get(timeline.id),
             None => self.timelines.claims.iter().max_by_key(|claim| claim.renewed),
@@ -144,9 +144,9 @@ impl<'a> Catalog<'a> {
 
     /// Lists older files, too.
     ///
-    /// It lists the recent hours again, because where a segment (a run of consecutive archive
-    /// files) ends depends on the files before it. Each range is [`GROWTH`] times as long as the
-    /// last, so the repeated part is small.
+    /// It lists the recent hours again, because where a run of archive files ends depends on the
+    /// files before it. Each range is [`GROWTH`] times as long as the last, so the repeated part is
+    /// small.
     pub(crate) async fn extend(&mut self) -> Result<(), Error> {
         self.scan.since = Time(self.scan.since.0.saturating_sub(self.step_millis));
         self.step_millis = self.step_millis.saturating_mul(GROWTH);

@@ -64,13 +64,13 @@ fn facts(history: &Catalog<'_>) -> Vec<(&'static str, Option<String>)> {
 /// Returns the last file that a restore of the newest state reads.
 fn newest_file(history: &Catalog<'_>) -> Option<Name> {
     let base = history.listing.base(None)?;
-    Some(history.listing.chain(&base).last().map_or(base, |segment| segment.last.name))
+    Some(history.listing.chain(&base).last().map_or(base, |run| run.last.name))
 }
 
 /// Says when the revision of the `newest` file was written.
 fn describe_write(history: &Catalog<'_>, newest: Name) -> String {
     let claimed = history.claim().and_then(|claim| claim.last_write);
-    let archived = history.listing.archives.iter().map(|segment| RestorePoint::end_of(segment.last.name));
+    let archived = history.listing.archives.iter().map(|run| RestorePoint::end_of(run.last.name));
     match claimed.into_iter().chain(archived).find(|write| write.revision == newest.revision) {
         _ if newest.revision == 1 => "none".to_owned(),
         Some(write) => write.to_string(),

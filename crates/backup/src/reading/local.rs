@@ -1,7 +1,7 @@
 //! A backup and its archive files on this machine, and the state that they lead to.
 //!
 //! [`Fetch`](super::fetch::Fetch) returns a [`LocalBackup`]. A command then loads the full backup,
-//! and replays the archive files on it up to the wanted *moment*, which is a revision or a time.
+//! and replays the archive files on it up to the wanted revision or time.
 
 use std::fmt::Display;
 use std::fs;

@@ -1,10 +1,10 @@
-//! The chain that the names form, and its segments.
+//! The chain that the names form, and its runs.
 
 use super::*;
-use crate::listing::segment::Segment;
+use crate::listing::file_run::FileRun;
 
-fn bounds(segments: impl IntoIterator<Item = Segment>) -> Vec<(u64, u64)> {
-    segments.into_iter().map(|segment| (segment.first.index, segment.last.name.index)).collect()
+fn bounds(runs: impl IntoIterator<Item = FileRun>) -> Vec<(u64, u64)> {
+    runs.into_iter().map(|run| (run.first.index, run.last.name.index)).collect()
 }
 
 #[tokio::test]
@@ -34,10 +34,10 @@ async fn chain_follows_the_branch_that_ends_later() {
     let listing = files.listing().await;
     assert_eq!(bounds(listing.chain(&backup)), [(12, 12), (13, 13)]);
     assert_eq!(bounds(listing.orphans().copied()), [(15, 15)]);
-    for segment in &listing.archives {
-        let is_linked = segment.first.index < 15;
-        assert_eq!(listing.leads_to(&[backup], segment.hash().unwrap()), is_linked);
-        assert_eq!(listing.chain_to(*segment).map(|(base, _)| base), is_linked.then_some(backup));
+    for run in &listing.archives {
+        let is_linked = run.first.index < 15;
+        assert_eq!(listing.leads_to(&[backup], run.hash().unwrap()), is_linked);
+        assert_eq!(listing.chain_to(*run).map(|(base, _)| base), is_linked.then_some(backup));
     }
     assert!(listing.leads_to(&[backup], backup.hash().unwrap()));
 }
@@ -65,7 +65,7 @@ async fn files_after_a_rollback_sort_last() {
 }
 
 #[tokio::test]
-async fn segment_ends_at_backup_branch_damage_and_hour() {
+async fn run_ends_at_backup_branch_damage_and_hour() {
     let files = Files::new();
     let backup = files.backup(40);
     let names = files.archives(40..=75);
@@ -88,7 +88,7 @@ async fn segment_ends_at_backup_branch_damage_and_hour() {
 
 /// The clock was hours ahead or behind for one backup.
 #[tokio::test]
-async fn backup_from_another_hour_splits_a_segment() {
+async fn backup_from_another_hour_splits_a_run() {
     for minute in [10, 600] {
         let files = Files::new();
         files.archives(130..=140);

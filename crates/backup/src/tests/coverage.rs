@@ -2,7 +2,7 @@
 
 use super::timelines::claim;
 use super::*;
-use crate::listing::timeline::{Claim, Timeline, Timelines};
+use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
 use crate::writing::status::{Record, Success};
 use crate::{Coverage, Damage, DamagedFiles, Gap, RestorePoint, Span};
 
@@ -104,7 +104,7 @@ async fn expiring_files_are_no_gap_and_lost_ones_are() {
 async fn replica_shows_what_its_expired_files_restore() {
     let (files, names) = filled();
     files.remove(names[4]);
-    let claims = vec![Claim { oldest: Some(names[2].to_string()), ..claim(Timeline::default(), 1) }];
+    let claims = vec![TimelineClaim { oldest: Some(names[2].to_string()), ..claim(Timeline::default(), 1) }];
     Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
     let verification = files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
     assert_eq!(minutes_of_spans(&verification.expired_spans), [(55, 56), (59, 64)]);

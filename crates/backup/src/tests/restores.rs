@@ -7,13 +7,13 @@ use futures_util::TryStreamExt;
 use super::timelines::claim;
 use super::*;
 use crate::Catalog;
-use crate::listing::timeline::{Claim, Timeline, Timelines};
+use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
 use crate::reading::fetch::Archived;
 
 const DAY_MINUTES: u64 = 24 * 60;
 
 async fn announce_newest(files: &Files, minute: u64) {
-    let claims = vec![Claim { newest_since: Time(minute * MINUTE), ..claim(Timeline::default(), 1) }];
+    let claims = vec![TimelineClaim { newest_since: Time(minute * MINUTE), ..claim(Timeline::default(), 1) }];
     Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
 }
 
@@ -44,13 +44,13 @@ async fn forbid_listing(files: &Files, minute: u64) {
 }
 
 #[tokio::test]
-async fn files_of_a_segment_need_only_its_hour() {
+async fn files_of_a_run_need_only_its_hour() {
     let files = Files::new();
     let names = files.archives(130..=135);
-    let segments = files.listing().await.archives_in_order();
+    let runs = files.listing().await.archives_in_order();
     forbid_listing(&files, 119).await;
     forbid_listing(&files, 180).await;
-    let found = files.scan().files_of(&segments).await.unwrap();
+    let found = files.scan().files_of(&runs).await.unwrap();
     assert_eq!(Vec::from_iter(found.iter().map(|file| file.name)), names);
 }
 

@@ -25,7 +25,7 @@ async fn expired(files: &Files, unix_minute: u64, clock_minute: u64) -> Vec<u64>
     let retention = Retention::new(&listing, [TimelineId::default()].into());
     let (_, mut receipts) = filled();
     let kept = retention.expire(&mut receipts, &POLICY, Time(unix_minute * MINUTE), clock_minute * MINUTE);
-    kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|segment| segment.first.index).collect()
+    kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|run| run.first.index).collect()
 }
 
 #[tokio::test]

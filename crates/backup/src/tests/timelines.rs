@@ -1,16 +1,16 @@
 //! Targets with two histories of one cluster.
 
 use super::*;
-use crate::listing::timeline::{Claim, Head, Timeline, Timelines, Tokens};
+use crate::listing::timeline::{Head, Timeline, TimelineClaim, Timelines, WriterTokens};
 use crate::{delete_history, histories};
 
 const FIRST: TimelineId = TimelineId(0);
 const SECOND: TimelineId = TimelineId(7);
 
-pub fn claim(timeline: Timeline, renewed: u64) -> Claim {
-    Claim {
+pub fn claim(timeline: Timeline, renewed: u64) -> TimelineClaim {
+    TimelineClaim {
         timeline,
-        token: Tokens::default().issue(0),
+        token: WriterTokens::default().issue(0),
         renewed,
         oldest: None,
         newest_since: Time(0),
@@ -106,8 +106,8 @@ async fn old_history_is_found_without_a_live_claim() {
     let (files, _) = with_copy(4).await;
     files.backup(9000);
     let stored = Timelines::read(&files.target, cluster_id()).await.unwrap();
-    let current = Claim { newest_since: Time(9000 * MINUTE), ..stored.get(SECOND).unwrap().clone() };
-    let deleted = Claim { is_deleted: true, ..claim(Timeline::default(), 1) };
+    let current = TimelineClaim { newest_since: Time(9000 * MINUTE), ..stored.get(SECOND).unwrap().clone() };
+    let deleted = TimelineClaim { is_deleted: true, ..claim(Timeline::default(), 1) };
     for claims in [vec![current.clone()], vec![current, deleted]] {
         Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
         assert_fails(files.plan_newest().await, "has 2 histories");
@@ -127,7 +127,7 @@ async fn shared_past_stays_while_a_timeline_retains_it() {
     let mut timelines = Timelines::read(&files.target, cluster_id()).await.unwrap();
     let [shared, own] = [10, 14].map(|minute| Files::new().backup(minute));
     for (oldest, is_retained) in [(shared, true), (second_files[0], false)] {
-        timelines.set(Claim { oldest: Some(oldest.to_string()), ..timelines.get(SECOND).unwrap().clone() });
+        timelines.set(TimelineClaim { oldest: Some(oldest.to_string()), ..timelines.get(SECOND).unwrap().clone() });
         assert_eq!([shared, own].map(|name| timelines.is_inherited(&name)), [is_retained, false]);
         assert!(timelines.is_inherited(&Files::new().manual(5)));
     }
@@ -135,9 +135,9 @@ async fn shared_past_stays_while_a_timeline_retains_it() {
 
 #[test]
 fn only_the_token_of_a_copy_is_foreign() {
-    let mut original = Tokens::default();
+    let mut original = WriterTokens::default();
     let first = original.issue(1);
-    assert!(Tokens::default().is_foreign(first));
+    assert!(WriterTokens::default().is_foreign(first));
     let mut copy = original.clone();
     let [own, other] = [original.issue(2), copy.issue(3)];
     assert!(original.is_foreign(other) && copy.is_foreign(own));

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::schedule::TAKEOVER_DELAY;
 use crate::files::file::subject_of;
-use crate::listing::timeline::{Claim, Timelines};
+use crate::listing::timeline::{TimelineClaim, Timelines};
 use crate::reading::fetch::progress;
 use crate::{Catalog, Error, HistoryId, Target, TimelineId};
 
@@ -71,7 +71,7 @@ async fn end_claim(
 ) -> Result<Timelines, Error> {
     let mut timelines = Timelines::read(target, cluster_id).await?;
     if let Some(claim) = timelines.get(id).cloned() {
-        timelines.set(Claim { is_deleted: true, ..claim });
+        timelines.set(TimelineClaim { is_deleted: true, ..claim });
         timelines.write(target, cluster_id).await?;
     }
 

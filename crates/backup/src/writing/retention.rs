@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::listing::segment::Segment;
+use crate::listing::file_run::FileRun;
 use crate::{Listing, Name, Policy, TimelineId};
 
 /// The number of recent backups that all have a receipt.
@@ -100,26 +100,26 @@ impl<'a> Retention<'a> {
     ///
     /// Each file comes after its predecessor. So a deletion from the end leaves no orphans if it is
     /// interrupted.
-    pub fn files_before(&self, first_kept: Name) -> Vec<Segment> {
+    pub fn files_before(&self, first_kept: Name) -> Vec<FileRun> {
         let Listing { backups, archives, damaged, unfinished, absent, .. } = self.listing;
         let (older, kept) = self.scheduled.split_at(self.position(first_kept));
-        // The archive segments that some backups lead to, each identified by the hash at its start.
-        let starts = |backups| BTreeSet::from_iter(self.listing.reachable(backups).map(Segment::previous));
+        // The archive runs that some backups lead to, each identified by the hash at its start.
+        let starts = |backups| BTreeSet::from_iter(self.listing.reachable(backups).map(FileRun::previous));
         let obsolete = starts(older);
         let needed = starts(kept);
 
         let older_files = backups.iter().take_while(|file| file.name != first_kept);
-        let mut segments = Vec::from_iter(older_files.map(|file| Segment::of(*file)));
+        let mut runs = Vec::from_iter(older_files.map(|file| FileRun::of(*file)));
         let unusable = damaged.iter().chain(unfinished).chain(absent);
-        segments.extend(unusable.filter(|segment| segment.first.precedes(&first_kept)));
-        segments.extend(archives.iter().filter(|segment| {
+        runs.extend(unusable.filter(|run| run.first.precedes(&first_kept)));
+        runs.extend(archives.iter().filter(|run| {
             // No backup leads to a file whose predecessor is lost or on another machine, so
             // `precedes` judges that file by its revision.
-            let is_older = obsolete.contains(&segment.previous()) || segment.first.precedes(&first_kept);
-            is_older && !needed.contains(&segment.previous())
+            let is_older = obsolete.contains(&run.previous()) || run.first.precedes(&first_kept);
+            is_older && !needed.contains(&run.previous())
         }));
-        segments.retain(|segment| self.timelines.iter().any(|id| segment.first.is_scheduled_on(*id)));
-        segments
+        runs.retain(|run| self.timelines.iter().any(|id| run.first.is_scheduled_on(*id)));
+        runs
     }
 
     fn position(&self, name: Name) -> usize {

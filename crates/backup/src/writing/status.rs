@@ -12,7 +12,7 @@ use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;
-use crate::listing::timeline::{Timeline, Tokens};
+use crate::listing::timeline::{Timeline, WriterTokens};
 use crate::{Checksum, Coverage, DamagedFiles, Gap, HistoryId, Name, RestorePoint, Span};
 
 /// The record names at most this many damaged files, other timelines and other clusters.
@@ -59,8 +59,8 @@ pub struct Record {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) receipts: Vec<Receipt>,
     /// Identify this cluster, as opposed to a clone, as the writer of its timeline.
-    #[serde(skip_serializing_if = "Tokens::is_empty")]
-    pub(crate) tokens: Tokens,
+    #[serde(skip_serializing_if = "WriterTokens::is_empty")]
+    pub(crate) tokens: WriterTokens,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) round: Option<Round>,
     /// Whether another history continues the chain, so that the next backup must start a new one.

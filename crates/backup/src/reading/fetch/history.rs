@@ -4,9 +4,7 @@
 //! The times in the archive do not always ascend, because a leader may set a wrong clock back. So a
 //! time means the last revision that was written at or before it.
 //!
-//! A *base* is the full backup at which a replay starts, and its *chain* is the archive files that
-//! continue it. A *segment* is a run of consecutive archive files. An *orphan* is a file whose
-//! predecessor is not listed.
+//! [`fetch`](super) defines a base, and [`listing`](crate::listing) explains runs and orphans.
 
 use futures_util::Stream;
 use raftkv_store::backup::{Journal, PastChange};
@@ -15,7 +13,7 @@ use raftkv_store::moment::Moment;
 use super::{Catalog, Fetch, Plan, take_through};
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
-use crate::listing::segment::Segment;
+use crate::listing::file_run::FileRun;
 use crate::reading::histories;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
@@ -33,7 +31,7 @@ pub enum Archived {
 
 /// Where a replay to a time stops.
 struct Stop {
-    segment: Segment,
+    run: FileRun,
     file: Name,
     /// The last revision that is not later than the time.
     revision: u64,
@@ -54,7 +52,7 @@ impl Fetch<'_> {
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             let listing = &catalog.listing;
             let newest = listing.archives_in_order().pop();
-            let revisions = newest.iter().chain(listing.damaged.last()).map(|segment| segment.last.name.revision);
+            let revisions = newest.iter().chain(listing.damaged.last()).map(|run| run.last.name.revision);
             // The newest revision that has not been returned yet.
             let mut next = revisions.max().unwrap_or(0);
             // The hashes of the backups whose chains are done. An older chain stops at them.
@@ -69,7 +67,7 @@ impl Fetch<'_> {
                     }
                     continue;
                 }
-                let chain = catalog.listing.chain(&base).take_while(|segment| !replayed.contains(&segment.previous()));
+                let chain = catalog.listing.chain(&base).take_while(|run| !replayed.contains(&run.previous()));
                 let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
                 let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
                 let local = match self.download_plan(&catalog, Plan { base, archives }).await {
@@ -134,8 +132,8 @@ impl Fetch<'_> {
                 visit(key, revision);
             }
         };
-        for segment in catalog.listing.chain(&base).filter(|segment| segment.last.name.revision > after) {
-            let listed = catalog.scan.files_of(&[segment]).await?;
+        for run in catalog.listing.chain(&base).filter(|run| run.last.name.revision > after) {
+            let listed = catalog.scan.files_of(&[run]).await?;
             for (ListedFile { name, .. }, file) in listed.iter().zip(self.download(catalog.scan.target, &listed).await?)
             {
                 let content = file.read(&self.identities)?;
@@ -180,11 +178,11 @@ impl Fetch<'_> {
         // the archive file `last`. The replay is preferred if `last` is later in the log.
         let needs_no_archive = |base: &Name| base.time.0 == millis || listing.chain(base).next().is_none();
         let backup = listing.base(Some(Moment::UnixMillis(millis))).filter(needs_no_archive);
-        if let Some(Stop { segment, file: last, .. }) = self.locate(catalog, millis).await?
+        if let Some(Stop { run, file: last, .. }) = self.locate(catalog, millis).await?
             && backup.is_none_or(|backup| backup.index < last.index)
         {
-            let reaches_time = last.time.max(listing.end(&segment.last.name).time).0 >= millis;
-            let chain = if reaches_time { listing.chain_to(segment) } else { None };
+            let reaches_time = last.time.max(listing.end(&run.last.name).time).0 >= millis;
+            let chain = if reaches_time { listing.chain_to(run) } else { None };
             // A missing file may be the reason that there is no chain. And if `last` ends before
             // the time, a missing file after it may have the moment. Report either as an error.
             let may_end_early = last.time.0 < millis && !listing.has_backup_after(&last, millis);
@@ -193,8 +191,8 @@ impl Fetch<'_> {
             {
                 self.check_nothing_missing(catalog, base).await?;
             }
-            if let Some((base, segments)) = chain {
-                let archives = take_through(catalog.scan.files_of(&segments).await?, |file| file.name == last);
+            if let Some((base, runs)) = chain {
+                let archives = take_through(catalog.scan.files_of(&runs).await?, |file| file.name == last);
                 return Ok(Some(Plan { base, archives }));
             }
         }
@@ -206,7 +204,7 @@ impl Fetch<'_> {
     /// The search runs from new to old. Each header says where Unix time last stepped back. After
     /// that entry the names are in order, so most files need no download.
     async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Stop>, Error> {
-        let mut segments = catalog.listing.archives_in_order();
+        let mut runs = catalog.listing.archives_in_order();
         // The log index from which the times are known to ascend.
         let mut ordered_from = u64::MAX;
         // Whether the name of a file's predecessor proves that the file starts after the time.
@@ -215,15 +213,15 @@ impl Fetch<'_> {
             before.hash() == name.previous() && before.index >= ordered_from && before.time.0 > millis
         };
 
-        while let Some(segment) = segments.pop() {
-            let before_segment = segments.last().map(|earlier| earlier.last.name);
-            if starts_later(segment.first, before_segment, ordered_from) {
+        while let Some(run) = runs.pop() {
+            let before_run = runs.last().map(|earlier| earlier.last.name);
+            if starts_later(run.first, before_run, ordered_from) {
                 continue;
             }
-            let mut files = catalog.scan.files_of(&[segment]).await?;
+            let mut files = catalog.scan.files_of(&[run]).await?;
             while let Some(listed) = files.pop() {
                 let name = listed.name;
-                let before = files.last().map(|earlier| earlier.name).or(before_segment);
+                let before = files.last().map(|earlier| earlier.name).or(before_run);
                 if starts_later(name, before, ordered_from) {
                     continue;
                 }
@@ -231,11 +229,11 @@ impl Fetch<'_> {
                 let content = file.read(&self.identities)?;
                 let (header, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
                 if let Some(revision) = Journal::revision_at(records, millis) {
-                    return Ok(Some(Stop { segment, file: name, revision }));
+                    return Ok(Some(Stop { run, file: name, revision }));
                 }
                 let start = header.start;
                 if start.unix_millis.max(start.revision_millis) <= millis {
-                    return Ok(Some(Stop { segment, file: name, revision: start.revision }));
+                    return Ok(Some(Stop { run, file: name, revision: start.revision }));
                 }
 
                 // If the clock stepped back to before the time in a missing file, that file may

@@ -2,7 +2,7 @@
 //!
 //! The commands that read backups, such as `raftkv restore`, start with [`Fetch::run`]. It lists
 //! the target in a [`Catalog`], and makes a `Plan`: a full backup, called the *base*, and the
-//! chain of archive files that leads from there to the wanted *moment*. If a file turns out to be
+//! chain of archive files that leads from there to the wanted moment. If a file turns out to be
 //! damaged, it plans again without that file.
 
 mod download;
@@ -23,7 +23,7 @@ use crate::files::name::{Kind, Name};
 use crate::formats::archive;
 use crate::formats::encryption::Identities;
 use crate::listing::compare;
-use crate::listing::segment::Segment;
+use crate::listing::file_run::FileRun;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
@@ -151,7 +151,7 @@ impl Fetch<'_> {
         let Catalog { scan, listing, .. } = catalog;
         let end = listing.end(&base);
         (self.notify)(format!("starting from {}; the last covered moment is {end}", scan.target.url_of(base)));
-        let incomplete = listing.unfinished.iter().chain(&listing.absent).map(|segment| segment.last.name);
+        let incomplete = listing.unfinished.iter().chain(&listing.absent).map(|run| run.last.name);
         if let Some(later) = incomplete.filter(|name| name.revision > end.revision).max_by_key(|name| name.revision)
             && self.until.is_none()
         {
@@ -183,8 +183,8 @@ impl Fetch<'_> {
             return Ok(catalog.is_complete().then_some(Plan { base, archives: Vec::new() }));
         }
         // A file is named after its last change, so the one that passes the moment is needed, too.
-        let segments = take_through(catalog.listing.chain(&base), |segment| reaches(segment.last.name));
-        let archives = take_through(catalog.scan.files_of(&segments).await?, |file| reaches(file.name));
+        let runs = take_through(catalog.listing.chain(&base), |run| reaches(run.last.name));
+        let archives = take_through(catalog.scan.files_of(&runs).await?, |file| reaches(file.name));
         Ok(Some(Plan { base, archives }))
     }
 
@@ -251,12 +251,12 @@ impl Fetch<'_> {
         let (earlier, later): (Vec<_>, Vec<_>) = listing.backup_names().partition(starts_before);
         let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
             // No usable backup starts early enough. Name a damaged one that does, if there is one.
-            for segment in listing.damaged.iter().rev() {
-                if let Some(damage) = segment.last.damage()
-                    && !segment.first.is_archive()
-                    && starts_before(&segment.first)
+            for run in listing.damaged.iter().rev() {
+                if let Some(damage) = run.last.damage()
+                    && !run.first.is_archive()
+                    && starts_before(&run.first)
                 {
-                    return Ok(format!("{} {damage}", catalog.scan.target.url_of(segment.first)));
+                    return Ok(format!("{} {damage}", catalog.scan.target.url_of(run.first)));
                 }
             }
             return Ok(match later.first() {
@@ -284,10 +284,10 @@ impl Fetch<'_> {
         Ok(format!("the archive has a gap or lacks a file before {}", catalog.scan.target.url_of(backup)))
     }
 
-    /// Returns the URL of the archive file before a segment, or `None` if the segment began its
+    /// Returns the URL of the archive file before a run, or `None` if the run began its
     /// chain.
-    async fn find_predecessor(&self, catalog: &Catalog<'_>, segment: Segment) -> Result<Option<String>, Error> {
-        let first = catalog.scan.files_of(&[segment]).await?.remove(0);
+    async fn find_predecessor(&self, catalog: &Catalog<'_>, run: FileRun) -> Result<Option<String>, Error> {
+        let first = catalog.scan.files_of(&[run]).await?.remove(0);
         let file = self.download_one(catalog.scan.target, first).await?;
         let content = file.read(&self.identities)?;
         let (header, _) = archive::decode(&first.name, &content).map_err(|why| file.unusable(why))?;

@@ -61,7 +61,7 @@ impl Fetch<'_> {
         catalog.list_all().await?;
         verification.coverage = catalog.coverage();
         verification.expired_spans = catalog.expired_spans();
-        let absent = catalog.listing.absent.iter().map(|segment| segment.first);
+        let absent = catalog.listing.absent.iter().map(|run| run.first);
         verification.absent = absent.filter(|name| name.is_retained(catalog.oldest_retained())).collect();
         let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
         let cannot_decrypt = base.is_some_and(|file| file.name.is_encrypted) && self.identities.is_empty();

@@ -1,12 +1,11 @@
 //! The leader's task that uploads the store's changes as archive files.
 //!
-//! The changes wait in the *journal*, a queue in the replicated state. Every few seconds, the
+//! The changes wait in the journal, a queue in the replicated state. Every few seconds, the
 //! leader writes the journal to the target and reads the file back. Then it *releases* those
 //! changes: it proposes a command that removes them from the journal on all members.
 //!
-//! The *record* is the replicated status of the backups. The *claim* is an entry in the target that
-//! names this cluster as the writer of its *timeline*, which is its history as opposed to that of a
-//! clone.
+//! The [crate documentation](crate) defines the record and timelines. A
+//! [`TimelineClaim`](crate::listing::timeline::TimelineClaim) names the writer of a timeline.
 
 use std::time::Duration;
 
@@ -311,7 +310,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::listing::timeline::{Claim, Timeline};
+    use crate::listing::timeline::{Timeline, TimelineClaim};
     use crate::storage::directory::Directory;
     use crate::tests::timelines::claim;
     use crate::{Kind, TimelineId};
@@ -322,7 +321,7 @@ mod tests {
         let target = Target::Directory(Directory::new(directory.path().to_owned()));
         let cluster_id = ClusterId::new(1).unwrap();
         let ids = [TimelineId(0), TimelineId(7)];
-        let claims = ids.map(|id| Claim {
+        let claims = ids.map(|id| TimelineClaim {
             timeline: Timeline { id, ..Timeline::default() },
             newest_since: Time(2000),
             ..claim(Timeline::default(), 1)

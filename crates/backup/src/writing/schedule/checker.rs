@@ -4,8 +4,8 @@
 //! of the backups, records the gaps and the damaged files that it finds, and then applies the
 //! retention.
 //!
-//! A *timeline* is one history of the cluster: a clone or a rollback starts another. This leader's
-//! takeover of the timeline has *settled* once any previous writer has had time to notice it.
+//! This leader's takeover of the [timeline](crate::listing::timeline) has *settled* once any
+//! previous writer has had time to notice it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::writer::Writer;
 use super::{Leader, Poller};
 use crate::files::file::Condition;
 use crate::files::name::Hash;
-use crate::listing::segment::{Segment, count_files};
+use crate::listing::file_run::{FileRun, count_files};
 use crate::writing::retention::Retention;
 use crate::writing::status::Record;
 use crate::{Coverage, Damage, Error, Kind, ListedFile, Listing, Name, Policy, Scan, Target};
@@ -36,9 +36,9 @@ const RETRY_PAUSE_FACTOR: u32 = 10;
 const FILES_PER_INTERVAL: f64 = 150_000.0;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// A deletion has the files of this many segments, so of at most as many hours, in memory at a
+/// A deletion has the files of this many runs, so of at most as many hours, in memory at a
 /// time.
-const BATCH_SEGMENTS: usize = 16;
+const BATCH_RUNS: usize = 16;
 
 pub struct Checker<'a> {
     pub leader: &'a Leader<'a>,
@@ -177,8 +177,8 @@ impl Checker<'_> {
         policy: Option<Policy>,
     ) -> Result<(), Error> {
         let leader = self.leader;
-        let mut segments = retention.files_before(first_kept);
-        if segments.is_empty() {
+        let mut runs = retention.files_before(first_kept);
+        if runs.is_empty() {
             return Ok(());
         }
         // Update the record and the claim first. Otherwise the status, the next leader or `raftkv
@@ -191,23 +191,23 @@ impl Checker<'_> {
         leader.confirm().await?;
 
         let id = leader.timeline_id();
-        segments.retain(|Segment { first, .. }| {
+        runs.retain(|FileRun { first, .. }| {
             (first.timeline == id || timelines.is_deleted(first.timeline)) && !timelines.is_inherited(first)
         });
-        if segments.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
+        if runs.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
             return Ok(());
         }
-        let files = count_files(&segments);
+        let files = count_files(&runs);
         info!(files, before = %first_kept.time, "deleting the backups that have left the retention");
-        delete(leader.scan(target), &segments).await
+        delete(leader.scan(target), &runs).await
     }
 }
 
 /// Deletes files, from the last to the first. One failure does not stop the deletion of the others.
 /// Returns the first error.
-async fn delete(scan: Scan<'_>, segments: &[Segment]) -> Result<(), Error> {
+async fn delete(scan: Scan<'_>, runs: &[FileRun]) -> Result<(), Error> {
     let mut outcome = Ok(());
-    for batch in segments.rchunks(BATCH_SEGMENTS) {
+    for batch in runs.rchunks(BATCH_RUNS) {
         for file in scan.files_of(batch).await?.into_iter().rev() {
             let deleted = scan.target.delete(file).await;
             if outcome.is_ok() {

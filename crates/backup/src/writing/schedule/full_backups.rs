@@ -1,8 +1,8 @@
 //! The leader's task that takes full backups: one per interval, and one after each gap.
 //!
-//! Between backups, the [`Archiver`] uploads the store's *journal* of changes as a chain of archive
-//! files. A *gap* opens when changes or files are lost. No later moment can be restored until a
-//! full backup closes the gap.
+//! Between backups, the [`Archiver`] uploads the store's journal of changes as a chain of archive
+//! files. A [gap](crate::Gap) opens when changes or files are lost. No later moment can be restored
+//! until a full backup closes the gap.
 
 use std::io;
 use std::time::Duration;

@@ -12,9 +12,7 @@
 //! probe.rs         checks on every voter that it sees the same target
 //! ```
 //!
-//! The *target* is the directory or S3 prefix with the files. The *journal* is the replicated queue
-//! of unarchived changes, and the *record* is the replicated status of the backups. A *gap* is a
-//! period that cannot be restored.
+//! The [crate documentation](crate) defines the target, the journal, the record and gaps.
 
 mod archiver;
 mod checker;
@@ -53,7 +51,7 @@ use super::backlog::Backlog;
 use super::policy::find_disagreements;
 use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
-use crate::listing::timeline::Tokens;
+use crate::listing::timeline::WriterTokens;
 use crate::storage::room::Space;
 use crate::{Error, HistoryId, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
 
@@ -162,7 +160,7 @@ impl Schedule {
             // The status omits the record's internal fields.
             record: Record {
                 receipts: Vec::new(),
-                tokens: Tokens::default(),
+                tokens: WriterTokens::default(),
                 round: None,
                 has_diverged: false,
                 ..record

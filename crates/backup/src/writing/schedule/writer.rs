@@ -2,9 +2,10 @@
 //! notices the writers of other timelines.
 //!
 //! A clone of this cluster, or this cluster before a rollback, may write to the same target. So the
-//! leader replicates a new [`Token`], and writes it to the target in a [`Claim`]. Before each
-//! upload, it reads the claims again. If its timeline has a token that this cluster has not issued,
-//! another cluster has taken over, and the leader *diverges*: it continues on a new timeline.
+//! leader replicates a new [`WriterToken`], and writes it to the target in a [`TimelineClaim`].
+//! Before each upload, it reads the claims again. If its timeline has a token that this cluster has
+//! not issued, another cluster has taken over, and the leader *diverges*: it continues on a new
+//! timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::leader::Leader;
 use crate::files::name::Hash;
-use crate::listing::timeline::{Claim, Timelines, Token};
+use crate::listing::timeline::{TimelineClaim, Timelines, WriterToken};
 use crate::writing::status::OtherHistory;
 use crate::{Error, HistoryId, RestorePoint, Scan, Target, TimelineId};
 
@@ -44,7 +45,7 @@ pub struct Writer<'a> {
 struct State {
     compared: Option<Comparison>,
     /// The current token, once it is replicated.
-    token: Option<Token>,
+    token: Option<WriterToken>,
     /// The claims at the last read.
     seen: Option<Timelines>,
     /// When the claim of each other timeline last changed.
@@ -85,7 +86,7 @@ impl<'a> Writer<'a> {
         let source = &self.leader.scheduler.source;
         let machines = source.machines().await.map_err(|error| self.leader.backup_error(error))?;
         let record = self.leader.record.lock().clone();
-        let mut claim = Claim {
+        let mut claim = TimelineClaim {
             token,
             renewed: stored.next_sequence() - 1,
             oldest: record.oldest_backup().map(|name| name.to_string()),

@@ -1,15 +1,15 @@
 //! Summarizes consecutive archive files, so that a listing does not grow with their number.
 //!
-//! A segment ends at a backup, at a branch, at a damaged file and at the end of an hour. So it can
+//! A run ends at a backup, at a branch, at a damaged file and at the end of an hour. So it can
 //! stand for its files in the chain. Each file is named after the hashes at its start and its end.
-//! These five archive files form the segments `a-c`, `c-e` and `e-f`:
+//! These five archive files form the runs `a-c`, `c-e` and `e-f`:
 //!
 //! ```text
 //! a-b ◀── b-c ◀────── c-d ◀── d-e ◀── e-f
 //!         backup c ◀──┘
 //! ```
 //!
-//! The last file is a segment of its own, because a new leader may still upload `e-g`.
+//! The last file is a run of its own, because a new leader may still upload `e-g`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,19 +18,19 @@ use crate::{ListedFile, Name};
 
 /// One file, or consecutive archive files from one hour that are in the same condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Segment {
+pub struct FileRun {
     pub first: Name,
     pub last: ListedFile,
     pub files: u64,
 }
 
-impl Segment {
+impl FileRun {
     pub(crate) fn of(file: ListedFile) -> Self {
-        Segment { first: file.name, last: file, files: 1 }
+        FileRun { first: file.name, last: file, files: 1 }
     }
 
-    /// Summarizes the files of one hour. No segment continues past a hash in `boundaries`.
-    pub(crate) fn summarize(files: &[ListedFile], boundaries: &BTreeSet<Hash>) -> Vec<Segment> {
+    /// Summarizes the files of one hour. No run continues past a hash in `boundaries`.
+    pub(crate) fn summarize(files: &[ListedFile], boundaries: &BTreeSet<Hash>) -> Vec<FileRun> {
         // How many files start and end at each hash. More than one means a branch or a backup.
         let mut starts = BTreeMap::<Option<Hash>, usize>::new();
         let mut ends = BTreeMap::<Option<Hash>, usize>::new();
@@ -38,12 +38,12 @@ impl Segment {
             *starts.entry(file.name.previous()).or_default() += 1;
             *ends.entry(file.name.hash()).or_default() += 1;
         }
-        let continues = |segment: &Segment, file: &ListedFile| {
-            let link = segment.hash();
-            let follows = segment.first.is_archive() && file.name.previous() == link;
-            let is_alike = file.condition == segment.last.condition
-                && file.needs_key_to_verify() == segment.last.needs_key_to_verify()
-                && file.name.timeline == segment.first.timeline;
+        let continues = |run: &FileRun, file: &ListedFile| {
+            let link = run.hash();
+            let follows = run.first.is_archive() && file.name.previous() == link;
+            let is_alike = file.condition == run.last.condition
+                && file.needs_key_to_verify() == run.last.needs_key_to_verify()
+                && file.name.timeline == run.first.timeline;
             let is_only_link = starts.get(&link) == Some(&1) && ends.get(&link) == Some(&1);
             let is_boundary = link.is_some_and(|hash| boundaries.contains(&hash));
             let has_successor = starts.contains_key(&file.name.hash());
@@ -52,14 +52,14 @@ impl Segment {
 
         let mut files = files.to_vec();
         files.sort_by_key(|file| (file.name.is_archive(), file.name.timeline, file.name.index));
-        let mut segments = Vec::<Segment>::new();
+        let mut runs = Vec::<FileRun>::new();
         for file in files {
-            match segments.last_mut() {
-                Some(segment) if continues(segment, &file) => segment.push(file),
-                _ => segments.push(Segment::of(file)),
+            match runs.last_mut() {
+                Some(run) if continues(run, &file) => run.push(file),
+                _ => runs.push(FileRun::of(file)),
             }
         }
-        segments
+        runs
     }
 
     fn push(&mut self, file: ListedFile) {
@@ -67,7 +67,7 @@ impl Segment {
         self.files += 1;
     }
 
-    /// Finds this segment's files among those of its hour. Returns `None` if one has disappeared.
+    /// Finds this run's files among those of its hour. Returns `None` if one has disappeared.
     pub(crate) fn find_files(&self, hour: &[ListedFile]) -> Option<Vec<ListedFile>> {
         let own = hour.iter().filter(|file| file.name.is_archive() && file.name.timeline == self.first.timeline);
         let by_hash = BTreeMap::from_iter(own.map(|file| (file.name.hash(), *file)));
@@ -80,18 +80,18 @@ impl Segment {
         if files[0].name.previous() == self.previous() { Some(files) } else { None }
     }
 
-    /// Returns the hash at which the segment starts, or `None` for a backup.
+    /// Returns the hash at which the run starts, or `None` for a backup.
     pub(crate) fn previous(&self) -> Option<Hash> {
         self.first.previous()
     }
 
-    /// Returns the hash at which the segment ends, or `None` for a manual backup.
+    /// Returns the hash at which the run ends, or `None` for a manual backup.
     pub(crate) fn hash(&self) -> Option<Hash> {
         self.last.name.hash()
     }
 }
 
-/// Returns the number of files in these segments.
-pub fn count_files(segments: &[Segment]) -> u64 {
-    segments.iter().map(|segment| segment.files).sum()
+/// Returns the number of files in these runs.
+pub fn count_files(runs: &[FileRun]) -> u64 {
+    runs.iter().map(|run| run.files).sum()
 }
