@@ -11,6 +11,10 @@ use tokio::time::Instant;
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Times one change after the other, from the journal until it can be restored.
+///
+/// For example, the journal ends at offset 5 at noon, which becomes the sample. Uploads advance the
+/// journal's start. Once it reaches 5, the journal's current end becomes the next sample. If that
+/// has not happened by 12:01, the backups are behind.
 #[derive(Default)]
 pub struct Backlog {
     /// The end of the journal at some time, and that time.
@@ -20,7 +24,11 @@ pub struct Backlog {
 impl Backlog {
     /// Returns a problem if the backups of this `leader` are too far behind.
     pub fn observe(&mut self, leader: u64, journal: JournalExtent, has_backup: bool) -> Option<Problem> {
-        self.sample.take_if(|(offset, _)| has_backup && *offset <= journal.start.offset);
+        let is_archived = self.sample.is_some_and(|(offset, _)| offset <= journal.start.offset);
+        // An archived change can be restored only on top of a full backup.
+        if is_archived && has_backup {
+            self.sample = None;
+        }
         let (_, since) = self.sample.get_or_insert((journal.end.offset, Instant::now()));
         if since.elapsed() < DELAY_MAX {
             return None;

@@ -1,8 +1,7 @@
 //! The backup flags that all voters share, so that no single leader decides what is deleted.
 //!
 //! Each voter *announces* its flags through the log, as numbers. For each flag, the largest value
-//! takes effect. `BACKUP_ALLOW_PLAINTEXT` is therefore inverted: 0 allows plaintext, and the safe
-//! value 1 forbids it.
+//! takes effect.
 
 use std::time::Duration;
 
@@ -12,6 +11,10 @@ use raftkv_store::settings::{
 };
 
 use crate::Recipients;
+
+// The values of `BACKUP_ALLOW_PLAINTEXT`. The safe one is larger, so one voter can enforce it.
+const PLAINTEXT_ALLOWED: u64 = 0;
+const PLAINTEXT_FORBIDDEN: u64 = 1;
 
 /// How long the cluster keeps backups, and whether it may stop encrypting them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,11 +29,12 @@ pub struct Policy {
 impl Policy {
     /// Returns what a member with this policy announces.
     pub fn to_settings(self, has_target: bool, recipients: &Recipients) -> MemberSettings {
+        let plaintext = if self.allows_plaintext { PLAINTEXT_ALLOWED } else { PLAINTEXT_FORBIDDEN };
         let settings = [
             (BACKUP_TO, Setting::new(has_target.into())),
             (BACKUP_RECIPIENTS, Setting::new(recipients.hash())),
             (BACKUP_RETENTION, Setting::millis(self.retention)),
-            (BACKUP_ALLOW_PLAINTEXT, Setting::new((!self.allows_plaintext).into())),
+            (BACKUP_ALLOW_PLAINTEXT, Setting::new(plaintext)),
         ];
         settings.into_iter().map(|(name, setting)| (name.to_owned(), setting)).collect()
     }
@@ -48,7 +52,7 @@ impl Policy {
     fn read(value: impl Fn(&str) -> Option<u64>) -> Option<Policy> {
         Some(Policy {
             retention: Duration::from_millis(value(BACKUP_RETENTION)?),
-            allows_plaintext: value(BACKUP_ALLOW_PLAINTEXT)? == 0,
+            allows_plaintext: value(BACKUP_ALLOW_PLAINTEXT)? == PLAINTEXT_ALLOWED,
         })
     }
 }
