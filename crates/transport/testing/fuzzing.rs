@@ -116,7 +116,7 @@ pub fn handshake(bytes: &[u8]) {
         );
     }
     if let Some(rejection) = PeerRejection::from_headers(&headers) {
-        assert_eq!(rejection.token().as_bytes(), headers[REJECTION].as_bytes());
+        assert_eq!(rejection.code().as_bytes(), headers[REJECTION].as_bytes());
     }
 }
 

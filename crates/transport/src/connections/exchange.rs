@@ -153,7 +153,7 @@ pub async fn verify_response<T>(
 ) -> Result<Responder, RequestError> {
     let verified = check_responder(shared, peer, response.headers()).await;
     if let Err(error) = &verified {
-        shared.count_rejected(error.token());
+        shared.count_rejected(error.code());
         // The members connected before they knew their cluster IDs, which turn out to differ. Close
         // the connections; the handshake rejects any new ones.
         if *error == RequestError::Rejected(PeerRejection::AnotherCluster) {

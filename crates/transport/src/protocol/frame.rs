@@ -70,7 +70,7 @@ pub enum FrameError {
 
 impl FrameError {
     /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
-    pub fn token(self) -> &'static str {
+    pub fn code(self) -> &'static str {
         match self {
             FrameError::TooLong(_) => "frame-too-long",
             FrameError::TooShort(_) => "frame-too-short",

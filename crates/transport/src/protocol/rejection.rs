@@ -1,7 +1,7 @@
 //! The errors that a member returns to its peers.
 //!
-//! An error response has an HTTP status, a message for the logs, and a *token* in the header
-//! `X-Raft-Rejection`. The requester acts on the token. For example, it stops after `removed`.
+//! An error response has an HTTP status, a message for the logs, and a *code* in the header
+//! `X-Raft-Rejection`. The requester acts on the code. For example, it stops after `removed`.
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
@@ -10,7 +10,7 @@ use strum::VariantArray;
 
 use super::frame::FrameError;
 
-/// The header that carries the error token.
+/// The header that carries the error code.
 pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");
 
 /// The whole response to plain text at a port that requires TLS.
@@ -20,7 +20,7 @@ pub const NEEDS_TLS_RESPONSE: &[u8] =
 
 /// Returns whether these are the headers of [`NEEDS_TLS_RESPONSE`].
 pub fn needs_tls(headers: &HeaderMap) -> bool {
-    headers.get(REJECTION).is_some_and(|token| token == "needs-tls")
+    headers.get(REJECTION).is_some_and(|code| code == "needs-tls")
 }
 
 /// Why a member rejects another member.
@@ -64,8 +64,8 @@ pub enum PeerRejection {
 }
 
 impl PeerRejection {
-    /// Returns the `X-Raft-Rejection` value. These tokens are part of the peer protocol.
-    pub fn token(self) -> &'static str {
+    /// Returns the `X-Raft-Rejection` value. These codes are part of the peer protocol.
+    pub fn code(self) -> &'static str {
         match self {
             PeerRejection::BootstrapMismatch => "bootstrap-mismatch",
             PeerRejection::AnotherCluster => "another-cluster",
@@ -117,8 +117,8 @@ impl PeerRejection {
     /// Returns the rejection in the headers of a response. Returns `None` for any other error, and
     /// for a response that is not from a member.
     pub fn from_headers(headers: &HeaderMap) -> Option<PeerRejection> {
-        let token = headers.get(REJECTION)?;
-        PeerRejection::VARIANTS.iter().copied().find(|rejection| token == rejection.token())
+        let code = headers.get(REJECTION)?;
+        PeerRejection::VARIANTS.iter().copied().find(|rejection| code == rejection.code())
     }
 }
 
@@ -151,10 +151,10 @@ pub(crate) enum RequestError {
 
 impl RequestError {
     /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
-    pub fn token(&self) -> &'static str {
+    pub fn code(&self) -> &'static str {
         match self {
-            RequestError::Rejected(rejection) => rejection.token(),
-            RequestError::Frame(error) => error.token(),
+            RequestError::Rejected(rejection) => rejection.code(),
+            RequestError::Frame(error) => error.code(),
             RequestError::NotFound => "not-found",
             RequestError::Method(_) => "method",
             RequestError::Malformed(_) => "malformed",
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn rejection_is_read_back_from_its_token() {
         for &rejection in PeerRejection::VARIANTS {
-            let headers = HeaderMap::from_iter([(REJECTION, HeaderValue::from_static(rejection.token()))]);
+            let headers = HeaderMap::from_iter([(REJECTION, HeaderValue::from_static(rejection.code()))]);
             assert_eq!(PeerRejection::from_headers(&headers), Some(rejection));
         }
     }

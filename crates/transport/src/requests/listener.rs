@@ -137,7 +137,7 @@ async fn respond(
     let mut response = match route(supervisor, connection, from, request).await {
         Ok(response) => response,
         Err(error) => {
-            shared.count_rejected(error.token());
+            shared.count_rejected(error.code());
             tracing::debug!(%error, "rejected a peer's request");
             error_response(&error)
         }
@@ -267,7 +267,7 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
     let mut response = Response::new(Either::Left(Full::new(format!("{error}\n").into())));
     *response.status_mut() = error.status();
     let headers = response.headers_mut();
-    headers.insert(REJECTION, HeaderValue::from_static(error.token()));
+    headers.insert(REJECTION, HeaderValue::from_static(error.code()));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     match error {
         RequestError::Method(allowed) => {

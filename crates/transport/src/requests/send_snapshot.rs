@@ -126,7 +126,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
 
     let verified = verify_response(shared, peer, &response).await;
     verified.map_err(|error| format!("the response is not from the peer: {error}"))?;
-    if response.headers().get(REJECTION).is_some_and(|token| token == RequestError::SnapshotCorrupt.token()) {
+    if response.headers().get(REJECTION).is_some_and(|code| code == RequestError::SnapshotCorrupt.code()) {
         shared.events.send(Event::SnapshotRejected).await;
     }
     match response.status() {

@@ -130,10 +130,10 @@ async fn joiner_must_respond_at_the_claimed_address() {
 #[tokio::test]
 async fn join_with_invalid_version_or_body_fails() {
     let mut one = Node::alone(1);
-    for (version, status, token) in [("6", 412, "version"), ("8", 412, "version"), ("7", 400, "malformed")] {
+    for (version, status, code) in [("6", 412, "version"), ("8", 412, "version"), ("7", 400, "malformed")] {
         let request = Request::post(JOIN).header("host", "raft").header("x-raft-version", version);
         let response = call(&one.url, request.body(Full::default()).unwrap()).await;
-        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token), "{version}");
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, code), "{version}");
     }
     assert!(one.has_no_event(), "the node receives no event");
 }

@@ -23,7 +23,7 @@ async fn rejected_request_gets_status_and_token() {
     };
     let post = |path, bytes| identity(2, &url).request(Method::POST, path, 1, bytes);
     let get_at = |path| identity(2, &url).request(Method::GET, path, 1, Bytes::new());
-    for (request, status, token) in [
+    for (request, status, code) in [
         (with("x-raft-bootstrap-hash", "00000000000000ff"), 412, "bootstrap-mismatch"),
         (get(2, 9), 412, "wrong-receiver"),
         (with("x-raft-version", "1"), 412, "version"),
@@ -40,13 +40,13 @@ async fn rejected_request_gets_status_and_token() {
         (post("/raft/snapshots", Bytes::new()), 404, "not-found"),
         (post(JOIN, Bytes::from_static(b"\x02")), 400, "malformed"),
     ] {
-        let before = one.rejected_total(token);
+        let before = one.rejected_total(code);
         let response = call(&one.url, request).await;
-        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, code));
         assert_eq!(response.headers()["x-raft-from"], "1");
         assert_eq!(response.headers()["x-raft-bootstrap-hash"], format!("{BOOTSTRAP_HASH:016x}"));
         assert_eq!(response.headers().contains_key("allow"), status == 405);
-        assert_eq!(one.rejected_total(token), before + 1, "{token}");
+        assert_eq!(one.rejected_total(code), before + 1, "{code}");
         if status != 413 {
             let text = response.into_body().collect().await.unwrap().to_bytes();
             assert!(text.ends_with(b"\n") && text.len() > 10, "{text:?}");
@@ -138,7 +138,7 @@ async fn invalid_frame_ends_the_stream_after_valid_ones() {
     let mut corrupt = frame(1, 2, &heartbeat(2, 1, 1)).to_vec();
     *corrupt.last_mut().unwrap() ^= 1;
     let empty_entry = b"\x3a\0";
-    for (invalid, token) in [
+    for (invalid, code) in [
         (corrupt.into(), "frame-checksum"),
         (raw_frame(b"\xff"), "frame-undecodable"),
         (raw_frame(&empty_entry.repeat(FRAME_ENTRIES_MAX + 1)), "frame-too-many-entries"),
@@ -153,7 +153,7 @@ async fn invalid_frame_ends_the_stream_after_valid_ones() {
         let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
         assert_eq!(one.message().await.index, 42);
         one.unreachable(2).await;
-        assert!(one.rejected_total(token) > 0, "{token}");
+        assert!(one.rejected_total(code) > 0, "{code}");
         one.close().await;
         serving.abort();
     }
@@ -261,11 +261,11 @@ async fn chunked_body_too_large_or_broken_is_rejected() {
     let headers = request.headers().iter();
     let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
     let oversized = format!("{:x}\r\n{}", CALL_BYTES_MAX + 1, "a".repeat(CALL_BYTES_MAX + 1));
-    for (body, token) in [(oversized.as_str(), "too-large"), ("1\r\na\r\nno size\r\n", "malformed")] {
+    for (body, code) in [(oversized.as_str(), "too-large"), ("1\r\na\r\nno size\r\n", "malformed")] {
         let request = format!("POST {CALL} HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n{body}");
         let mut stream = TcpStream::connect(one.url.authority()).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        one.until_rejected(token).await;
+        one.until_rejected(code).await;
     }
     assert!(one.has_no_event(), "the node receives no call");
 }

@@ -499,7 +499,7 @@ async fn invalid_snapshot_request_is_rejected() {
     with_data.mut_snapshot().data = vec![1].into();
     let mut long = frame(1, 1, &snapshot(2, 1)).to_vec();
     long[5] = 2;
-    for (sender, to, body, status, token) in [
+    for (sender, to, body, status, code) in [
         (&other_cluster, 1, body(&snapshot(2, 1)), 412, "bootstrap-mismatch"),
         (&identity(2, &dead), 3, body(&snapshot(2, 1)), 412, "wrong-receiver"),
         (&identity(3, &dead), 1, body(&snapshot(3, 1)), 410, "removed"),
@@ -512,7 +512,7 @@ async fn invalid_snapshot_request_is_rejected() {
         (&identity(2, &dead), 1, Bytes::from([long, vec![0; 200_000]].concat()), 413, "too-large"),
     ] {
         let response = call(&one.url, sender.request(Method::POST, SNAPSHOT, to, body)).await;
-        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, code));
     }
     assert!(one.has_no_event() && files.has_no_received_file());
     let good = identity(5, &dead).request(Method::POST, SNAPSHOT, 1, body(&snapshot(5, 1)));

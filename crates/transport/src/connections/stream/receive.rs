@@ -61,7 +61,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
                 (StreamState::Unreachable, error)
             }
             Ended::Rejected(rejection) => {
-                shared.count_rejected(rejection.token());
+                shared.count_rejected(rejection.code());
                 shared.events.send(Event::Rejected { peer: peer.id, rejection }).await;
                 (StreamState::Rejected(rejection), rejection.to_string())
             }
@@ -216,7 +216,7 @@ pub async fn read_frames(
                 Err(error) => Err(error),
             };
             if let Err(error) = delivered {
-                shared.count_rejected(error.token());
+                shared.count_rejected(error.code());
                 return format!("closed the stream: {error}");
             }
             last_event = Instant::now();
