@@ -146,7 +146,7 @@ impl Method {
                 let caller = client.identify(authorization).await;
                 if let Ok(caller) = &caller {
                     // A valid login removes the limits that apply before a login.
-                    client.api.session(caller).claim_connection();
+                    client.api.session(caller).assign_connection_to_user();
                 }
                 caller
             }

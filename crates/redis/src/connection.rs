@@ -77,7 +77,7 @@ async fn run(
     stopping: &CancellationToken,
 ) -> io::Result<()> {
     let account = client.caller.account.clone();
-    port.api.session(&client.caller).claim_connection();
+    port.api.session(&client.caller).assign_connection_to_user();
     let mut charge = account.charge_request();
     charge.resize(CONNECTION_BYTES);
     let mut parser = Parser::default();

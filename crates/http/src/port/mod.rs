@@ -102,8 +102,9 @@ impl Protocol for Port {
             client.closing.run_until_cancelled(detected).await.flatten()
         };
 
-        // A client that needs no password is freed from the limits that apply before a login.
-        client.api.session(&client.caller).claim_connection();
+        // If the client needs no password, its user is already known. Assigning the connection
+        // removes the limits that apply before login.
+        client.api.session(&client.caller).assign_connection_to_user();
         charge.resize(HTTP1_CONNECTION_BYTES);
         // Boxed, so that a connection takes only the memory of its own protocol.
         match protocol {

@@ -112,7 +112,7 @@ impl<'a> Session<'a> {
 
     /// Assigns the connection to the caller's user if the login is valid, as each authorized
     /// request does. This removes the 1 MiB limit that applies before login.
-    pub fn claim_connection(&self) {
+    pub fn assign_connection_to_user(&self) {
         // Only the side effect matters: a successful check assigns the connection.
         self.is_permitted(Requirement::User);
     }

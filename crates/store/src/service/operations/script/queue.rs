@@ -2,8 +2,8 @@
 //!
 //! A *job* holds the scripts that one connection has submitted, and a *batch* runs those of several
 //! jobs on one copy of the state. A commit has a *conflict* if another write has changed a key that
-//! a script has read. The queue then holds a *claim* on the keys that the script has read: all
-//! members hold back their writes to them until the script has run again.
+//! a script has read. The queue then holds a claim (see `state_machine/claims.rs`) on the keys that
+//! the script has read, until the script has run again.
 
 use std::pin::pin;
 use std::time::Duration;
