@@ -125,7 +125,7 @@ impl Startup {
     /// must wait if its old cluster still works, because that cluster may have newer data.
     pub(super) fn check_restored(&self, own_urls: &[PeerUrl], survey: &Survey) -> Result<(), Blocked> {
         let seeds = self.seeds();
-        if let Some((url, _)) = survey.claims(&seeds, own_urls).next() {
+        if let Some((url, _)) = survey.clusters_expecting(&seeds, own_urls).next() {
             let why = format!(
                 "this member was restored, but {url} belongs to a working cluster, which may have newer data. Check \
                  its keys. If it is empty or obsolete, stop its members. To join it instead, move this data directory \

@@ -128,7 +128,7 @@ impl Monitor {
         environment.trust_hosts(&members);
     }
 
-    /// Tells the node which voters its peers know, and whether another cluster claims its address.
+    /// Tells the node which voters its peers know, and whether another cluster expects it.
     /// Returns `None` if the node has stopped.
     async fn report_clusters(&self, own: &ClusterView, survey: &Survey, node: &mpsc::Sender<Event>) -> Option<()> {
         for (_, view) in survey.views() {
@@ -156,7 +156,7 @@ impl Monitor {
             Origin::Restored { replaces } if own.members.len() == 1 => {
                 // A replaced cluster does not count: its members stop when they reach this one.
                 let is_other = |id: &ClusterId| own.cluster_id != Some(*id) && !replaces.contains(id);
-                let (url, _) = survey.claims(&self.seeds, &own.urls).find(|(_, id)| is_other(id))?;
+                let (url, _) = survey.clusters_expecting(&self.seeds, &own.urls).find(|(_, id)| is_other(id))?;
                 Some(Event::OtherCluster { at: url.clone() })
             }
             Origin::Restored { .. } => None,

@@ -77,19 +77,19 @@ impl Survey {
         own_urls.contains(url) || self.responses.get(url).is_some_and(Result::is_ok)
     }
 
-    /// Returns the URL and the cluster ID of each responder whose working cluster has a claim on
-    /// this machine: the responder is at one of the `seeds`, which are the URLs in the flags, or
+    /// Returns the URL and the cluster ID of each responder whose working cluster expects this
+    /// machine: the responder is at one of the `seeds`, which are the URLs in the flags, or
     /// its cluster lists or awaits a member at `own_urls`. A restored member must not serve beside
     /// such a cluster.
-    pub fn claims<'a>(
+    pub fn clusters_expecting<'a>(
         &'a self,
         seeds: &'a [PeerUrl],
         own_urls: &'a [PeerUrl],
     ) -> impl Iterator<Item = (&'a PeerUrl, ClusterId)> {
         self.views().filter_map(move |(url, view)| {
             let cluster_id = view.cluster_id?;
-            let has_claim = seeds.contains(url) || has_run_at(view, own_urls) || awaits(view, own_urls);
-            if has_claim && self.is_working(view) { Some((url, cluster_id)) } else { None }
+            let is_expected = seeds.contains(url) || has_run_at(view, own_urls) || awaits(view, own_urls);
+            if is_expected && self.is_working(view) { Some((url, cluster_id)) } else { None }
         })
     }
 
