@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::order::{Candidates, Reason};
+use super::order::{EvictionOrder, Reason};
 use super::{Account, Budget, SMALL_BYTES_MAX};
 
 /// A client is slow if it takes longer than [`SLOW_TIME`] for this many bytes.
@@ -106,7 +106,7 @@ impl Budget {
 
     /// Evicts connections until the rest fit into `target_bytes`, as measured by `size`.
     fn evict_to(&self, target_bytes: usize, size: fn(&Account) -> usize) {
-        Candidates::new(self, size).evict_while(|remaining, _, _| remaining.bytes() > target_bytes);
+        EvictionOrder::new(self, size).evict_while(|remaining, _, _| remaining.bytes() > target_bytes);
     }
 }
 
@@ -144,25 +144,25 @@ impl Account {
                 since = Instant::now();
             }
             let waited = since.elapsed();
-            let fits = |remaining: &Candidates| remaining.bytes() + bytes <= budget.connections_target();
-            let mut candidates = Candidates::new(budget, Account::bytes);
-            let fitted_before = fits(&candidates);
+            let fits = |remaining: &EvictionOrder| remaining.bytes() + bytes <= budget.connections_target();
+            let mut order = EvictionOrder::new(budget, Account::bytes);
+            let fitted_before = fits(&order);
             // Evict all slow clients at once, or each would block the queue until its overdraft
             // times out. Only an authenticated client may cause that.
             let evicts_slow = waited >= SLOW_TIME && self.user().is_some();
-            candidates.evict_while(|remaining, user, reason| {
+            order.evict_while(|remaining, user, reason| {
                 (evicts_slow && remaining.has_slow())
                     || (!fits(remaining) && waited >= self.delay(bytes, remaining, user, reason))
             });
             // An allocation that fitted before is only waiting for its turn to overdraw.
-            if !fitted_before && fits(&candidates) {
+            if !fitted_before && fits(&order) {
                 return;
             }
         }
     }
 
     /// Returns how long an allocation of `bytes` waits before it evicts a connection of `user`.
-    fn delay(&self, bytes: usize, remaining: &Candidates, user: Option<&str>, reason: Reason) -> Duration {
+    fn delay(&self, bytes: usize, remaining: &EvictionOrder, user: Option<&str>, reason: Reason) -> Duration {
         match reason {
             Reason::Unauthenticated => CHECK_INTERVAL,
             // An unauthenticated client never evicts a user.

@@ -27,7 +27,7 @@ pub(super) enum Reason {
 }
 
 /// The connections that are not evicted yet.
-pub(super) struct Candidates {
+pub(super) struct EvictionOrder {
     /// By user. `None` has the unauthenticated connections.
     groups: BTreeMap<Option<String>, Group>,
 }
@@ -35,11 +35,11 @@ pub(super) struct Candidates {
 #[derive(Default)]
 struct Group {
     /// Sorted so that the last connection is evicted first.
-    connections: Vec<Candidate>,
+    connections: Vec<Connection>,
     bytes: usize,
 }
 
-struct Candidate {
+struct Connection {
     account: Account,
     bytes: usize,
     is_slow: bool,
@@ -66,7 +66,7 @@ enum Activity {
     Idle(Reverse<u64>),
 }
 
-impl Candidates {
+impl EvictionOrder {
     /// Sorts the connections. `size` measures a connection, with or without its socket buffers.
     pub fn new(budget: &Budget, size: fn(&Account) -> usize) -> Self {
         let mut groups = BTreeMap::<_, Group>::new();
@@ -75,17 +75,17 @@ impl Candidates {
             if bytes > 0 && !account.is_evicted() {
                 let is_slow = bytes > SMALL_BYTES_MAX && account.is_slow();
                 let group = groups.entry(account.user().map(str::to_owned)).or_default();
-                group.connections.push(Candidate { account, bytes, is_slow });
+                group.connections.push(Connection { account, bytes, is_slow });
                 group.bytes += bytes;
             }
         }
         for group in groups.values_mut() {
-            group.connections.sort_by_cached_key(Candidate::rank);
+            group.connections.sort_by_cached_key(Connection::rank);
         }
         if let Some(unauthenticated) = groups.get_mut(&None) {
             unauthenticated.interleave_addresses();
         }
-        Candidates { groups }
+        EvictionOrder { groups }
     }
 
     /// Returns the total after the evicted connections have closed.
@@ -103,7 +103,8 @@ impl Candidates {
 
     /// Returns whether `user` will free memory when its transfers end.
     pub fn has_large_transfer(&self, user: Option<&str>) -> bool {
-        let is_large = |candidate: &Candidate| candidate.bytes > SMALL_BYTES_MAX && candidate.account.is_in_transfer();
+        let is_large =
+            |connection: &Connection| connection.bytes > SMALL_BYTES_MAX && connection.account.is_in_transfer();
         self.groups.get(&user.map(str::to_owned)).is_some_and(|group| group.connections.iter().any(is_large))
     }
 
@@ -114,9 +115,9 @@ impl Candidates {
             && should_evict(self, user.as_deref(), reason)
         {
             let group = self.groups.get_mut(&user).expect("the user has a group");
-            let candidate = group.connections.pop().expect("a group with bytes has a connection");
-            group.bytes -= candidate.bytes;
-            candidate.evict(reason);
+            let connection = group.connections.pop().expect("a group with bytes has a connection");
+            group.bytes -= connection.bytes;
+            connection.evict(reason);
         }
     }
 
@@ -140,22 +141,22 @@ impl Group {
         // any. Slow connections are still evicted first.
         let mut address_bytes = BTreeMap::new();
         let mut ranked = Vec::new();
-        for candidate in self.connections.drain(..) {
-            let ip = candidate.account.socket_buffers().peer_address().map(|address| address.ip());
+        for connection in self.connections.drain(..) {
+            let ip = connection.account.socket_buffers().peer_address().map(|address| address.ip());
             let total_bytes = address_bytes.entry(ip).or_insert(0);
-            *total_bytes += candidate.bytes;
-            ranked.push((*total_bytes, candidate));
+            *total_bytes += connection.bytes;
+            ranked.push((*total_bytes, connection));
         }
-        ranked.sort_by_key(|(total_bytes, candidate)| (candidate.is_slow, *total_bytes));
-        self.connections.extend(ranked.into_iter().map(|(_, candidate)| candidate));
+        ranked.sort_by_key(|(total_bytes, connection)| (connection.is_slow, *total_bytes));
+        self.connections.extend(ranked.into_iter().map(|(_, connection)| connection));
     }
 
     fn has_slow(&self) -> bool {
-        self.connections.last().is_some_and(|candidate| candidate.is_slow)
+        self.connections.last().is_some_and(|connection| connection.is_slow)
     }
 }
 
-impl Candidate {
+impl Connection {
     fn rank(&self) -> Rank {
         let id = self.account.id();
         Rank {
