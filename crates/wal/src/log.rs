@@ -1,9 +1,9 @@
 //! The open log. It writes appends as frames, moves to the next segment when one is full, and
 //! removes segments that are no longer needed.
 //!
-//! A *frame* is one checksummed write, and a *segment* is a file of frames. The log writes to the
-//! *active* segment; the earlier ones are *closed*. The *spare* is a preallocated file that becomes
-//! the next segment. The *boot number* increases with each start of the member.
+//! The log writes [frames](crate::record) to the *active* [segment](crate::segment); the earlier
+//! ones are *closed*. The [spare](crate::spare) becomes the next segment. The *boot number*
+//! increases with each start of the member.
 //!
 //! A new segment begins as a *draft*, under a temporary name. To *publish* it is to sync its first
 //! frame and give it its final name, so that recovery never finds a half-created segment.

@@ -3,7 +3,7 @@
 //!
 //! A new segment is preallocated, so that a full disk is detected early. It has a temporary name
 //! until its header and first frame are durable. Then it is renamed to `<id>.wal`. Its file may
-//! be the *spare*, which was allocated ahead of time or *recycled* from an obsolete segment.
+//! be the [spare](crate::spare), which is new or *recycled* from an obsolete segment.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

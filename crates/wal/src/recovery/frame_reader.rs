@@ -1,8 +1,7 @@
 //! Reads the frames of a segment in order. Only a part of the file is in memory at a time.
 //!
-//! A *segment* is one file of the log, and a *frame* is one checksummed write in it. The *tail* is
-//! the [position](sector) after the last valid frame that was read. Recovery and the scrubber use
-//! this reader.
+//! The *tail* of a [segment](crate::segment) is the [position](sector) after the last valid
+//! [frame](crate::record) that was read. Recovery and the scrubber use this reader.
 
 use raftkv_base::rare_paths::Threshold;
 

@@ -3,8 +3,7 @@
 //! The node queues [`Work`] through a `Writer`, and receives [`Event`]s. All appends that have
 //! queued up during one sync share the next one.
 //!
-//! The *spare* is the preallocated file that becomes the next segment. Another thread prepares it
-//! on request.
+//! Another thread prepares the [spare](crate::spare) on request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

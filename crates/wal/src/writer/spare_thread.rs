@@ -1,8 +1,8 @@
 //! The thread that prepares spare segments.
 //!
-//! The *spare* is a preallocated file that becomes the log's next segment. Allocating it on the log
-//! thread would delay appends. After each attempt, this thread wakes the log thread, which tells
-//! the node if the disk has become full or has space again.
+//! Allocating the [spare](crate::spare) on the log thread would delay appends. After each attempt,
+//! this thread wakes the log thread, which tells the node if the disk has become full or has space
+//! again.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
