@@ -4,7 +4,7 @@
 //! allocations, so that the allocator can release sparsely used pages. Values that a copy of the
 //! store still shares cannot move.
 //!
-//! A *long* read exceeds the ordinary work limit, and runs on such a copy.
+//! A [long read](crate::service::session) runs on such a copy.
 
 use std::sync::Arc;
 

@@ -41,7 +41,11 @@ impl Session<'_> {
     /// Restarts the TTL of a lease, and returns the TTL in milliseconds.
     pub async fn renew(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
         let renewed = self.renew_all(vec![lease], idempotency_key).await?;
-        renewed.map(|ttls| ttls.first().copied().flatten().ok_or(ApplyError::LeaseNotFound(lease))).split()
+        let ttl = renewed.map(|ttls| match ttls.first() {
+            Some(&Some(ttl_millis)) => Ok(ttl_millis),
+            Some(None) | None => Err(ApplyError::LeaseNotFound(lease)),
+        });
+        ttl.split()
     }
 
     /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not

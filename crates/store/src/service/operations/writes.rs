@@ -3,7 +3,7 @@
 //! An *envelope* holds commands with the identity of their client. All writes of clients end in
 //! `Session::propose`. Most go straight to the log, and the others wait for resources first:
 //!
-//! - A *long* envelope, which has a higher work limit, waits for this member's earlier long ones.
+//! - A long envelope (see `state/cost.rs`) waits for this member's earlier long ones.
 //! - An envelope that may return many values reserves memory for its results.
 //! - A large envelope waits until few enough bytes are in flight.
 //!

@@ -33,6 +33,10 @@ pub struct OldestMoment {
 }
 
 /// A position between two changes: after `skip` changes of `revision`.
+///
+/// For example, revision 7 changes `a`, `b` and `c`. Pages run backward, so a page may end after
+/// `c`. Its cursor is `{ revision: 7, skip: 2 }`, and the next page returns `b`, `a`, and then the
+/// changes of revision 6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the type's comment covers its fields")]
 pub struct HistoryCursor {
@@ -131,9 +135,13 @@ impl State {
             if !chunk.has_any(keys) {
                 continue;
             }
-            let end = chunk.position(before.revision).saturating_add(before.skip);
-            let end = end.min(chunk.position(before.revision + 1));
-            for nth in (chunk.position(after + 1)..end).rev() {
+            // If revision 7 is at positions 10 to 12 of the chunk, `skip: 2` is position 12, and
+            // the loop begins at 11. A larger `skip` never reaches into revision 8.
+            let cursor = chunk.position(before.revision).saturating_add(before.skip);
+            let revision_end = chunk.position(before.revision + 1);
+            let start = chunk.position(after + 1);
+            let end = cursor.min(revision_end);
+            for nth in (start..end).rev() {
                 work_limit.visit(1)?;
                 if !keys.contains(chunk.key(nth)) {
                     continue;
