@@ -69,6 +69,16 @@ impl<'a> StartingPorts<'a> {
         Ok(step.await)
     }
 
+    /// Like [`Self::during`], but also fails if the step does.
+    pub async fn try_during<T, E: Into<Error>>(
+        &mut self,
+        doing: &str,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Error> {
+        let step_result = self.during(doing, step).await?;
+        step_result.map_err(Into::into)
+    }
+
     /// Returns the ports for a member with these peer URLs. It binds them again if the URLs call
     /// for other interfaces than expected.
     pub async fn finish(mut self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {

@@ -76,14 +76,13 @@ impl Setup {
         let replay_hook = self.meter.clone().map(memory::defragment_during_replay);
         // The log keeps the runtime on which it was opened for raft and the peer connections.
         let opening = self.raft_runtime.spawn(internal::prepare(options, self.metrics.log.clone(), replay_hook));
-        // `during` awaits a step, and rejects clients if the start is slow. The first `?` is for
-        // the ports, and the second for the step.
-        let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;
+        let mut log =
+            ports.try_during("opening the log or waiting for the cluster", blocking::finished(opening)).await?;
         let writing = "writing to the data directory";
-        ports.during(writing, protections.record(&mut log)).await??;
+        ports.try_during(writing, protections.record(&mut log)).await?;
         if config.etcd.drop_in.is_some() {
             let data_dir = config.data_dir();
-            ports.during(writing, blocking::run(move || etcd_directory::lock_out_etcd(&data_dir))).await??;
+            ports.try_during(writing, blocking::run(move || etcd_directory::lock_out_etcd(&data_dir))).await?;
         }
         let ports = ports.finish(log.own_urls()).await?;
 
@@ -104,7 +103,7 @@ impl Setup {
         let data_dir = options.data_dir.clone();
         let is_drop_in = self.config.etcd.drop_in.is_some();
         let checking = blocking::run(move || etcd_directory::check(&data_dir, has_store, is_drop_in));
-        let permit = ports.during(reading, checking).await??;
+        let permit = ports.try_during(reading, checking).await?;
         // A member that has seen a cluster never bootstraps one. Here, that cluster was etcd's.
         options.startup.has_seen_cluster = permit == Permit::JoinOnly;
 
@@ -113,7 +112,7 @@ impl Setup {
             options.startup.check_id()?;
             ports.bind().await?;
         }
-        ports.during(reading, Protections::check(&self.config, &self.tls)).await?
+        ports.try_during(reading, Protections::check(&self.config, &self.tls)).await
     }
 
     /// Starts the store's service with its background work, such as expiring leases.
@@ -149,7 +148,7 @@ impl Setup {
         Ok(stop.map_err(Error::Runtime)?.boxed())
     }
 
-    /// Starts the front ends on the client ports.
+    /// Starts the front ends on the client ports, and the memory control that limits their budget.
     pub fn serve_clients(
         self,
         ports: Ports,
