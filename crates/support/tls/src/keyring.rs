@@ -209,14 +209,14 @@ struct Loaded<T> {
     is_regular: bool,
     content: T,
     /// New content that only the last poll has returned.
-    candidate: Option<T>,
+    unconfirmed: Option<T>,
     /// The message of the last read, if it failed.
     failure: Option<String>,
 }
 
 impl<T> Loaded<T> {
     fn new(is_regular: bool, read: impl Fn() -> Result<T, Error> + Send + 'static) -> Result<Self, Error> {
-        Ok(Loaded { content: read()?, read: Box::new(read), is_regular, candidate: None, failure: None })
+        Ok(Loaded { content: read()?, read: Box::new(read), is_regular, unconfirmed: None, failure: None })
     }
 
     fn read_checked(&self, check: Check<T>) -> Result<T, Error> {
@@ -236,15 +236,15 @@ impl Reload {
         if !loaded.is_regular {
             return;
         }
-        let candidate = loaded.candidate.take();
+        let unconfirmed = loaded.unconfirmed.take();
         let failure = loaded.failure.take();
         match loaded.read_checked(check) {
             Ok(content) if content == loaded.content => {}
-            Ok(content) if trigger == Trigger::Signal || candidate.as_ref() == Some(&content) => {
+            Ok(content) if trigger == Trigger::Signal || unconfirmed.as_ref() == Some(&content) => {
                 loaded.content = content;
                 self.has_changed = true;
             }
-            Ok(content) => loaded.candidate = Some(content),
+            Ok(content) => loaded.unconfirmed = Some(content),
             Err(error) => {
                 loaded.failure = Some(error.to_string());
                 if loaded.failure != failure {

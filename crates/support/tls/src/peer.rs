@@ -43,11 +43,16 @@ impl FromStr for NamePattern {
 
 impl NamePattern {
     pub(crate) fn matches(&self, name: &str) -> bool {
-        let matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
+        let label_matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
             Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
             None => pattern == label,
         };
-        self.0.split('.').count() == name.split('.').count() && self.0.split('.').zip(name.split('.')).all(matches)
+        let patterns = self.0.split('.');
+        let labels = name.split('.');
+        if patterns.clone().count() != labels.clone().count() {
+            return false;
+        }
+        patterns.zip(labels).all(label_matches)
     }
 }
 
@@ -110,15 +115,15 @@ impl PeerNames {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let names = host_names(certificate);
         // The name must be literal: a wildcard certificate may belong to any service in the domain.
-        let is_named = |host: &String| {
-            server_name(host.trim_end_matches('.')).is_ok_and(|host| {
-                names.iter().any(|name| *name == host.to_str()) && verify_server_name(&parsed, &host).is_ok()
-            })
+        let names_host = |host: &String| {
+            let Ok(host) = server_name(host.trim_end_matches('.')) else { return false };
+            let is_literal = names.iter().any(|name| *name == host.to_str());
+            is_literal && verify_server_name(&parsed, &host).is_ok()
         };
-        let is_matched = |pattern: &NamePattern| names.iter().any(|name| pattern.matches(name));
+        let matches_pattern = |pattern: &NamePattern| names.iter().any(|name| pattern.matches(name));
         let hosts = self.hosts.lock();
-        let is_known = hosts.members.iter().any(is_named) || (is_dialing && hosts.servers.iter().any(is_named));
-        if self.accepts_all.load(Ordering::Relaxed) || is_known || self.patterns.iter().any(is_matched) {
+        let is_known = hosts.members.iter().any(names_host) || (is_dialing && hosts.servers.iter().any(names_host));
+        if self.accepts_all.load(Ordering::Relaxed) || is_known || self.patterns.iter().any(matches_pattern) {
             return Ok(());
         }
         if !is_dialing {
