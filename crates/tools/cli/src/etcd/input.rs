@@ -214,17 +214,7 @@ fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
     for (key, value) in entries(&document, path)? {
         let place = format!("{key} in {path}");
         if let Some(prefixes) = section_prefixes(key) {
-            for (inner, value) in entries(value, &place)? {
-                let place = format!("{key}.{inner} in {path}");
-                let text = to_text(value, &place)?;
-                if text.is_empty() {
-                    continue;
-                }
-                match prefixes.iter().find_map(|prefix| Setting::find(&format!("{prefix}{inner}"))) {
-                    Some(setting) => values.set(setting, &text, place)?,
-                    None => return Err(format!("{place} is not supported; correct or remove it")),
-                }
-            }
+            read_section(key, value, prefixes, path, &mut values)?;
         } else if let Some(setting) = Setting::find(key) {
             let text = to_text(value, &place)?;
             if !text.is_empty() {
@@ -237,6 +227,22 @@ fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
         }
     }
     Ok(values)
+}
+
+/// Adds the settings of a section, such as `peer-transport-security`, to `values`.
+fn read_section(name: &str, section: &Yaml, prefixes: &[&str], path: &str, values: &mut Values) -> Result<(), String> {
+    for (key, value) in entries(section, &format!("{name} in {path}"))? {
+        let place = format!("{name}.{key} in {path}");
+        let text = to_text(value, &place)?;
+        if text.is_empty() {
+            continue;
+        }
+        match prefixes.iter().find_map(|prefix| Setting::find(&format!("{prefix}{key}"))) {
+            Some(setting) => values.set(setting, &text, place)?,
+            None => return Err(format!("{place} is not supported; correct or remove it")),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the prefixes that turn the keys of a section into the names of flags.
