@@ -119,7 +119,7 @@ pub struct ServiceStatus {
     pub is_full: bool,
     /// How much the store can grow before it reaches its quota.
     pub quota_room_bytes: u64,
-    /// How this member's memory divides. An embedded member does not measure it.
+    /// A breakdown of this member's memory use. An embedded member does not measure it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryStatus>,
     /// The shared settings in effect.

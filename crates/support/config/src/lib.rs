@@ -286,8 +286,8 @@ pub struct Config {
     /// Memory for all connections, requests, responses and watchers [default: a quarter of the
     /// memory above 128MiB, from 48MiB to 1GiB]
     ///
-    /// When it is short, large requests wait. Slow clients and the heaviest user are disconnected
-    /// last.
+    /// When it is short, large requests wait. As a last resort, the member disconnects slow clients
+    /// and the heaviest user.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::CLIENT_MEMORY_BYTES), help_heading = "Limits and logs")]
     pub client_memory_bytes: Option<u64>,
 

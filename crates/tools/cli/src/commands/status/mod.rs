@@ -33,7 +33,7 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters.
 ///
-/// On stderr, it reports how each endpoint's memory divides, what the backups can restore, and the
+/// On stderr, it reports each endpoint's memory breakdown, what the backups can restore, and the
 /// shared settings in effect. It also names the repaired findings of the last day, files that were
 /// set aside, and the members that an upgrade waits for.
 #[derive(Debug, Args)]

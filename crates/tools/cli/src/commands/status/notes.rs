@@ -63,7 +63,7 @@ fn upgrade(status: &Value) -> Option<String> {
     (!outdated.is_empty()).then(|| format!("the upgrade waits for {}", outdated.join(" and ")))
 }
 
-/// Describes how a member's memory divides. Embedded members do not report it.
+/// Returns a breakdown of a member's memory use. Embedded members do not report it.
 fn memory(status: &Value) -> Option<String> {
     const MIB: u64 = 1 << 20;
     let mebibytes = |bytes: u64| (bytes + MIB / 2) / MIB;
