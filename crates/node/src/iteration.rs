@@ -1,6 +1,6 @@
 //! One iteration of the node: it feeds the waiting requests to raft, and carries out the effects.
 //!
-//! The event loop in `mod.rs` runs an iteration after each batch of events. The *effects* are what
+//! The event loop in `lib.rs` runs an iteration after each batch of events. The *effects* are what
 //! raft asks for: disk writes, messages, and committed entries for the service, which applies them.
 //! To *publish* an entry is to pass it to the service.
 
@@ -197,8 +197,8 @@ impl<A: Send + 'static> Node<A> {
             self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
         }
         let published = self.commits.published();
-        // The entries found at startup may have listed other members, and are now committed or
-        // replaced.
+        // The entries found at startup may have listed other members. Update the connections once
+        // they are all committed or replaced. A leader may have truncated the log below `last`.
         if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
             self.last_index_at_start = None;
             self.connect_members();

@@ -37,6 +37,7 @@ impl Scripts {
     }
 
     pub fn insert(&self, user: &str, script: &Script) {
+        // The cache holds copies of the SHA-1 in addition to the one in the script.
         let heap_bytes = 2 * script.sha1().len() + script.size_bytes();
         self.cache.lock().insert(user, key(user, script.sha1().as_bytes()), script.clone(), heap_bytes);
     }
