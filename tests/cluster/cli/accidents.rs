@@ -139,17 +139,13 @@ fn terminate(line: &str, process: KillOnDrop) -> ExitStatus {
 /// Checks that the table has the command at `path`, or all of its subcommands.
 fn check_listed(path: &[&str]) {
     let help = must_run(&[path, &["-h"][..]].concat());
-    let Some((_, commands)) = help.split_once("\nCommands:\n") else {
+    let subcommands = super::help::listed_commands(&help);
+    if subcommands.is_empty() {
         let is_listed = COMMANDS.iter().any(|row| Vec::from_iter(row.0.split(' ')).starts_with(path));
         assert!(is_listed && !path.is_empty(), "add {path:?} to COMMANDS");
-        return;
-    };
-    for line in commands.lines().take_while(|line| !line.is_empty()) {
-        // A wrapped description has no name.
-        let name = line[2..].split(' ').next().unwrap();
-        if !["", "help"].contains(&name) {
-            check_listed(&[path, &[name][..]].concat());
-        }
+    }
+    for name in subcommands {
+        check_listed(&[path, &[name][..]].concat());
     }
 }
 

@@ -6,6 +6,7 @@ mod client;
 mod configuration;
 mod demo;
 mod everyday;
+mod help;
 mod lock;
 
 use std::io;
@@ -49,10 +50,10 @@ fn help_and_version_print_to_stdout() {
         String::from_utf8(output.stdout).expect("text")
     };
     for (args, parts) in [
-        (&["--help"][..], &["Start a server", "Print the value of a key", "raftkv put greeting hello"][..]),
-        (&["-h"], &["raftkv put greeting hello"]),
-        (&["-help"], &["raftkv put greeting hello"]),
-        (&["help"], &["raftkv put greeting hello"]),
+        (&["--help"][..], &["Start a server", "Print the value of a key", "raftkv put user/1 Ann"][..]),
+        (&["-h"], &["raftkv put user/1 Ann"]),
+        (&["-help"], &["raftkv put user/1 Ann"]),
+        (&["help"], &["raftkv put user/1 Ann"]),
         (&["help", "serve"], &["--election-ticks", "RAFTKV_ELECTION_TICKS", "[default: 100ms]", "-XPUT -d hello"]),
         (&["--id", "1", "--help"], &["--election-ticks", "Exit codes:"]),
         (&["serve", "--help"], &["raftkv --cluster http://kv1:9021,http://kv2:9021,http://kv3:9021"]),

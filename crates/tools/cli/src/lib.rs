@@ -8,6 +8,7 @@ mod confirm;
 mod demo;
 mod error;
 mod etcd;
+mod help;
 mod keys;
 pub mod load_generator;
 mod password;
@@ -29,33 +30,10 @@ use raftkv_config::{Config, Notice, sources};
 use self::commands::{Command, Serve};
 use self::error::CommandError;
 
-const EXAMPLES: &str = "\
-Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
-
-Examples:
-  Start one member, with its data in ./raftkv-1:
-    raftkv
-  Write a key, print its value, and undo its changes of the last five minutes:
-    raftkv put greeting hello
-    raftkv get greeting
-    raftkv revert greeting --to 5m
-  Watch all keys with a prefix:
-    raftkv watch user/ --prefix
-  Start a throwaway member on free ports, for a test:
-    raftkv --temporary
-  Try a cluster of three members on this machine:
-    raftkv demo
-  Print a secret that secures a cluster:
-    raftkv secret new
-  Measure write throughput and latency:
-    raftkv bench
-
-`raftkv help COMMAND` describes a command and its flags.";
-
-/// A replicated key-value server, with its client and a load generator
+/// A replicated key-value server, and its command-line client
 #[derive(Debug, Parser)]
-#[command(name = "raftkv", version, after_help = EXAMPLES, override_usage = "raftkv [COMMAND] [OPTIONS]")]
-#[command(args_override_self = true, max_term_width = 120)]
+#[command(name = "raftkv", version, after_help = help::EXAMPLES, override_usage = "raftkv [COMMAND] [OPTIONS]")]
+#[command(args_override_self = true, max_term_width = help::COLUMNS_MAX)]
 struct Cli {
     #[command(subcommand)]
     invocation: Invocation,
@@ -120,7 +98,8 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
     let typed = Vec::from_iter(args);
     let args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
     let variables = env::vars_os().collect();
-    let (matches, settings) = sources::parse(Cli::command(), args.clone(), &variables).map_err(|error| {
+    let definition = help::group_commands(Cli::command());
+    let (matches, settings) = sources::parse(definition, args.clone(), &variables).map_err(|error| {
         let error = arguments::restore_single_dash(error, &typed);
         let error = etcd::suggest_command(error, &args);
         server_flags::suggest_endpoints(error, &Cli::command(), &args)
