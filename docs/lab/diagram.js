@@ -1,12 +1,13 @@
-// Draws the members on a ring, with their links, their clients and the messages of one step.
+// Draws the members on a ring, with their timers, their links, their clients and the messages of one step.
 
 import { h, termColor } from './dom.js';
 
 const WIDTH = 440;
 const RING_RADIUS_X = 150;
 const MEMBER_RADIUS = 23;
+const TIMER_RADIUS = MEMBER_RADIUS + 5;
 /** The room above and below the ring, for a member and its two lines of text. */
-const MARGIN = 66;
+const MARGIN = 70;
 /** The distance of a message from its link, which keeps the two directions apart. */
 const LANE_OFFSET = 10;
 const FLIGHT_MILLIS = 900;
@@ -21,6 +22,10 @@ export function drawDiagram({ state, step, memberCount, isInFlight }) {
   const clients = [...state.clients.values()].filter((client) => isActive(client, step));
   const newestClients = new Map(clients.map((client) => [client.member, client]));
   const label = members.map(({ id, role, term, vote }) => `Member ${id}: ${role}, ${describeTerm(term, vote)}.`);
+  const timers = [...state.timers.values()].filter(
+    ({ member, timeout }) => timeout > 0 && state.members.get(member).role !== 'leader',
+  );
+  label.push(...timers.map(describeTimer));
   return h(
     'svg',
     { viewBox: `0 0 ${WIDTH} ${height}`, role: 'img', 'aria-label': label.join(' ') },
@@ -28,6 +33,7 @@ export function drawDiagram({ state, step, memberCount, isInFlight }) {
     !isInFlight && lanes.map(drawArrow),
     members.map((member) => drawMember(member, position(member.id))),
     Array.from(newestClients.values(), (client) => drawClient(client, position(client.member))),
+    timers.map((timer) => drawTimer(timer, position(timer.member))),
     lanes.map((lane) => (isInFlight ? drawFlight(lane) : drawArrival(lane))),
   );
 }
@@ -72,15 +78,30 @@ function describeTerm(term, vote) {
 function drawMember({ id, role, term, vote }, center) {
   // The text leans away from the ring, where the messages are.
   const textX = (center.x - WIDTH / 2) / 8;
-  const textY = center.isUpper ? -MEMBER_RADIUS - 31 : MEMBER_RADIUS + 16;
+  const textY = center.isUpper ? -MEMBER_RADIUS - 35 : MEMBER_RADIUS + 19;
   return h(
     'g.lab-member',
     { 'data-role': role, style: `${termColor(term)}; transform: ${translate(center)}` },
-    h('circle.lab-halo', { r: MEMBER_RADIUS + 5 }),
     h('circle.lab-disc', { r: MEMBER_RADIUS }),
     h('text.lab-id', {}, id),
     h('text.lab-role', { x: textX, y: textY }, role),
     term > 0 && h('text.lab-term', { x: textX, y: textY + 16 }, describeTerm(term, vote)),
+  );
+}
+
+function describeTimer({ member, elapsed, timeout }) {
+  return `Election timer of member ${member}: ${timeout - elapsed} of ${timeout} ticks left.`;
+}
+
+/** Draws the rest of an election timeout as an arc around its member. */
+function drawTimer({ elapsed, timeout }, center) {
+  const left = timeout - elapsed;
+  return h(
+    'g.lab-timer',
+    { style: `transform: ${translate(center)}` },
+    h('circle', { r: TIMER_RADIUS }),
+    h('circle.lab-arc', { r: TIMER_RADIUS, pathLength: timeout, 'stroke-dasharray': `${left} ${timeout}` }),
+    left === 0 && drawPill('timeout', { x: 0, y: MEMBER_RADIUS - 2 }),
   );
 }
 
@@ -116,7 +137,7 @@ function toLanes(messages, position) {
     const isTwoWay = byDirection.has(`${message.to} ${message.from}`);
     const offset = isTwoWay ? LANE_OFFSET : 0;
     const shift = ({ x, y }) => ({ x: x - offset * Math.sin(angle), y: y + offset * Math.cos(angle) });
-    const gap = (MEMBER_RADIUS + 7) / Math.hypot(to.x - from.x, to.y - from.y);
+    const gap = (MEMBER_RADIUS + 10) / Math.hypot(to.x - from.x, to.y - from.y);
     const start = shift(between(from, to, gap));
     const end = shift(between(from, to, message.lost ? 0.5 : 1 - gap));
     const more = group.length > 1 ? ` +${group.length - 1}` : '';

@@ -3,24 +3,23 @@
 import { tone } from './diagram.js';
 import { h } from './dom.js';
 import { range } from './recording.js';
+import { requestInWords, titleInWords } from './wording.js';
 
 const NEW_ROLES = {
   down: 'goes down',
   joining: 'asks to join',
   follower: 'becomes a follower',
   learner: 'becomes a learner',
-  'pre-vote': 'times out',
+  'pre-vote': 'starts a pre-vote',
   candidate: 'becomes a candidate',
   leader: 'becomes the leader',
 };
-const TITLES = { start: 'Start', rewind: 'Back in time', wait: 'Time passes' };
-/** `campaign` delivers pre-votes while this rule is in force. */
-const RULES = { 'holds back pre-votes': 'lets only the members that the script picks campaign' };
+const RULES = { 'holds back pre-votes': 'delays pre-votes', 'loses all Heartbeat': 'loses all heartbeats' };
 /** A shorter pause between two steps is not mentioned. */
 const PAUSE_MILLIS_MIN = 50;
 
 export function describeTitle({ kind, title, elapsedMillis }) {
-  const text = ['command', 'summary'].includes(kind) ? h('code', {}, `> ${title}`) : (TITLES[kind] ?? title);
+  const text = kind === 'messages' ? title : titleInWords(title);
   const pause = elapsedMillis >= PAUSE_MILLIS_MIN && h('small', {}, `${(elapsedMillis / 1000).toFixed(1)} s later`);
   return h('p.lab-title', {}, text, pause);
 }
@@ -84,9 +83,11 @@ export function describeSurroundings({ network, clients }) {
   const rules = network.rules.map((rule) => RULES[rule] ?? rule);
   const cutLinks = new Set(network.cut.map((link) => link.toSorted().join('–')));
   const faults = cutLinks.size > 0 ? [`blocks ${[...cutLinks].join(', ')}`, ...rules] : rules;
-  const requests = Array.from(clients.values(), ({ request, response }) =>
-    h('li', {}, h('b', {}, 'Client '), h('code', {}, request), response === null ? ' is waiting…' : ` → ${response}`),
-  );
+  const requests = Array.from(clients.values(), ({ request, response }) => {
+    // The details of an error follow its colon.
+    const outcome = response === null ? 'and waits…' : `→ ${response.split(':')[0]}`;
+    return h('li', {}, h('b', {}, 'Client '), `${requestInWords(request)} ${outcome}`);
+  });
   const faultItem = faults.length > 0 && h('li.lab-fault', {}, h('b', {}, 'Network '), faults.join('; '));
   return h('ul.lab-surroundings', {}, faultItem, requests);
 }

@@ -43,8 +43,9 @@ export function drawLegend() {
   return h(
     'p.lab-legend',
     {},
-    h('span', {}, 'Logs by index. Each entry shows its term and content.'),
+    h('span', {}, 'Entries show term and content.'),
     h('span', {}, sample(false), 'stored'),
     h('span', {}, sample(true), 'known to be committed'),
+    h('span', {}, h('span.lab-timer-sample'), 'election timer'),
   );
 }

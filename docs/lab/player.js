@@ -6,22 +6,29 @@ import { describeChanges, describeMessages, describeSurroundings, describeTitle 
 import { drawLegend, drawLogs } from './logs.js';
 import { contentOf, findExperiments } from './page.js';
 import { buildQuestion } from './question.js';
-import { extent, loadSteps } from './recording.js';
+import { countdown, extent, loadSteps } from './recording.js';
 
-/** While playing, a step stays for this long, plus the time to read its text. */
+/** While playing, a step stays for this long, plus the time for its text and its countdown. */
 const STEP_MILLIS = 2200;
 const WORD_MILLIS = 220;
+/** Each change of the election timers stays for this long, unless the countdown would exceed its limit. */
+const TICK_MILLIS = 220;
+const COUNTDOWN_MILLIS_MAX = 3000;
 
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
+const players = [];
 
 class Player {
   position = 0;
   isAnswered = false;
   /** The timer for the next step, or null while paused. */
   timer = null;
+  /** The step that a link has asked for, while the question locks it. */
+  linkedPosition = null;
 
   constructor(experiment, steps) {
     this.experiment = experiment;
+    this.number = parseInt(experiment.name);
     this.extent = extent(steps);
     // The question is a step of its own, in which nothing changes.
     this.questionPosition = steps.findIndex((step) => step.answer);
@@ -31,9 +38,10 @@ class Player {
     this.steps = steps.toSpliced(this.questionPosition, 0, { kind: 'question', messages: [], before: after, after });
     this.question = buildQuestion(experiment, {
       onAnswer: () => this.unlockAnswer(),
-      onContinue: () => this.seek(this.position + 1),
+      onContinue: () => this.advance(),
     });
     this.element = this.build();
+    this.element.onfullscreenchange = () => this.updateControls();
     this.show(0);
     new IntersectionObserver((changes) => {
       if (!changes.at(-1).isIntersecting) this.pause();
@@ -41,13 +49,13 @@ class Player {
   }
 
   build() {
-    const title = `experiment ${parseInt(this.experiment.name)}`;
+    const title = `experiment ${this.number}`;
     this.diagram = h('div.lab-diagram');
     this.logs = h('div.lab-logs', { role: 'group', 'aria-label': 'Logs', tabindex: 0 });
     this.text = h('div.lab-text', { 'aria-live': 'polite' });
     return h(
       'section.lab-player',
-      { 'aria-label': `Player for ${title}`, tabindex: -1, onkeydown: (event) => this.onKey(event) },
+      { 'aria-label': `Player for ${title}`, tabindex: -1 },
       this.buildControls(),
       h('div.lab-stage', {}, this.diagram, this.logs, drawLegend()),
       this.text,
@@ -58,17 +66,55 @@ class Player {
     this.restart = h('button', { 'aria-keyshortcuts': 'Home', onclick: () => this.seek(0) }, 'Restart');
     this.back = h('button', { 'aria-keyshortcuts': 'ArrowLeft', onclick: () => this.seek(this.position - 1) }, 'Back');
     this.next = h('button.lab-primary', { 'aria-keyshortcuts': 'ArrowRight' }, 'Next');
-    this.next.onclick = () => this.seek(this.position + 1);
+    this.next.onclick = () => this.advance();
     this.play = h('button', { 'aria-keyshortcuts': 'P', onclick: () => this.togglePlaying() });
     this.slider = h('input', { type: 'range', min: 1, max: this.steps.length, 'aria-label': 'Step' });
     this.slider.oninput = () => this.seek(this.slider.valueAsNumber - 1);
-    this.counter = h('span.lab-counter');
-    return h('div.lab-controls', {}, this.restart, this.play, this.slider, this.counter, this.back, this.next);
+    this.counter = h('a.lab-counter', { title: 'Link to this step' });
+    this.counter.onclick = (event) => {
+      event.preventDefault();
+      this.updateAddress();
+    };
+    this.present = h('button.lab-present', { 'aria-keyshortcuts': 'F', onclick: () => this.togglePresenting() });
+    this.present.hidden = !document.fullscreenEnabled;
+    const controls = [this.restart, this.play, this.present, this.slider, this.counter, this.back, this.next];
+    return h('div.lab-controls', {}, controls);
   }
 
   /** The last step that the reader may see. */
   get limit() {
     return this.isAnswered ? this.steps.length - 1 : this.questionPosition;
+  }
+
+  get isPresenting() {
+    return document.fullscreenElement === this.element;
+  }
+
+  togglePresenting() {
+    this.next.focus({ preventScroll: true });
+    if (this.isPresenting) document.exitFullscreen();
+    else if (document.fullscreenEnabled) this.element.requestFullscreen();
+  }
+
+  /** Shows the step that a link names, or the question if that locks the step. */
+  openLink(stepNumber) {
+    if (history.state?.isAnswered) this.unlockAnswer();
+    const position = this.steps[stepNumber - 1] ? stepNumber - 1 : 0;
+    this.pause();
+    this.show(Math.min(position, this.limit));
+    if (position > this.limit) {
+      this.linkedPosition = position;
+      this.text.prepend(h('p.lab-note', {}, `Answer this question to continue to step ${stepNumber}.`));
+    } else {
+      this.updateAddress();
+    }
+    this.element.scrollIntoView();
+    this.element.focus({ preventScroll: true });
+  }
+
+  /** The state of a history entry survives a reload, but does not travel with a shared link. */
+  updateAddress() {
+    history.replaceState({ isAnswered: this.isAnswered }, '', this.counter.href);
   }
 
   unlockAnswer() {
@@ -80,11 +126,15 @@ class Player {
   onKey(event) {
     const actions = {
       ArrowLeft: () => this.seek(this.position - 1),
-      ArrowRight: () => this.seek(this.position + 1),
+      ArrowRight: () => this.advance(),
       Home: () => this.seek(0),
       End: () => this.seek(this.limit),
       p: () => this.togglePlaying(),
+      f: () => this.togglePresenting(),
     };
+    if (this.isPresenting) {
+      Object.assign(actions, { PageUp: actions.ArrowLeft, PageDown: actions.ArrowRight, Escape: actions.f });
+    }
     const action = actions[event.key];
     if (!action || event.altKey || event.ctrlKey || event.metaKey) return;
     // mdBook would turn the page on an arrow key.
@@ -93,6 +143,16 @@ class Player {
     if (scrollsLogs) return;
     event.preventDefault();
     action();
+  }
+
+  /** Goes to the next step. A presenter's remote cannot pick a choice, so it reveals the right one. */
+  advance() {
+    if (this.isPresenting && !this.isAnswered && this.position === this.questionPosition) {
+      const right = this.experiment.choices.findIndex((choice) => choice.isRight);
+      this.question.querySelectorAll('.lab-choice')[right].click();
+    } else {
+      this.seek(this.linkedPosition ?? this.position + 1);
+    }
   }
 
   /** Pauses, and goes as close to a step as the reader may. */
@@ -111,7 +171,8 @@ class Player {
     const position = this.position + 1;
     const passage = this.experiment.passages.find(({ number }) => number === this.steps[position].number);
     const words = passage?.paragraphs.flatMap((paragraph) => paragraph.textContent.split(/\s+/)) ?? [];
-    const millis = STEP_MILLIS + WORD_MILLIS * words.length;
+    const countdownMillis = this.steps[position].kind === 'wait' ? COUNTDOWN_MILLIS_MAX : 0;
+    const millis = STEP_MILLIS + WORD_MILLIS * words.length + countdownMillis;
     this.timer = position < this.limit ? setTimeout(() => this.playNext(), millis) : null;
     this.goTo(position);
   }
@@ -128,25 +189,30 @@ class Player {
     this.show(position);
     if (wasQuestion) this.diagram.scrollIntoView({ block: 'nearest' });
     this.text.querySelector('.lab-question, .lab-prose').scrollIntoView({ block: 'nearest' });
+    this.updateAddress();
   }
 
   show(position) {
     const step = this.steps[position];
-    const isAnimated = position === this.position + 1 && step.messages.length > 0 && !reducedMotion.matches;
+    const isAnimated = position === this.position + 1 && ['messages', 'wait'].includes(step.kind) && !reducedMotion.matches;
     this.position = position;
+    this.linkedPosition = null;
     this.updateControls();
     this.showText(step);
-    if (isAnimated) this.fly(step);
-    else this.draw(step, { isInFlight: false });
+    if (isAnimated) this.animate(step);
+    else this.draw(step, step.after);
   }
 
   updateControls() {
     this.slider.value = this.position + 1;
     this.counter.textContent = `${this.position + 1} / ${this.steps.length}`;
+    this.counter.href = `#experiment-${this.number}-step-${this.position + 1}`;
+    this.present.textContent = this.isPresenting ? 'Exit' : 'Present';
     this.play.textContent = this.timer === null ? 'Play' : 'Pause';
     // With `disabled`, a button would lose the keyboard focus.
     for (const button of [this.restart, this.back]) button.ariaDisabled = this.position === 0;
-    for (const button of [this.play, this.next]) button.ariaDisabled = this.position === this.limit;
+    this.play.ariaDisabled = this.position === this.limit;
+    this.next.ariaDisabled = this.position === (this.isPresenting ? this.steps.length - 1 : this.limit);
   }
 
   showText(step) {
@@ -162,20 +228,28 @@ class Player {
     this.text.replaceChildren(describeTitle(step), prose, ...lists);
   }
 
-  /** Animates the messages of a step, and then shows their effects. */
-  async fly(step) {
-    this.draw(step, { isInFlight: true });
-    const drawing = this.diagram.firstChild;
+  /** Runs the timers of a wait, or lets messages fly, and then shows the effects. */
+  async animate(step) {
+    const states = countdown(step);
+    const tickMillis = Math.min(TICK_MILLIS, COUNTDOWN_MILLIS_MAX / states.length);
+    for (const state of step.kind === 'wait' ? states : []) {
+      const drawing = this.draw(step, state);
+      await new Promise((resolve) => setTimeout(resolve, tickMillis));
+      // The reader may have gone to another step.
+      if (!drawing.isConnected) return;
+    }
+    const drawing = this.draw(step, states.at(-1) ?? step.before);
     await Promise.allSettled(drawing.getAnimations({ subtree: true }).map((flight) => flight.finished));
-    // The reader may have gone to another step.
-    if (drawing.isConnected) this.draw(step, { isInFlight: false });
+    if (drawing.isConnected) this.draw(step, step.after);
   }
 
-  draw(step, { isInFlight }) {
-    const state = isInFlight ? step.before : step.after;
+  /** Draws a state during a step or at its end, and returns the diagram. */
+  draw(step, state) {
+    const isInFlight = state !== step.after;
     const { memberCount, indexes } = this.extent;
     this.diagram.replaceChildren(drawDiagram({ state, step, memberCount, isInFlight }));
     this.logs.replaceChildren(drawLogs({ state, before: step.before, indexes }));
+    return this.diagram.firstChild;
   }
 }
 
@@ -187,12 +261,27 @@ async function install(experiment) {
     const summary = h('summary', {}, 'Read this experiment as text, with its terminal output');
     answer.hidden = true;
     introduction.after(player.element, h('details.lab-transcript', {}, summary, body, answer));
+    players.push(player);
   } catch (error) {
     introduction.after(h('p', { role: 'alert' }, `The player cannot start (${error.message}). The text follows.`));
     reportError(error);
   }
 }
 
+function followLink() {
+  const [, experiment, step] = location.hash.match(/^#experiment-(\d+)-step-(.*)/) ?? [];
+  players.find(({ number }) => number === Number(experiment))?.openLink(Number(step));
+}
+
+/** Gives a key to the player that fills the screen, or else to the one with the focus. */
+function routeKey(event) {
+  const target = document.fullscreenElement ?? event.target;
+  players.find(({ element }) => element.contains(target))?.onKey(event);
+}
+
+addEventListener('keydown', routeKey, { capture: true });
+addEventListener('hashchange', followLink);
 await Promise.all(findExperiments().map(install));
 // The players have moved the heading that a link has asked for.
 document.querySelector(':target')?.scrollIntoView();
+followLink();

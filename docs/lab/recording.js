@@ -1,6 +1,12 @@
 // Reads a recording. tests/simulation/script_runner/recording/format.rs writes it.
 
-const EMPTY = { members: new Map(), clients: new Map(), entries: new Map(), network: { cut: [], rules: [] } };
+const EMPTY = {
+  members: new Map(),
+  timers: new Map(),
+  clients: new Map(),
+  entries: new Map(),
+  network: { cut: [], rules: [] },
+};
 
 /** Returns the steps of an experiment, each with its messages and the state `before` and `after` it. */
 export async function loadSteps(name) {
@@ -21,19 +27,42 @@ export async function loadSteps(name) {
 function beginStep(heading, previous) {
   if (heading.kind === 'start' || heading.kind === 'rewind') {
     const state = structuredClone(EMPTY);
-    return { ...heading, elapsedMillis: 0, messages: [], before: state, after: state };
+    return { ...heading, elapsedMillis: 0, messages: [], readings: [], before: state, after: state };
   }
   const elapsedMillis = heading.millis - previous.millis;
-  return { ...heading, elapsedMillis, messages: [], before: previous.after, after: structuredClone(previous.after) };
+  const before = previous.after;
+  return { ...heading, elapsedMillis, messages: [], readings: [], before, after: structuredClone(before) };
 }
 
-function addLine({ messages, after }, line) {
+function addLine(step, line) {
+  const { messages, after } = step;
   if (line.message) messages.push(line.message);
   else if (line.member) after.members.set(line.member.id, line.member);
+  else if (line.timer) addReadings(step, line.timer);
   else if (line.client) after.clients.set(line.client.id, line.client);
   else if (line.entry) after.entries.set(`${line.entry.index}@${line.entry.term}`, line.entry.holds);
   else if (line.network) after.network = line.network;
   else throw new Error(`unknown line in a recording: ${JSON.stringify(line)}`);
+}
+
+function addReadings(step, { member, readings }) {
+  for (const [millis, elapsed, timeout] of readings) {
+    const reading = { member, millis, elapsed, timeout };
+    step.readings.push(reading);
+    step.after.timers.set(member, reading);
+  }
+}
+
+/** Returns a state for each moment between the previous step and this one at which a timer changes. */
+export function countdown({ readings, millis, before }) {
+  const earlier = readings.filter((reading) => reading.millis <= millis).sort((a, b) => a.millis - b.millis);
+  const timers = new Map(before.timers);
+  const states = new Map();
+  for (const reading of earlier) {
+    timers.set(reading.member, reading);
+    states.set(reading.millis, { ...before, timers: new Map(timers) });
+  }
+  return [...states.values()];
 }
 
 /** Returns the members and the log indexes that the steps need, so that the layout stays still. */

@@ -2,9 +2,14 @@
 
 const fs = require('node:fs');
 const path = require('node:path');
+const axe = require('axe-core');
 const { assert, story } = require('./browser.js');
 
 const SCRIPTS = path.join(__dirname, '../simulation/lab');
+const PROJECTORS = [
+  { width: 1024, height: 768 },
+  { width: 1280, height: 720 },
+];
 
 const button = (player, name) => player.getByRole('button', { name, exact: true });
 const stepNumber = async (player) => parseInt(await player.locator('.lab-counter').textContent());
@@ -86,7 +91,7 @@ async function useKeyboard(page, player) {
   await page.keyboard.press('ArrowRight');
   await player.getByText('The leader sends the entry to both followers.').waitFor();
   await player.getByText('prevLog 6@2, entries [7@2]').waitFor();
-  await player.getByText('put x 1 at 1 is waiting').waitFor();
+  await player.getByText('writes x = 1 at member 1 and waits').waitFor();
   assert.equal(await player.getByText('x=1').count(), 3);
   await page.keyboard.press('ArrowLeft');
   assert.equal(await player.getByText('x=1').count(), 1);
@@ -112,7 +117,7 @@ async function watchMessages(page, player) {
 }
 
 async function playAndPause(page, player) {
-  await page.clock.install();
+  await button(player, 'Restart').press('Home');
   await button(player, 'Play').click();
   await button(player, 'Pause').click();
   const paused = await stepNumber(player);
@@ -123,9 +128,9 @@ async function playAndPause(page, player) {
   assert(await player.getByText('Question:').isVisible(), 'playing stops at the question');
 }
 
-async function usePhone(page, player) {
+async function usePhone(page, open, player) {
   await page.setViewportSize({ width: 375, height: 740 });
-  await page.reload();
+  await open('docs/lab.html');
   await player.getByRole('slider').fill('8');
   const diagram = await player.locator('.lab-diagram').boundingBox();
   const caption = await player.locator('.lab-prose').boundingBox();
@@ -135,24 +140,141 @@ async function usePhone(page, player) {
   assert(captionEnd - diagram.y + controls.height <= 740, 'the step fits on the screen');
 }
 
+/** Runs in the browser. Returns the text of each step, and the elements whose content does not fit. */
+function inspectSteps(player) {
+  const slider = player.querySelector('input');
+  const overflows = (box) => box.scrollHeight > box.clientHeight || box.scrollWidth > box.clientWidth;
+  return Array.from({ length: slider.max }, (_, position) => {
+    slider.value = position + 1;
+    slider.dispatchEvent(new Event('input'));
+    const text = player.querySelector('.lab-text');
+    const clipped = [player, text, player.querySelector('.lab-logs')].filter(overflows);
+    return { text: text.textContent, clipped: clipped.map((box) => box.className) };
+  });
+}
+
+function assertNoCommands(steps) {
+  for (const { text } of steps) {
+    assert.doesNotMatch(text, /script|padded|hold-|wait-for|[&|>]|\b(kill|campaign|run) \d|\b(put|get) x/);
+  }
+}
+
+async function present(player) {
+  await button(player, 'Present').press('Enter');
+  await button(player, 'Exit').waitFor();
+}
+
+async function stopPresenting(page, player) {
+  await page.keyboard.press('Escape');
+  await button(player, 'Present').waitFor();
+}
+
+async function fitProjector(page, player) {
+  const size = page.viewportSize();
+  await present(player);
+  assert.deepEqual(await player.boundingBox(), { x: 0, y: 0, ...size });
+  const steps = await player.evaluate(inspectSteps);
+  assertNoCommands(steps);
+  assert.deepEqual(steps.filter(({ clipped }) => clipped.length > 0), [], `at a width of ${size.width}`);
+  const fontSize = await player.locator('.lab-prose').evaluate((prose) => getComputedStyle(prose).fontSize);
+  assert(parseFloat(fontSize) >= size.height / 32, `a caption of ${fontSize} is too small`);
+  await stopPresenting(page, player);
+}
+
+/** A lecturer gets past the question with the two keys of a remote, wherever the focus is. */
+async function useRemote(page, player) {
+  await player.getByRole('slider').fill('14');
+  await present(player);
+  await button(player, 'Next').blur();
+  const visited = [];
+  for (const key of ['ArrowLeft', 'ArrowRight', 'PageDown', 'PageDown', 'PageDown', 'PageUp']) {
+    await page.keyboard.press(key);
+    visited.push(await stepNumber(player));
+  }
+  assert.deepEqual(visited, [13, 14, 15, 15, 16, 15]);
+  assert(await player.getByText('B is right. Its own vote is no majority').isVisible());
+  await page.evaluate(axe.source);
+  const { violations } = await player.evaluate((element) => axe.run(element, { preload: false }));
+  assert.deepEqual(violations, []);
+  await stopPresenting(page, player);
+}
+
+async function followLinks(page, open, player) {
+  const follow = async (step, expected) => {
+    await open(`docs/lab.html#experiment-4-step-${step}`);
+    await player.getByRole('link', { name: `${expected} / 27`, exact: true }).waitFor();
+  };
+  for (const invalid of ['0', '99', 'x']) {
+    await follow(8, 8);
+    await follow(invalid, 1);
+  }
+  await follow(22, 17);
+  await player.locator('.lab-choice').first().click();
+  await button(player, 'See what happens').click();
+  assert.equal(await stepNumber(player), 22, 'an answer leads to the linked step');
+  await page.keyboard.press('ArrowRight');
+  await page.reload();
+  await player.and(page.locator(':focus')).waitFor();
+  assert.equal(await stepNumber(player), 23, 'a reload keeps the step and the answer');
+  const { y } = await player.boundingBox();
+  assert(y >= 0 && y < 200, `the player is at ${y} pixels`);
+}
+
+/** Each arc has the remaining ticks and the timeout of a follower. */
+async function watchTimers(page, player) {
+  const arcs = () =>
+    player.locator('.lab-arc').evaluateAll((all) => all.map((arc) => arc.getAttribute('stroke-dasharray')));
+  const slider = player.getByRole('slider');
+  await slider.fill('4');
+  assert.deepEqual(await arcs(), ['11 14', '16 19']);
+  await slider.fill('5');
+  assert.deepEqual(await arcs(), ['14 14', '19 19'], 'a heartbeat resets the timers');
+  await slider.fill('6');
+  await page.emulateMedia({ reducedMotion: 'no-preference' });
+  await slider.fill('7');
+  await page.clock.runFor(1400);
+  assert.deepEqual(await arcs(), ['7 14', '12 19'], 'the timers run down');
+  await page.clock.runFor(2000);
+  assert.deepEqual(await arcs(), ['0 14', '5 19'], 'the shorter one expires');
+  assert.deepEqual(await player.locator('.lab-timer').allTextContents(), ['timeout', '']);
+  await page.emulateMedia({ reducedMotion: 'reduce' });
+}
+
 story(async ({ page, open, check }) => {
   const player = (number) => page.locator(`[aria-label="Player for experiment ${number}"]`);
   await page.emulateMedia({ reducedMotion: 'reduce' });
   await open('docs/lab.html');
+  await useRemote(page, player(1));
+  // Links come early, because Chromium ignores changes of the address after 200 in ten seconds.
+  await followLinks(page, open, player(4));
+
+  await open('docs/lab.html');
   for (const name of fs.readdirSync(SCRIPTS)) {
     await playExperiment(player(parseInt(name)), name);
   }
+  for (const size of PROJECTORS) {
+    await page.setViewportSize(size);
+    for (const each of await page.locator('.lab-player').all()) await fitProjector(page, each);
+  }
+  // This screen has the same shape as the last one, so the largest experiment is enough.
+  await page.setViewportSize({ width: 1920, height: 1080 });
+  await fitProjector(page, player(5));
+  await page.setViewportSize(PROJECTORS[1]);
   await useKeyboard(page, player(3));
   await watchMessages(page, player(3));
 
   // One view has a question, lost messages and the logs of figure 7.
-  await player(1).getByRole('slider').fill('12');
+  await player(1).getByRole('slider').fill('15');
   await player(4).getByRole('slider').fill('4');
   await player(4).getByText('1 → 2, 3 AppendEntries (lost)').waitFor();
   assert.equal(await player(4).locator('.lab-cut').count(), 2);
   await player(5).getByRole('slider').fill('7');
   await check('lab');
 
-  await usePhone(page, player(5));
+  await usePhone(page, open, player(5));
+
+  await page.clock.install({ time: 0 });
+  await page.clock.pauseAt(3_600_000);
+  await watchTimers(page, player(1));
   await playAndPause(page, player(1));
 });

@@ -311,6 +311,7 @@ impl<A: Send + 'static> Node<A> {
         loop {
             while self.iterate()? {}
             self.check_invariants();
+            self.core.trace_election_timer();
             if self.has_stopped() || until(self) {
                 return Ok(());
             }

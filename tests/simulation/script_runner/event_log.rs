@@ -15,6 +15,15 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// The target of the log lines of raft-rs. It logs each change of role, at the debug level.
 const RAFT_TARGET: &str = "raftkv::raft";
+/// The target of the line in which a node logs its election timer, after each event that it handles.
+const TIMER_TARGET: &str = "raftkv::election_timer";
+
+/// An election timer, in ticks.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub struct Timer {
+    pub elapsed: u64,
+    pub timeout: u64,
+}
 
 /// The events so far. Clones share them.
 #[derive(Clone, Default)]
@@ -30,6 +39,7 @@ struct Recorded {
     is_quiet: bool,
     /// The new role of each host that has logged one.
     roles: BTreeMap<u64, StateRole>,
+    timers: BTreeMap<u64, Timer>,
 }
 
 impl EventLog {
@@ -66,6 +76,11 @@ impl EventLog {
         self.recorded().roles.remove(&host)
     }
 
+    /// Returns the newest election timer that a host has logged since the last call.
+    pub fn take_timer(&self, host: u64) -> Option<Timer> {
+        self.recorded().timers.remove(&host)
+    }
+
     fn recorded(&self) -> MutexGuard<'_, Recorded> {
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -76,7 +91,11 @@ struct Host(u64);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        let level_max = if metadata.target() == RAFT_TARGET { Level::DEBUG } else { Level::INFO };
+        let level_max = match metadata.target() {
+            TIMER_TARGET => Level::TRACE,
+            RAFT_TARGET => Level::DEBUG,
+            _ => Level::INFO,
+        };
         metadata.is_span() || *metadata.level() <= level_max
     }
 
@@ -94,6 +113,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
         let host = context.lookup_current().and_then(|span| span.extensions().get::<Host>().map(|host| host.0));
         if let (Some(host), Some(role)) = (host, parse_role(&line.message)) {
             self.recorded().roles.insert(host, role);
+        }
+        if let (Some(host), TIMER_TARGET) = (host, event.metadata().target()) {
+            self.recorded().timers.insert(host, line.timer);
         }
         if self.recorded().is_quiet || *event.metadata().level() > Level::INFO {
             return;
@@ -131,12 +153,16 @@ struct Line {
     message: String,
     fields: String,
     id: Option<u64>,
+    timer: Timer,
 }
 
 impl Visit for Line {
     fn record_u64(&mut self, field: &Field, value: u64) {
-        if field.name() == "id" {
-            self.id = Some(value);
+        match field.name() {
+            "id" => self.id = Some(value),
+            "elapsed" => self.timer.elapsed = value,
+            "timeout" => self.timer.timeout = value,
+            _ => {}
         }
         self.record_debug(field, &value);
     }

@@ -1,7 +1,7 @@
 //! Observes the members and the network of a script, for the recordings of the lab.
 //!
 //! The observer must not change the run. So it sends no request, starts no task and draws no random
-//! number. It reads metrics, copies of the disks, and the role that raft-rs has logged.
+//! number. It reads metrics, copies of the disks, and the roles and election timers in the log.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 use serde::Serialize;
 
-use crate::script_runner::event_log::EventLog;
+use crate::script_runner::event_log::{EventLog, Timer};
 use crate::script_runner::log_table::Stored;
 use crate::world::host::Host;
 use crate::world::{Millis, World};
@@ -22,6 +22,8 @@ pub enum Observation {
     Memory { member: u64, memory: Memory },
     /// The disk of a member may have changed. Its time is that at which the write began.
     Stored { member: u64, stored: Stored },
+    /// The election timer of a member has changed. Only a running voter that does not lead has one.
+    Timer { member: u64, timer: Option<Timer> },
     /// A client gets its response.
     Response { client: u64, text: String },
     /// A member sends a message.
@@ -65,6 +67,29 @@ impl Memory {
     }
 }
 
+/// Follows the election timer of a process.
+///
+/// Raft restarts a timer in the tick in which it expires, so a node never logs an expired one. The
+/// pre-vote that begins in the same turn distinguishes that restart from one by a heartbeat.
+#[derive(Default)]
+pub struct ObservedTimer {
+    logged: Timer,
+    /// An expired timer stays expired here until its next change.
+    shown: Option<Timer>,
+}
+
+impl ObservedTimer {
+    fn update(&mut self, timer: Timer, new_role: Option<StateRole>) {
+        let has_restarted = timer.elapsed < self.logged.elapsed;
+        if has_restarted && new_role == Some(StateRole::PreCandidate) {
+            self.shown = Some(Timer { elapsed: timer.timeout, ..timer });
+        } else if timer != self.logged || new_role.is_some() {
+            self.shown = Some(timer);
+        }
+        self.logged = timer;
+    }
+}
+
 /// The observer of a script. Random seeds have none.
 pub struct Observer {
     event_log: EventLog,
@@ -77,6 +102,7 @@ pub struct Observer {
 #[derive(Default)]
 struct Seen {
     memory: Option<Memory>,
+    timer: Option<Timer>,
     stored: Stored,
     /// Reading a disk is slow, so the observer waits until this number changes.
     disk_operations: u64,
@@ -114,10 +140,13 @@ impl World {
         let now = self.now();
         let Some(observer) = &mut self.observer else { return };
         let host = self.hosts.get_mut(&id).expect("a host outlives its tasks");
-        if let Some(role) = observer.event_log.take_role(id)
-            && let Some(process) = &mut host.process
-        {
-            process.raft_role = role;
+        let new_role = observer.event_log.take_role(id);
+        let new_timer = observer.event_log.take_timer(id);
+        if let Some(process) = &mut host.process {
+            process.raft_role = new_role.unwrap_or(process.raft_role);
+            if let Some(timer) = new_timer {
+                process.election_timer.update(timer, new_role);
+            }
         }
         let Some(observations) = &mut observer.observations else { return };
         let seen = observer.seen.entry(id).or_default();
@@ -130,6 +159,14 @@ impl World {
         let memory = Memory::read(host, &seen.stored);
         if seen.memory.replace(memory) != Some(memory) {
             observations.push((now, Observation::Memory { member: id, memory }));
+        }
+        let timer = match &host.process {
+            Some(process) if !matches!(memory.role, "leader" | "learner") => process.election_timer.shown,
+            _ => None,
+        };
+        if seen.timer != timer {
+            seen.timer = timer;
+            observations.push((now, Observation::Timer { member: id, timer }));
         }
     }
 }

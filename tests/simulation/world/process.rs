@@ -18,7 +18,7 @@ use raftkv_cluster as cluster;
 use raftkv_cluster::{ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::metrics::Metrics;
 use raftkv_log::testing::{DataDir, Opened, View, Wired, wire};
-use raftkv_log::{Handle, StartError, StateMachine};
+use raftkv_log::{Handle, StartError};
 use raftkv_node as node;
 use raftkv_node::Replay;
 use raftkv_store::command::{Command, Envelope};
@@ -40,6 +40,7 @@ use crate::checkers::{costs, findings};
 use crate::startup::{Defect, Mistake};
 use crate::world::host::{Host, State};
 use crate::world::network::{PeerTable, SimulatedPeers};
+use crate::world::observer::ObservedTimer;
 use crate::world::{Millis, Shared, World, lock};
 
 /// Delay before the log retries preparing a spare segment.
@@ -50,8 +51,8 @@ const SCRIPT_SEED: u64 = 104;
 
 /// The newest command format of the older simulated version, which only supports plain writes and
 /// the limit of the history. No release has this format.
-pub const OLD_FORMAT: u32 = Store::FORMAT - 1;
-const NEW_FORMAT: u32 = Store::FORMAT;
+pub const OLD_FORMAT: u32 = NEW_FORMAT - 1;
+const NEW_FORMAT: u32 = raftkv_store::command::FORMAT as u32;
 
 /// Returns the format of a command, as if all others were new.
 fn format(command: &[u8]) -> Option<u32> {
@@ -78,6 +79,8 @@ pub struct Process {
     pub peer_table: PeerTable,
     /// The role that raft-rs has logged last. Only the observer of a script updates it.
     pub raft_role: StateRole,
+    /// The election timer that the node has logged last, likewise.
+    pub election_timer: ObservedTimer,
     pub stop: CancellationToken,
     /// The process was told to stop, or has stopped by itself.
     pub stopping: bool,
@@ -288,6 +291,7 @@ impl World {
             peer_events,
             peer_table: PeerTable::default(),
             raft_role: StateRole::Follower,
+            election_timer: ObservedTimer::default(),
             stop,
             stopping: false,
             gate,

@@ -297,7 +297,7 @@ impl Core {
         let is_restoring = self.is_restoring();
         let must_not_campaign = would_win_too_early || is_writing_vote || is_restoring;
         if self.is_leader() || !must_not_campaign {
-            self.replace_election_timeout();
+            self.raft.set_election_timeout(self.election_timeout());
             self.raft.tick();
         }
 
@@ -308,17 +308,26 @@ impl Core {
         }
     }
 
-    /// Replaces raft's random election timeout with one derived from the seed, node ID and term.
+    /// Returns the ticks that replace raft's random timeout, derived from the seed, node ID and term.
     ///
     /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
     /// timeout is also between one and two times the minimum (Raft paper, §5.2).
     ///
     /// A follower that campaigns late waits one minimum timeout longer. As a candidate, it retries
     /// as early as any other, because no other voter has won by then.
-    fn replace_election_timeout(&mut self) {
+    fn election_timeout(&self) -> usize {
         let delay = if self.campaigns_late() && self.role() == Role::Follower { self.election_ticks } else { 0 };
         let random = xxh3_64_with_seed(&self.raft.term().to_le_bytes(), self.seed) % self.election_ticks as u64;
-        self.raft.set_election_timeout(delay + self.election_ticks + random as usize);
+        delay + self.election_ticks + random as usize
+    }
+
+    /// Logs the election timer in ticks. The lab draws its timers from this line.
+    pub fn trace_election_timer(&self) {
+        tracing::trace!(
+            target: "raftkv::election_timer",
+            elapsed = self.raft.election_elapsed(),
+            timeout = self.election_timeout(),
+        );
     }
 
     /// Makes this node campaign later than the other voters. It votes as early as before.

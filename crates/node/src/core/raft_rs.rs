@@ -143,6 +143,11 @@ impl RaftRs {
         self.raw.raft.pass_election_timeout()
     }
 
+    /// Returns the ticks since the election timer was reset.
+    pub fn election_elapsed(&self) -> usize {
+        self.raw.raft.election_elapsed
+    }
+
     pub fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, MessageType};
 use serde::Serialize;
 
+use crate::script_runner::event_log::Timer;
 use crate::script_runner::log_table::Stored;
 use crate::world::message_rules::{self, is_periodic};
 use crate::world::observer::Memory;
@@ -19,8 +20,17 @@ pub struct Step {
     /// The reader must answer the question before seeing this step.
     pub is_answer: bool,
     pub messages: Vec<Transmission>,
+    /// The changes of the election timers since the previous step, in order.
+    pub readings: Vec<Reading>,
     /// The state at the end of the step.
     pub state: State,
+}
+
+/// A member's election timer from this time on.
+pub struct Reading {
+    pub at: Millis,
+    pub member: u64,
+    pub timer: Option<Timer>,
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize)]
@@ -29,7 +39,7 @@ pub enum Kind {
     Start,
     Rewind,
     Command,
-    /// A command with all its effects, but without its messages.
+    /// Commands with all their effects, but without their messages.
     Summary,
     Messages,
     Wait,
@@ -112,6 +122,11 @@ enum Line<'a> {
     Message(&'a Transmission),
     Network(&'a Network),
     Client(&'a Client),
+    Timer {
+        member: u64,
+        /// The time, the elapsed ticks and the timeout, which is 0 if the member has no timer.
+        readings: Vec<(Millis, u64, u64)>,
+    },
     Entry {
         index: u64,
         term: u64,
@@ -140,7 +155,8 @@ pub fn json_lines(steps: &[Step]) -> String {
         let heading =
             Line::Step { number: position + 1, kind: step.kind, title: &step.title, millis, answer: step.is_answer };
         text += &format!("{}\n", json(&heading));
-        for line in step.messages.iter().map(Line::Message).chain(changes(before, &step.state)) {
+        let messages = step.messages.iter().map(Line::Message);
+        for line in messages.chain(changes(before, &step.state)).chain(timers(step, steps[0].at)) {
             text += &format!("  {}\n", json(&line));
         }
     }
@@ -176,6 +192,21 @@ fn changes<'a>(before: &State, after: &'a State) -> Vec<Line<'a>> {
         }
     }
     lines
+}
+
+/// Returns a line for each election timer that changes in a step.
+fn timers(step: &Step, start: Millis) -> Vec<Line<'_>> {
+    let shows_only_result = matches!(step.kind, Kind::Start | Kind::Rewind | Kind::Summary);
+    let mut by_member = BTreeMap::<u64, Vec<_>>::new();
+    for reading in &step.readings {
+        let readings = by_member.entry(reading.member).or_default();
+        if shows_only_result {
+            readings.clear();
+        }
+        let Timer { elapsed, timeout } = reading.timer.unwrap_or_default();
+        readings.push((reading.at.saturating_sub(start), elapsed, timeout));
+    }
+    by_member.into_iter().map(|(member, readings)| Line::Timer { member, readings }).collect()
 }
 
 /// Returns what the entries of all members hold, by index and term.

@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::{Message, MessageType};
 
-use self::format::{Client, Kind, Network, State, Step, Transmission};
+use self::format::{Client, Kind, Network, Reading, State, Step, Transmission};
 use crate::world::message_rules::is_periodic;
 use crate::world::observer::Observation;
 use crate::world::{Millis, World};
 
 /// The comment in a script that leaves the commands before it out of the recording.
 const START_COMMENT: &str = "# The site plays the experiment from here.";
-/// The comment in a script that leaves out the messages of the next command.
+/// The comment in a script that shows only the result of the commands up to the next empty line.
 const SUMMARY_COMMENT: &str = "# The site plays this as one step.";
 /// The comment in a script that begins the answer.
 const ANSWER_COMMENT: &str = "# Answer";
@@ -31,7 +31,10 @@ pub struct Recording {
     steps: Vec<Step>,
     state: State,
     is_answer: bool,
-    summarizes_command: bool,
+    /// The commands of the current summary so far.
+    summary: Option<Vec<String>>,
+    /// The readings that belong to the next step.
+    readings: Vec<Reading>,
     /// When the current command began.
     began: Millis,
     /// A message that repeats one of these is left out.
@@ -41,11 +44,17 @@ pub struct Recording {
 impl Recording {
     pub fn on_comment(&mut self, line: &str, world: &World) {
         if line == START_COMMENT {
-            self.steps.clear();
+            self.readings.splice(..0, self.steps.drain(..).flat_map(|step| step.readings));
             self.state.clients.clear();
             self.push_step(Kind::Start, "start", world.now());
         }
-        self.summarizes_command |= line == SUMMARY_COMMENT;
+        if line == SUMMARY_COMMENT {
+            self.summary = Some(Vec::new());
+        }
+        if let Some(commands) = self.summary.take_if(|_| line.is_empty()) {
+            self.state.network = Network::read(world);
+            self.push_step(Kind::Summary, &commands.join(", "), world.now());
+        }
         self.is_answer |= line.starts_with(ANSWER_COMMENT);
     }
 
@@ -58,11 +67,15 @@ impl Recording {
     }
 
     pub fn after_command(&mut self, command: &str, world: &mut World) {
+        if let Some(commands) = &mut self.summary {
+            assert!(command != "agree", "an empty line must end the commands after: {SUMMARY_COMMENT}");
+            commands.push(command.to_owned());
+            return self.apply_all(world);
+        }
         match command {
             "agree" => {}
             "rewind" => self.add_first_step(Kind::Rewind, "rewind", world),
             _ if self.steps.is_empty() => self.add_first_step(Kind::Start, "start", world),
-            _ if self.summarizes_command => self.add_summary(command, world),
             _ if world.now() == self.began => self.add_instant_command(command, world),
             _ => self.add_lasting_command(command, world),
         }
@@ -86,15 +99,10 @@ impl Recording {
         let clients = earlier.map(|step| step.state.clients.clone()).unwrap_or_default();
         self.state = State { clients, network: Network::read(world), ..State::default() };
         self.sent.clear();
+        self.readings.clear();
         world.start_observing();
         self.apply_all(world);
         self.push_step(kind, title, now);
-    }
-
-    fn add_summary(&mut self, command: &str, world: &mut World) {
-        self.summarizes_command = false;
-        self.apply_all(world);
-        self.push_step(Kind::Summary, command, world.now());
     }
 
     /// Adds a command that takes no time, such as a fault.
@@ -129,11 +137,17 @@ impl Recording {
                 Observation::Sent { message, is_lost } => self.add_message(at, &message, is_lost),
                 Observation::Dropped { message } => self.drop_message(&message),
                 Observation::Request { .. } => {
-                    self.apply(observation);
+                    self.apply(at, observation);
                     self.push_step(Kind::Command, command, at);
                 }
+                Observation::Timer { .. } => {
+                    self.apply(at, observation);
+                    if let Some(last) = self.steps.last_mut().filter(|last| at <= last.at + EFFECT_MILLIS_MAX) {
+                        last.readings.append(&mut self.readings);
+                    }
+                }
                 Observation::Memory { .. } | Observation::Stored { .. } | Observation::Response { .. } => {
-                    self.apply(observation);
+                    self.apply(at, observation);
                     self.add_change(at);
                 }
             }
@@ -144,12 +158,12 @@ impl Recording {
     }
 
     fn apply_all(&mut self, world: &mut World) {
-        for (_, observation) in world.stop_observing() {
-            self.apply(observation);
+        for (at, observation) in world.stop_observing() {
+            self.apply(at, observation);
         }
     }
 
-    fn apply(&mut self, observation: Observation) {
+    fn apply(&mut self, at: Millis, observation: Observation) {
         match observation {
             Observation::Request { client, member, text } => {
                 self.state.clients.insert(client, Client { id: client, member, request: text, response: None });
@@ -160,6 +174,7 @@ impl Recording {
             }
             Observation::Memory { member, memory } => self.state.members.entry(member).or_default().memory = memory,
             Observation::Stored { member, stored } => self.state.members.entry(member).or_default().stored = stored,
+            Observation::Timer { member, timer } => self.readings.push(Reading { at, member, timer }),
             Observation::Sent { .. } | Observation::Dropped { .. } => {}
         }
     }
@@ -179,7 +194,9 @@ impl Recording {
 
     /// Adds a wait, or extends the last one.
     fn wait_until(&mut self, at: Millis) {
-        self.steps.pop_if(|last| last.kind == Kind::Wait && last.is_answer == self.is_answer);
+        if let Some(wait) = self.steps.pop_if(|last| last.kind == Kind::Wait && last.is_answer == self.is_answer) {
+            self.readings.splice(..0, wait.readings);
+        }
         self.push_step(Kind::Wait, "wait", at);
     }
 
@@ -207,7 +224,8 @@ impl Recording {
 
     fn push_step(&mut self, kind: Kind, title: &str, at: Millis) {
         let (title, state) = (title.to_owned(), self.state.clone());
-        self.steps.push(Step { kind, title, at, is_answer: self.is_answer, messages: Vec::new(), state });
+        let readings = std::mem::take(&mut self.readings);
+        self.steps.push(Step { kind, title, at, is_answer: self.is_answer, messages: Vec::new(), readings, state });
     }
 
     fn last_step(&mut self) -> &mut Step {
@@ -229,7 +247,10 @@ fn remove_routine_messages(steps: &mut Vec<Step>) {
         });
         if step.kind == Kind::Messages && step.messages.is_empty() {
             previous.state = step.state.clone();
-            steps.remove(position);
+            let removed = steps.remove(position);
+            if let Some(next) = steps.get_mut(position).filter(|next| next.kind != Kind::Rewind) {
+                next.readings.splice(..0, removed.readings);
+            }
         }
     }
 }
