@@ -147,6 +147,9 @@ pub struct Options {
     #[arg(long, value_name = "PATH")]
     #[arg(conflicts_with_all = ["nodes", "minutes", "kills", "partitions", "only", "without", "all"])]
     pub upgrade_from: Option<String>,
+    /// Give the new binary of the upgrade a command format that only tests use. Needs a debug build
+    #[arg(long, requires = "upgrade_from")]
+    pub test_format: bool,
     /// Keep logs, data and history of a successful run too
     #[arg(long)]
     pub keep: bool,
@@ -255,6 +258,9 @@ impl Options {
         add("upgrade-from", self.upgrade_from.clone());
         let faults: Vec<_> = self.faults().into_iter().map(Fault::name).collect();
         add("only", self.upgrade_from.is_none().then(|| faults.join(",")));
+        if self.test_format {
+            command.push_str(" --test-format");
+        }
         command
     }
 }

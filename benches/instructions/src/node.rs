@@ -110,7 +110,7 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
     let opened: Opened<Store> = data_dir
         .create(bootstrap_hash(&initial_members), ID, None, &initial_members, 1)
         .expect("the disk has no faults");
-    let profile = Profile { command_format: Store::FORMAT, ..Profile::default() };
+    let profile = Profile { command_format: Store::newest_format(), ..Profile::default() };
     let (options, mut log) = (WireOptions::new(&opened, profile, 1, data_dir.metrics.clone()), None);
     let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, _events| Box::new(NoPeers { _events }));
     let Wired { handle, node, commit_channel, applier } = wired.expect("no thread is started");

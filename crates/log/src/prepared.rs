@@ -79,7 +79,7 @@ impl<S: StateMachine> Prepared<S> {
 
         let name = format!("member-{}", started.opened.identity.member);
         let settings = options.settings.clone();
-        let profile = Profile { name, command_format: S::FORMAT, settings, ..Profile::default() };
+        let profile = Profile { name, command_format: S::newest_format(), settings, ..Profile::default() };
         let raft_runtime = runtime::Handle::current();
         Ok(Prepared { options, data_dir, started, environment, profile, raft_runtime })
     }

@@ -23,12 +23,14 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// The result of a command, which [`Handle::write`](crate::Handle::write) returns.
     type Output: Send + 'static;
 
-    /// The newest command format that this version can apply, starting at 1.
+    /// Returns the newest command format that this version can apply, starting at 1.
     ///
     /// Raise it whenever you add commands that older versions cannot apply, and implement
     /// [`format`](Self::format). During a rolling upgrade, the leader rejects the new commands
     /// until every member supports them, including members that are down.
-    const FORMAT: u32 = 1;
+    fn newest_format() -> u32 {
+        1
+    }
 
     /// Returns the state of a new cluster, the same on every member. The first entry to be applied
     /// is at `index + 1`.
@@ -117,7 +119,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// produces valid commands, read a version number instead of decoding. The leader still decodes
     /// the commands that it receives from the network.
     fn format(command: &[u8]) -> Option<u32> {
-        Self::decode(command).is_ok().then_some(Self::FORMAT)
+        Self::decode(command).is_ok().then(Self::newest_format)
     }
 
     /// Returns how a command affects the size of the state.

@@ -198,7 +198,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     async fn join(&mut self, machine: Machine, replaces: Option<u64>) -> u64 {
         let identity = machine.data_dir().provisional_identity(None).expect("the disk has no faults");
-        let directory = Some(Directory { directory_id: identity.directory_id, command_format: S::FORMAT });
+        let directory = Some(Directory { directory_id: identity.directory_id, command_format: S::newest_format() });
         let request = JoinRequest { urls: vec![machine.url.clone()], directory, replaces, ..JoinRequest::default() };
         let deadline = Instant::now() + JOIN_TIMEOUT;
         // The leader replaces a member only after it has been silent for an election timeout.
@@ -233,7 +233,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     fn run(&mut self, opened: Opened<S>, data_dir: DataDir) {
         let id = opened.identity.member;
-        let profile = Profile { command_format: S::FORMAT, ..Profile::default() };
+        let profile = Profile { command_format: S::newest_format(), ..Profile::default() };
         let (options, snapshots) = (WireOptions::new(&opened, profile, id, data_dir.metrics), opened.snapshots.clone());
         let mut log = None;
         let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {

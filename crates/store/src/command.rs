@@ -10,6 +10,7 @@
 mod auth;
 mod codec;
 mod envelope;
+pub(crate) mod format;
 mod journal;
 mod range;
 
@@ -23,7 +24,8 @@ pub use self::auth::{
     is_valid_name,
 };
 pub(crate) use self::codec::{append_compact, from_bytes, hash, size_bytes, take_compact, to_bytes};
-pub use self::envelope::{DecodeError, Envelope, FORMAT};
+pub use self::envelope::{DecodeError, Envelope};
+pub use self::format::FORMAT;
 pub use self::journal::{JournalChange, JournalPosition};
 pub(crate) use self::range::quote_key;
 pub use self::range::{KeyRange, Order, OrderBy, Query};

@@ -21,6 +21,8 @@ pub const BACKUP_TARGET: &str = "backups";
 /// Snapshots and backups are frequent. The election timing is the default, so that the pauses are
 /// those that users see.
 const FLAGS: &[&str] = &["--snapshot-count=500", "--snapshot-log-bytes=8MiB", "--backup-interval=7s"];
+/// A transaction that puts this key needs the test format. The client library sends each put as one.
+const TEST_FORMAT_KEY: &str = "next-format";
 /// Each status request needs a TLS handshake, so faster polls would slow the clients down.
 const STATUS_PERIOD: Duration = Duration::from_millis(250);
 
@@ -52,11 +54,13 @@ pub struct Cluster {
     new_binary: PathBuf,
     /// The newest command format that the old binary can apply.
     old_format: u64,
+    /// Whether the new binary acts as a later version. See `crates/store/src/command/format.rs`.
+    has_test_format: bool,
 }
 
 impl Cluster {
     /// Starts a cluster of the old version.
-    pub fn start(home: &Path, old_binary: &str, new_binary: &str) -> anyhow::Result<Self> {
+    pub fn start(home: &Path, old_binary: &str, new_binary: &str, has_test_format: bool) -> anyhow::Result<Self> {
         let find = |binary: &str| Path::new(binary).canonicalize().with_context(|| format!("cannot find {binary}"));
         let peer_urls = IDS.map(|_| format!("https://127.0.0.1:{}", free_port())).join(",");
         let mut cluster = Cluster {
@@ -65,6 +69,7 @@ impl Cluster {
             old_binary: find(old_binary)?,
             new_binary: find(new_binary)?,
             old_format: 0,
+            has_test_format,
         };
         write_private(&home.join("secret"), &cluster.cli(Version::Old, "secret new")?);
         for id in IDS {
@@ -106,9 +111,20 @@ impl Cluster {
         }
     }
 
+    /// Returns the `env` command that runs the binary of this version.
+    fn launcher(&self, version: Version) -> Vec<String> {
+        let mut words = vec!["env".to_owned()];
+        if self.has_test_format && version == Version::New {
+            words.push("RAFTKV_TEST_NEXT_FORMAT=1".to_owned());
+        }
+        words
+    }
+
     /// Runs a `raftkv` command as root, in the directory of the run. Returns its stdout.
     pub fn cli(&self, version: Version, arguments: &str) -> anyhow::Result<String> {
-        let mut raftkv = command(&self.binary(version));
+        let launcher = self.launcher(version);
+        let mut raftkv = command(&launcher[0]);
+        raftkv.args(&launcher[1..]).arg(self.binary(version));
         raftkv.env("RAFTKV_ENDPOINTS", self.urls()).env("RAFTKV_SECRET_FILE", "secret");
         stdout_of(raftkv.current_dir(&self.home).args(arguments.split(' ')))
     }
@@ -137,9 +153,10 @@ impl Cluster {
     }
 
     fn spawn(&mut self, id: u64, version: Version) -> &mut Member {
-        let binary = self.binary(version);
+        let (launcher, binary) = (self.launcher(version), self.binary(version));
         let member = self.member_mut(id);
         member.version = version;
+        member.node.launcher = launcher;
         member.node.program = binary;
         member.node.start();
         member
@@ -164,6 +181,29 @@ impl Cluster {
             let expected = if is_waiting { json!(outdated) } else { Value::Null };
             let found = &self.member(id).status()?["upgrade_waits_for"];
             ensure!(*found == expected, "at member {id}, the upgrade waits for {found} instead of {expected}");
+        }
+        Ok(())
+    }
+
+    /// Sends the command of the test format through each upgraded member. Until the last member is
+    /// upgraded, it must fail with an error that names an outdated one.
+    pub fn check_test_format(&self) -> anyhow::Result<()> {
+        if !self.has_test_format {
+            return Ok(());
+        }
+        let outdated = self.ids(Version::Old);
+        for id in self.ids(Version::New) {
+            let client = self.member(id).node.client();
+            let written = block_on(client.put(TEST_FORMAT_KEY, "value"));
+            let is_stored = block_on(client.get(TEST_FORMAT_KEY))?.is_some();
+            let is_right = match &written {
+                Ok(_) => is_stored && outdated.is_empty(),
+                Err(error) => {
+                    let is_named = |old| error.to_string().contains(&format!("member {old}"));
+                    !is_stored && outdated.iter().any(is_named)
+                }
+            };
+            ensure!(is_right, "with {outdated:?} outdated, member {id} returned {written:?}; stored: {is_stored}");
         }
         Ok(())
     }

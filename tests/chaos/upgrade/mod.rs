@@ -56,7 +56,7 @@ const STEPS: [Step; 16] = [
 /// Runs the upgrade test in an empty directory.
 pub fn run(options: &Options, old_binary: &str, home: &Path) -> anyhow::Result<()> {
     let new_binary = options.binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_raftkv"));
-    let mut cluster = Cluster::start(home, old_binary, new_binary)?;
+    let mut cluster = Cluster::start(home, old_binary, new_binary, options.test_format)?;
     let users = Users::create(&cluster)?;
     let run = Run::new(home, Some(users.login.clone()))?;
     let tunnels = tunnel::Tunnels::new(&users.tls())?;

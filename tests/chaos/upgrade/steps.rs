@@ -70,6 +70,7 @@ impl Operator<'_> {
         }
         self.wait_for_progress()?;
         self.cluster.check_members()?;
+        self.cluster.check_test_format()?;
         for member in &self.cluster.members {
             let url = member.node.endpoint();
             block_on(self.users.check(&url))?;

@@ -114,7 +114,7 @@ pub fn create<S: StateMachine>(
     let meta = Meta {
         index: CREATED.index,
         term: CREATED.term,
-        command_format: S::FORMAT,
+        command_format: S::newest_format(),
         members,
         ..Meta::default()
     };

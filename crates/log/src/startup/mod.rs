@@ -293,7 +293,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             let has_seen_cluster = true;
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
             old.obstacle = data_dir.set_aside_obstacle(old.marked.mark)?;
-            match flags.check_healing(&own, &old, &directory, S::FORMAT, &survey) {
+            match flags.check_healing(&own, &old, &directory, S::newest_format(), &survey) {
                 Ok(()) => {
                     self.check_memory(&directory, &survey)?;
                     break;
@@ -357,7 +357,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                 }
             }
 
-            let step = flags.decide(&own, &directory, S::FORMAT, &survey);
+            let step = flags.decide(&own, &directory, S::newest_format(), &survey);
             if step.is_ok() {
                 self.check_memory(&directory, &survey)?;
             }
@@ -371,7 +371,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                     return Ok(OpenedMember { opened, members, own_urls: own.urls });
                 }
                 Ok(Step::Join { url, member: Member { id, urls }, replaces }) => {
-                    let directory = Some(Directory { directory_id, command_format: S::FORMAT });
+                    let directory = Some(Directory { directory_id, command_format: S::newest_format() });
                     self.join(url, &JoinRequest { id, urls, stays_learner: false, directory, replaces }).await
                 }
                 Err(blocked) => blocked,

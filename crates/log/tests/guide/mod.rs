@@ -74,7 +74,9 @@ impl StateMachine for Workers {
         self.now
     }
 
-    const FORMAT: u32 = 2;
+    fn newest_format() -> u32 {
+        2
+    }
 
     fn format(bytes: &[u8]) -> Option<u32> {
         match Self::decode(bytes).ok()? {

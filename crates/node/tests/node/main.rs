@@ -69,7 +69,7 @@ impl StateMachine for Counter {
     }
 
     fn format(command: &[u8]) -> Option<u32> {
-        (command != b"invalid").then_some(Self::FORMAT)
+        (command != b"invalid").then(Self::newest_format)
     }
 
     fn space(command: &[u8]) -> Space {

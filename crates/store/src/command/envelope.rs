@@ -6,10 +6,8 @@ use raftkv_log::{COMMAND_BYTES_MAX, Space};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use super::format::{self, FORMAT};
 use super::{Command, Identity, codec};
-
-/// The first byte of an encoded envelope. Lower formats were never released.
-pub const FORMAT: u8 = 13;
 
 /// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
 ///
@@ -59,7 +57,7 @@ impl<'a> Envelope<'a> {
         if !self.is_valid() {
             return None;
         }
-        let bytes = codec::to_bytes(&(FORMAT, self));
+        let bytes = codec::to_bytes(&(format::required_by(&self.commands), self));
         if bytes.len() > COMMAND_BYTES_MAX {
             return None;
         }
@@ -70,12 +68,12 @@ impl<'a> Envelope<'a> {
     #[inline]
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         match bytes {
-            [FORMAT, body @ ..] => match codec::from_bytes::<Self>(body) {
+            [number @ ..FORMAT, ..] => Err(DecodeError::OlderFormat(*number)),
+            [number, ..] if *number > format::newest() => Err(DecodeError::NewerFormat(*number)),
+            [_, body @ ..] => match codec::from_bytes::<Self>(body) {
                 Some(envelope) if envelope.is_valid() => Ok(envelope),
                 Some(_) | None => Err(DecodeError::Unknown),
             },
-            [format @ ..FORMAT, ..] => Err(DecodeError::OlderFormat(*format)),
-            [format, ..] => Err(DecodeError::NewerFormat(*format)),
             [] => Err(DecodeError::Unknown),
         }
     }

@@ -22,7 +22,7 @@ pub use self::content::Loading;
 pub use self::copies::SnapshotCopies;
 use self::lists::Lists;
 pub(crate) use self::lists::{ListAborted, ListCursor};
-use crate::command::{Command, Envelope, FORMAT};
+use crate::command::{Command, Envelope, FORMAT, format};
 use crate::state::{Auth, Defragmentation, Results, State, Summary, check_snapshot, read_snapshot};
 
 const LOADED: &str = "only the readers of a running member see a store that is loading";
@@ -123,8 +123,9 @@ impl StateMachine for Store {
     type Command<'a> = Envelope<'a>;
     type Output = Results;
 
-    /// The newest command format that this version can apply.
-    const FORMAT: u32 = FORMAT as u32;
+    fn newest_format() -> u32 {
+        format::newest().into()
+    }
 
     fn initial(index: u64) -> Self {
         State::bootstrapped(index).into()
@@ -135,7 +136,8 @@ impl StateMachine for Store {
     }
 
     fn format(bytes: &[u8]) -> Option<u32> {
-        if bytes.first() == Some(&FORMAT) { Some(FORMAT.into()) } else { None }
+        let number = *bytes.first()?;
+        (FORMAT..=format::newest()).contains(&number).then_some(number.into())
     }
 
     fn space(bytes: &[u8]) -> Space {
