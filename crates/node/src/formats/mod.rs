@@ -8,3 +8,5 @@ pub mod forward;
 pub mod integrity_report;
 pub mod logged_change;
 pub mod notice;
+#[cfg(test)]
+mod tests;

@@ -117,6 +117,99 @@ fn every_command_keeps_its_number() {
     }
 }
 
+/// Each value must encode like the tuple beside it: a variant's number, then its fields in order.
+#[test]
+fn fields_of_commands_keep_their_format() {
+    fn diff(value: impl Serialize + std::fmt::Debug, fields: impl Serialize) -> String {
+        let (actual, expected) = (to_bytes(&value), to_bytes(&fields));
+        if actual == expected { String::new() } else { format!("{value:?} is {actual:x}, not {expected:x}\n") }
+    }
+    let (user, role) = (|| "u".to_owned(), || "r".to_owned());
+    let password = || Some(PasswordHash("p".to_owned()));
+    let bounds = || Bounds { start: b"a".to_vec(), end: Some(b"b".to_vec()) };
+    let keys = || KeyRange::One(text("k"));
+    let compare = Compare { keys: keys(), relation: Relation::Less, operand: Operand::Value(text("v")) };
+    let block = Block { when: vec![compare], then: vec![Op::Txn(1)], or_else: vec![Op::Step(2)] };
+    let block_fields = (vec![((0_u32, "k"), 2_u32, (0_u32, "v"))], vec![(5_u32, 1_u32)], vec![(6_u32, 2_u32)]);
+    let script = Script {
+        log_time: Timestamp { clock_millis: 1, unix_millis: 2 },
+        block: block.clone(),
+        claim: Claim { id: 3, conditions: 4, timeout_millis: 5 },
+    };
+    let query = Query {
+        keys: keys(),
+        revision: Some(1),
+        limit: 2,
+        order: Order { by: OrderBy::Value, descending: true },
+        created: 3..=4,
+        modified: 5..=6,
+        keys_only: true,
+        count: false,
+    };
+    let position = JournalPosition {
+        offset: 1,
+        index: 2,
+        revision: 3,
+        unix_millis: 4,
+        revision_millis: 5,
+        step_back: (6, 7),
+        log_hash: 8,
+        content_hash: 9,
+    };
+    let mismatches = [
+        diff(Command::Txn(vec![block]), (1_u32, vec![&block_fields])),
+        diff(Command::Compact { revision: 1 }, (2_u32, 1_u64)),
+        diff(Command::Grant { lease: 1, ttl_millis: 2 }, (3_u32, 1_u64, 2_u64)),
+        diff(Command::Revoke { lease: 1 }, (4_u32, 1_u64)),
+        diff(Command::Renew { leases: vec![1] }, (5_u32, vec![1_u64])),
+        diff(Command::Script(script.into()), (6_u32, [1_u64, 2], &block_fields, (3_u64, 4_u32, 5_u32))),
+        diff(Command::Settings { history_bytes_max: 1 }, (7_u32, 1_u64)),
+        diff(Command::Alarm { member: Some(1) }, (8_u32, Some(1_u64))),
+        diff(Command::Auth(AuthChange::Enable.into()), (9_u32, 1_u32)),
+        diff(Command::IssueToken([7; 32]), (10_u32, [7_u8; 32])),
+        diff(Command::RenewTokens(vec![[7; 32]]), (11_u32, vec![[7_u8; 32]])),
+        diff(
+            Command::RecordBackup { term: 1, record: "r", journal: JournalChange::None.into() },
+            (12_u32, 1_u64, "r", 0_u32),
+        ),
+        diff(Command::RevokeToken([7; 32]), (13_u32, [7_u8; 32])),
+        diff(JournalChange::Reset { bytes_max: 1 }, (1_u32, 1_u64)),
+        diff(JournalChange::Release(position), (2_u32, [1_u64, 2, 3, 4, 5, 6, 7, 8, 9])),
+        diff(
+            Op::Put { key: text("k"), value: Some(text("v")), lease: LeaseOption::None, prev: true },
+            (0_u32, "k", Some("v"), 0_u32, true),
+        ),
+        diff(Op::Delete { keys: keys(), prev: true }, (1_u32, keys(), true)),
+        diff(Op::Get(query), (2_u32, keys(), Some(1_u64), 2_u64, (1_u32, true), [3_u64, 4, 5, 6], true, false)),
+        diff(Op::Add { key: text("k"), by: -1 }, (3_u32, "k", -1_i64)),
+        diff(Op::Append { key: text("k"), value: text("v") }, (4_u32, "k", "v")),
+        diff(Operand::CreateRevision(1), (1_u32, 1_u64)),
+        diff(Operand::ModRevision(1), (2_u32, 1_u64)),
+        diff(Operand::Version(1), (3_u32, 1_u64)),
+        diff(Operand::Lease(1), (4_u32, 1_u64)),
+        diff(LeaseOption::Keep { must_exist: true }, (1_u32, true)),
+        diff(LeaseOption::Lease(1), (2_u32, 1_u64)),
+        diff(LeaseOption::TtlMillis(1), (3_u32, 1_u64)),
+        diff(LeaseOption::UnixMillis(1), (4_u32, 1_u64)),
+        diff(KeyRange::Prefix(text("a")), (1_u32, "a")),
+        diff(KeyRange::Span { start: text("a"), end: Some(text("b")) }, (2_u32, "a", Some("b"))),
+        diff(AuthChange::AddUser { user: user(), password: password() }, (3_u32, "u", Some("p"))),
+        diff(AuthChange::DeleteUser { user: user() }, (4_u32, "u")),
+        diff(AuthChange::SetPassword { user: user(), password: password() }, (5_u32, "u", Some("p"))),
+        diff(AuthChange::GrantRole { user: user(), role: role() }, (6_u32, "u", "r")),
+        diff(AuthChange::RevokeRole { user: user(), role: role() }, (7_u32, "u", "r")),
+        diff(AuthChange::AddRole { role: role() }, (8_u32, "r")),
+        diff(AuthChange::DeleteRole { role: role() }, (9_u32, "r")),
+        diff(
+            AuthChange::GrantPermission { role: role(), keys: bounds(), access: Access::Write },
+            (10_u32, "r", "a", Some("b"), 1_u32),
+        ),
+        diff(AuthChange::RevokePermission { role: role(), keys: bounds() }, (11_u32, "r", "a", Some("b"))),
+    ]
+    .concat();
+    assert!(mismatches.is_empty(), "the command format has changed:\n{mismatches}");
+}
+
 #[test]
 fn unknown_command_is_not_skipped() {
     assert_eq!(Envelope::decode(&[FORMAT + 1, 0]), Err(DecodeError::NewerFormat(FORMAT + 1)));

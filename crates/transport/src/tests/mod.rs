@@ -5,6 +5,7 @@ mod calls;
 mod joining;
 mod messages;
 mod peers;
+mod recorded;
 mod rejections;
 mod snapshots;
 
@@ -270,7 +271,7 @@ async fn call(url: &PeerUrl, request: Request<Full<Bytes>>) -> Response<Incoming
 }
 
 fn rejection(headers: &HeaderMap) -> &str {
-    headers.get("x-raft-rejection").map_or("", |token| token.to_str().unwrap())
+    headers.get("x-raft-rejection").map_or("", |code| code.to_str().unwrap())
 }
 
 /// Reads the request line and the headers.

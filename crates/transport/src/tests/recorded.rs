@@ -1,0 +1,86 @@
+//! Compares the headers, frames, paths and rejection codes with those that version 0.3 sends.
+
+use raftkv_channels::clock::Timestamp;
+use raftkv_cluster::discovery::Report;
+use strum::VariantArray;
+
+use super::*;
+use crate::connections::probe::Probe;
+use crate::connections::reverse::insert_upgrade_headers;
+use crate::protocol::frame::KEEP_ALIVE;
+use crate::protocol::handshake::{REVERSE, invitation, join_request};
+use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, RequestError};
+use crate::snapshot::ABOUT_BYTES;
+
+fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
+    lines.into_iter().fold(format!("{title}\n"), |text, line| format!("{text}  {line}\n"))
+}
+
+fn head(title: &str, headers: &HeaderMap) -> String {
+    let lines = headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));
+    section(title, BTreeSet::from_iter(lines))
+}
+
+fn request_head(request: &Request<Full<Bytes>>) -> String {
+    head(&format!("{} {}", request.method(), request.uri()), request.headers())
+}
+
+fn hex_dump(title: &str, bytes: &[u8]) -> String {
+    let hex = |line: &[u8]| line.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
+    section(title, bytes.chunks(32).map(hex))
+}
+
+/// The tests in `protocol::frame` cover the empty header and the order of the health flags.
+fn frame_with_full_header() -> Bytes {
+    let disk_latency = Some(DiskLatency { median_millis: 0x15, slowest_millis: 0x16 });
+    let header = Header {
+        term: 0x11,
+        time: Some(Timestamp { clock_millis: 0x12, unix_millis: 0x13 }),
+        health: Health { connected_voters: 0x14, disk_latency, ..Health::default() },
+        hashes: Some(Hashes { index: 0x17, log: 0x18, state: 0x19, term: 0x1a }),
+        previous_log_hash: Some(0x1b),
+    };
+    let mut buffer = bytes::BytesMut::new();
+    encode(&mut buffer, 5, 6, &Packet { header, message: append(1, 2, 7, 3) });
+    buffer.freeze()
+}
+
+/// Other tests check that a member decodes what it encodes.
+#[test]
+fn headers_and_frames_match_recorded_bytes() {
+    let urls = ["http://kv1:9021", "http://kv1:9022"].map(|url| PeerUrl::parse(url).unwrap());
+    let [cluster_id, replaced @ ..] = [0xa7, 0xa6, 0xa5].map(|id| ClusterId::new(id).unwrap());
+    let identity = LocalIdentity::new(1, BOOTSTRAP_HASH, &process(1, 21), &urls).replacing(replaced.to_vec());
+    identity.set_cluster_id(cluster_id);
+    let log = LogSummary { applied: 7, applied_hash: 70, applied_term_hash: 71, last: 8, last_term: 2, last_hash: 80 };
+    *identity.log.lock() = Some(log);
+    let mut response = HeaderMap::new();
+    identity.insert_response_headers(&mut response, 3);
+    let mut upgrade = HeaderMap::new();
+    insert_upgrade_headers(&mut upgrade);
+
+    let probe = Probe { id: 1, bootstrap_hash: "2".to_owned(), unix_micros: 3, secrets: vec!["a".to_owned()] };
+    let report = VersionedReport::from(Report::Loading { directory_id: 9, boot: 5 });
+    let rejections = PeerRejection::VARIANTS.iter().copied().map(RequestError::Rejected);
+    let errors = rejections.chain([RequestError::SnapshotCorrupt, RequestError::Busy, RequestError::Timeout]);
+    let needs_tls = std::str::from_utf8(NEEDS_TLS_RESPONSE).unwrap();
+    let text = [
+        request_head(&identity.request(Method::GET, STREAM, 2, Bytes::new())),
+        request_head(&invitation(&urls[0], cluster_id, &urls)),
+        request_head(&join_request(Bytes::new())),
+        head("response", &response),
+        head("reverse connection", &upgrade),
+        section("other paths", [REVERSE, CALL, SNAPSHOT, PROBING].map(String::from)),
+        section("snapshot size header", [format!("{ABOUT_BYTES}")]),
+        hex_dump("frame with a full header", &frame_with_full_header()),
+        hex_dump("keep-alive", &KEEP_ALIVE),
+        section("probe", [serde_json::to_string(&probe).unwrap()]),
+        section("discovery report", [serde_json::to_string(&report).unwrap()]),
+        section("rejections", errors.map(|error| format!("{} {}", error.status().as_u16(), error.code()))),
+        section("response without TLS", needs_tls.lines().take(2).map(String::from)),
+    ]
+    .concat();
+
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/0.3/peer-frames.txt");
+    assert!(text == std::fs::read_to_string(path).unwrap(), "the peer protocol has changed to:\n{text}");
+}

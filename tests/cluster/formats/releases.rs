@@ -1,0 +1,98 @@
+//! Tests that this version reads the files of every release, as `docs/compatibility.md` promises.
+//! `tests/formats/record` has recorded them.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::harness::{Cluster, command, stdout_of};
+use crate::pages::root;
+use crate::shell::Shell;
+
+const RELEASES: [&str; 1] = ["0.3"];
+
+/// Returns a member that is not started, with the recorded files of a release.
+fn unpack(release: &str) -> (Cluster, Shell) {
+    let mut cluster = Cluster::secured(1, &[]);
+    let files = root().join("tests/formats").join(release).join("files.tar.gz");
+    stdout_of(command("tar").arg("-xzf").arg(files).current_dir(&cluster.root));
+    cluster.nodes[0].set_cluster("https://127.0.0.1:7021");
+    cluster.nodes[0].use_free_peer_port();
+    let shell = Shell::root(&cluster);
+    (cluster, shell)
+}
+
+fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// Checks that a command prints what the release printed. It may have gained fields since.
+fn must_print(shell: &Shell, line: &str, recorded_file: &str) {
+    let (printed, recorded) = (json_lines(&shell.must_run(line)), json_lines(&shell.read(recorded_file)));
+    assert!(recorded.len() > 80, "{recorded_file} is incomplete");
+    assert_eq!(printed.len(), recorded.len(), "{line}");
+    for (printed, recorded) in printed.iter().zip(&recorded) {
+        for (field, value) in recorded.as_object().unwrap() {
+            assert!(printed[field] == *value, "{line}: the {field} of {} differs", recorded["key"]);
+        }
+    }
+}
+
+/// Checks the keys, and that the recorded CA, passwords and permissions still work.
+fn must_serve_the_recording(cluster: &Cluster) {
+    must_print(&Shell::root(cluster), "list --output json", "expected-keys.jsonl");
+    let client = Shell::new(cluster).with("RAFTKV_CACERT", "ca.crt").with("RAFTKV_PASSWORD", "password");
+    for name in ["full", "recent"] {
+        let user = client.with("RAFTKV_USER", name);
+        assert_ne!(user.must_run(&format!("ttl {name}/leased")).trim(), "none");
+        user.must_fail("get other", 3, &["permission"]);
+    }
+}
+
+#[test]
+fn data_directory_of_each_release_starts() {
+    for release in RELEASES {
+        let (mut cluster, shell) = unpack(release);
+        cluster.start_all();
+        must_serve_the_recording(&cluster);
+        must_print(&shell, "history --limit 1000 --output json", "expected-history.jsonl");
+        shell.must_run("verify");
+
+        // After a write, the log has entries of both versions.
+        shell.must_run("incr recent/counter");
+        cluster.nodes[0].kill();
+        cluster.start_all();
+        assert_eq!(shell.must_run("get recent/counter"), "8");
+    }
+}
+
+#[test]
+fn backups_of_each_release_restore() {
+    for release in RELEASES {
+        for source in ["backups", "manual.backup.age --identity age.key"] {
+            let (mut cluster, shell) = unpack(release);
+            fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+            shell.must_run(&format!("restore {source} --data-dir raftkv-1"));
+            cluster.start_all();
+            must_serve_the_recording(&cluster);
+        }
+    }
+}
+
+#[test]
+fn export_of_each_release_imports() {
+    for release in RELEASES {
+        let (mut cluster, shell) = unpack(release);
+        fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+        cluster.start_all();
+        shell.must_run("import export.jsonl --yes");
+
+        // An import assigns new revisions, and skips the keys with a lease.
+        let contents = |lines: &str| {
+            let permanent = json_lines(lines).into_iter().filter(|entry| entry["lease"] == 0);
+            Vec::from_iter(permanent.map(|entry| ["key", "key_base64", "value"].map(|field| entry[field].clone())))
+        };
+        let recorded = contents(&shell.read("expected-keys.jsonl"));
+        assert!(recorded.len() > 80 && contents(&shell.must_run("list --output json")) == recorded);
+    }
+}
