@@ -117,12 +117,11 @@ PEAK_MEMORY_ROWS = [
         "peak-memory", "written", COST, "MB"),
     Row("The same after each key has been read", "peak-memory", "read", COST, "MB"),
 ]
-# Both pages show this table in full.
 MAINTENANCE_ROWS = [
     Row(f"Overwrites rejected, out of {OVERWRITES:,}, with a {QUOTA_MIB} MiB quota and default compaction", "space", "rejected", COST),
-    Row("Rejoin after a lost disk, with the same command", "rejoin", "time", TIME, "s"),
-    Row("Disk bytes per write and member, at 10 per second", "wear", "update-10-written", COST, "kB"),
-    Row("Disk bytes per lease renewal, at the same rate", "wear", "renew-10-written", COST, "kB"),
+    Row("Rejoin after a lost disk, with the same command", "rejoin", "time", TIME, "s", is_in_readme=True),
+    Row("Disk bytes per write and member, at 10 per second", "wear", "update-10-written", COST, "kB", is_in_readme=True),
+    Row("Disk bytes per lease renewal, at 10 per second", "wear", "renew-10-written", COST, "kB"),
 ]
 
 
@@ -138,11 +137,10 @@ def load(names, commit):
 
 
 def write_maintenance(records):
-    """Replaces the table of space, rejoin and wear in both pages."""
+    """Replaces the table of space, rejoin and wear."""
     commit, etcd = (common(records, field) for field in ("commit", "etcd"))
     head = [f"Commit `{commit}`", "raftkv", etcd, "raftkv vs. etcd"]
     replace(Path("docs/performance.md"), {"maintenance": linked_table(head, MAINTENANCE_ROWS, records)})
-    replace(Path("README.md"), {"maintenance": pages.table(head, [row.cells(records) for row in MAINTENANCE_ROWS])})
 
 
 def write_overhead(records):
@@ -173,7 +171,7 @@ def floor_rows(results):
 
 
 def write_speed(records):
-    """Replaces the other generated parts of both pages."""
+    """Replaces the other generated parts of docs/performance.md."""
     commit, etcd, machine = (common(records, field) for field in ("commit", "etcd", "machine"))
     head = ["", "raftkv", etcd, "raftkv vs. etcd"]
     source = f"The figures for speed and memory are from commit `{commit}`, on {machine}. The detailed results are: "
@@ -186,11 +184,19 @@ def write_speed(records):
         parts[name] = linked_table(head, rows, records)
     replace(Path("docs/performance.md"), parts)
 
-    rows = [row for rows in TABLES.values() for row in rows]
-    weakest = min(rows, key=lambda row: row.lead(records))
-    shown = [row for row in rows if row.is_in_readme and row != weakest] + [weakest]
-    table = pages.table([f"Commit `{commit}`", *head[1:]], [row.cells(records) for row in shown])
-    replace(Path("README.md"), {"speed": table})
+
+def write_readme(records):
+    """Replaces the README's table, which ends with the weakest rows for speed, memory and disk use."""
+    rows = [row for rows in (*TABLES.values(), PEAK_MEMORY_ROWS, MAINTENANCE_ROWS) for row in rows]
+    compared = [row for row in rows if None not in row.medians(records)]
+    memory = [row for row in compared if row.unit == "MB"]
+    disk = [row for row in compared if row.measurement in ("space", "wear")]
+    speed = [row for row in compared if row not in memory + disk]
+    weakest = [min(group, key=lambda row: row.lead(records)) for group in (speed, memory, disk)]
+
+    shown = [row for row in rows if row.is_in_readme and row not in weakest] + weakest
+    head = ["", "raftkv", common(records, "etcd"), "raftkv vs. etcd"]
+    replace(Path("README.md"), {"summary": pages.table(head, [row.cells(records) for row in shown])})
 
 
 def linked_table(head, rows, records):

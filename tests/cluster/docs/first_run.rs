@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 
-use super::{CURL_UNTIL_READY, Checkout, blocks, require_shell_tools};
+use super::{CURL_UNTIL_READY, Checkout, Shell, blocks, require_shell_tools, run_page};
 use crate::harness::wait_for;
 use crate::pages::root;
 
@@ -65,25 +65,32 @@ fn raftexample_after_cargo_run_keeps_both_stores() {
     if !require_shell_tools() {
         return;
     }
-    let page = read("docs/configuration.md");
-    let commands = page.lines().filter_map(|line| line.strip_prefix("    raftkv --id 1 "));
-    let commands: Vec<_> = commands.map(|flags| format!("cargo run -- --id 1 {flags}")).collect();
-    let [first, remedy] = &commands[..] else { panic!("expected raftexample's command and a remedy: {commands:?}") };
+    let documented = blocks(&read("docs/raftexample.md")).remove(0).commands;
+    let (original, _) = documented.split_once(" --data-dir").unwrap();
     let checkout = Checkout::new();
     let single = checkout.serve("cargo run");
     checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:9121/my-key -XPUT -d single"));
     single.interrupt();
 
-    let refused = checkout.run(first);
+    let refused = checkout.run(original);
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("--data-dir"), "{refused:?}");
 
-    let servers = [checkout.serve(remedy), checkout.serve("cargo run")];
+    let servers = [checkout.serve(&documented), checkout.serve("cargo run")];
     checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:12380/my-key -XPUT -d example"));
     assert_eq!(checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:9121/my-key")), "single");
     for server in servers {
         server.interrupt();
     }
+}
+
+#[test]
+fn raftexample_walkthrough_can_start_over() {
+    if !require_shell_tools() {
+        return;
+    }
+    let page = "docs/raftexample.md";
+    run_page(Shell::Bash, page, &blocks(&read(page).repeat(2)));
 }
 
 /// raftexample's walkthrough runs `goreman run stop raftexample2`.

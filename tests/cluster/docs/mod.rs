@@ -3,8 +3,8 @@
 //!
 //! A `sh` block is typed into a terminal. A `text` block directly after it shows everything that
 //! the commands print; `…` stands for any text within a line. A block that begins with `cargo run`
-//! starts a server, which runs until the end of the page. Indented blocks are examples and are not
-//! run.
+//! starts a server, which runs until the end of the page, or until the line before a block says
+//! "Stop … with Ctrl-C". Indented blocks are examples and are not run.
 //!
 //! Every page runs once in bash, and once in zsh. Each block gets a new shell, but one with only
 //! `export` lines applies to the rest of the page. A `python` block that begins with `# NAME.py` is
@@ -21,6 +21,7 @@
 
 mod examples;
 mod first_run;
+mod leader_election;
 mod shell;
 
 use std::collections::BTreeMap;
@@ -120,7 +121,10 @@ fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
     let checkout = Checkout::with_shell(shell);
     let mut servers = Vec::new();
     let mut exports = String::new();
-    for Block { machines, waits_for_others, commands, output } in blocks {
+    for Block { machines, waits_for_others, stops_servers, commands, output } in blocks {
+        if *stops_servers {
+            servers.drain(..).for_each(Server::interrupt);
+        }
         if commands.lines().all(|line| line.starts_with("export ")) {
             exports.push_str(commands);
         }
@@ -368,6 +372,8 @@ struct Block {
     machines: Vec<u32>,
     /// Whether its service cannot be ready before a later block.
     waits_for_others: bool,
+    /// Whether the reader first stops the servers that `cargo run` has started.
+    stops_servers: bool,
     commands: String,
     output: Option<String>,
 }
@@ -384,6 +390,7 @@ fn blocks(markdown: &str) -> Vec<Block> {
                 blocks.push(Block {
                     machines: machines(last_text),
                     waits_for_others: last_text.contains("waits for the others"),
+                    stops_servers: last_text.starts_with("Stop ") && last_text.contains(" with Ctrl-C"),
                     commands: fenced(&mut lines),
                     output: None,
                 });
@@ -425,6 +432,7 @@ fn save_program(program: &str) -> Option<Block> {
     Some(Block {
         machines: vec![1],
         waits_for_others: false,
+        stops_servers: false,
         commands: format!("cat >'{name}.py' <<'END'\n{program}END\n"),
         output: None,
     })

@@ -1,0 +1,140 @@
+//! Runs the recipes of `docs/leader-election.md`.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, must_run, stdout_of, wait_for, wait_for_or};
+use crate::pages::root;
+use crate::requirements::require_program;
+
+const LOCK_PATH: &str = "v1/locks/leaders/report";
+
+/// Returns a command that runs an interpreter in `examples/`.
+fn interpreter(program: &str) -> Command {
+    let mut command = command(program);
+    command.current_dir(root().join("examples")).env("PYTHONDONTWRITEBYTECODE", "1");
+    command
+}
+
+/// One instance of a recipe.
+struct Instance {
+    name: &'static str,
+    process: KillOnDrop,
+    log: PathBuf,
+}
+
+impl Instance {
+    fn start(cluster: &Cluster, [program, file]: [&str; 2], name: &'static str) -> Self {
+        let log = cluster.root.path().join(name);
+        let output = File::create(&log).unwrap();
+        let mut command = interpreter(program);
+        command.args([file, name]).args(cluster.nodes.iter().map(Node::endpoint));
+        let process = KillOnDrop(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
+        Instance { name, process, log }
+    }
+
+    fn printed(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    /// Waits until this instance has written the report, and returns its fencing token.
+    fn wait_working(&self, node: &Node) -> u64 {
+        let start = format!("by {} with token ", self.name);
+        let what = || format!("{} works: {}", self.name, self.printed());
+        wait_for_or(what, || node.get("report").ok()?.text().strip_prefix(&start)?.parse().ok())
+    }
+
+    fn wait_stepped_down(&self, times: usize) {
+        let what = || format!("{} steps down: {}", self.name, self.printed());
+        wait_for_or(what, || (self.printed().matches("no longer leads").count() == times).then_some(()));
+    }
+}
+
+fn one_instance_leads_through_faults(recipe: [&str; 2]) {
+    if !require_program(recipe[0]) {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let node = &cluster.nodes[2];
+    let cli = |args: &[&str]| must_run(&[args, &["--endpoints", &node.endpoint()]].concat());
+    // The failure of raftkv's own leader would extend all leases.
+    wait_for("member 3 leads", || block_on(node.client().transfer_leadership(3)).ok());
+    let ann = Instance::start(&cluster, recipe, "ann");
+    let first_token = ann.wait_working(node);
+    let mut bob = Instance::start(&cluster, recipe, "bob");
+    wait_for("bob is in the queue", || cli(&["list", "leaders/"]).contains("bob").then_some(()));
+
+    // Ann keeps leading for longer than her TTL, although the member that she uses is frozen.
+    cluster.nodes[0].signal(Signal::STOP);
+    cli(&["put", "timer", "running", "--ttl", "16s"]);
+    wait_for("the TTL has passed", || (node.get("timer").ok()?.status == 404).then_some(()));
+    cluster.nodes[0].signal(Signal::CONT);
+    let holder = wait_for("the holder", || node.get(LOCK_PATH).ok().filter(|got| got.status < 500)).json();
+    assert_eq!(holder["token"], first_token, "{}", ann.printed());
+    assert!(!bob.printed().contains("leads"), "{}", bob.printed());
+
+    // She loses the lock while her lease stays valid, so only the token can stop her writes.
+    cli(&["del", holder["key"].as_str().unwrap()]);
+    ann.wait_stepped_down(1);
+    let second_token = bob.wait_working(node);
+    assert!(second_token > first_token);
+
+    // Bob releases the lock before he exits.
+    kill_process(Pid::from_child(&bob.process.0), Signal::TERM).unwrap();
+    assert!(wait_for("bob exits", || bob.process.0.try_wait().unwrap()).success(), "{}", bob.printed());
+    assert!(!cli(&["list", "leaders/"]).contains("bob"), "{}", bob.printed());
+    assert!(ann.wait_working(node) > second_token);
+
+    // No member is left to tell Ann, so she has to notice her deadline herself.
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    ann.wait_stepped_down(2);
+}
+
+#[test]
+fn python_recipe_has_one_leader_through_faults() {
+    one_instance_leads_through_faults(["python3", "leader_election.py"]);
+}
+
+#[test]
+fn javascript_recipe_has_one_leader_through_faults() {
+    one_instance_leads_through_faults(["node", "leader_election.js"]);
+}
+
+/// A request is sent at 100 s, and its response arrives at 110 s. The lease must end at 115 s.
+#[test]
+fn recipes_count_the_deadline_from_sending() {
+    const PYTHON: &str = r#"
+import time
+from leader_election import Lease
+now = 100
+time.monotonic = lambda: now
+Lease.keep_alive = lambda self: None
+class SlowCluster:
+    def request(self, *args, **options):
+        global now
+        now = 110
+        return 201, {"lease": 1, "ttl_ms": 15000}
+lease = Lease(SlowCluster())
+for now in (114.9, 115):
+    print(lease.is_valid())"#;
+    const JAVASCRIPT: &str = "
+const { Lease } = require('./leader_election.js');
+let now = 100_000;
+performance.now = () => now;
+Lease.prototype.keepAlive = async () => {};
+async function request() {
+  now = 110_000;
+  return { status: 201, json: { lease: 1, ttl_ms: 15_000 } };
+}
+Lease.grant({ request }).then((lease) => {
+  for (now of [114_900, 115_000]) console.log(String(lease.isValid()));
+});";
+    for (program, flag, script) in [("python3", "-c", PYTHON), ("node", "-e", JAVASCRIPT)] {
+        if require_program(program) {
+            assert_eq!(stdout_of(interpreter(program).args([flag, script])).to_lowercase(), "true\nfalse\n");
+        }
+    }
+}
