@@ -295,6 +295,14 @@ fn pytest_fixture_works() {
 }
 
 #[test]
+fn node_fixture_works() {
+    if require_program("node") {
+        let printed = run_fixture("js", &["app.test.mjs"], command("node").arg("--test"));
+        assert!(printed.contains("pass 1"), "{printed}");
+    }
+}
+
+#[test]
 fn go_fixture_works() {
     if require_program("go") {
         let printed = run_fixture("go", &["app_test.go"], command("go").args(["test", "-v", "app_test.go"]));

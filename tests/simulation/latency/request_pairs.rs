@@ -1,7 +1,7 @@
 //! Checks that requests in flight share their round trips and fsyncs, whatever else is sent between
 //! them. Each pair of kinds goes through the front ends, on one connection and on two.
 //!
-//! `docs/performance.md` lists the exceptions. The check also fails if one of them is obsolete.
+//! `docs/performance.md` sums up the exceptions. The check also fails if one of them is obsolete.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join;
