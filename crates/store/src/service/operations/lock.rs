@@ -45,7 +45,7 @@ impl Session<'_> {
     /// Dropping the future removes the caller from the queue, unless a retry has taken its place.
     /// Fails with [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
     pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
-        let mut waiter = self.enqueue(name, lease, value).await?;
+        let mut waiter = self.enqueue(name, lease, value, false).await?;
         Ok(self.wait_in_queue(name, &mut waiter, None).await?.map(|held| held.expect("there is no deadline")))
     }
 
@@ -54,8 +54,7 @@ impl Session<'_> {
     /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
     /// with [`Session::leave_queue`], or when its lease ends.
     pub async fn try_lock(&self, name: &[u8], lease: u64, value: Bytes, wait: Duration) -> Result<Option<LockKey>> {
-        let mut waiter = self.enqueue(name, lease, value).await?;
-        waiter.keeps_key |= !wait.is_zero();
+        let mut waiter = self.enqueue(name, lease, value, !wait.is_zero()).await?;
         self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await
     }
 
@@ -64,10 +63,21 @@ impl Session<'_> {
         self.unlock(&queue_key(name, lease), None).await
     }
 
-    async fn enqueue(&self, name: &[u8], lease: u64, value: Bytes) -> std::result::Result<Waiter, Revisioned<Error>> {
+    /// Joins the queue. With `keeps_place`, the key stays there even if this call is abandoned.
+    async fn enqueue(
+        &self,
+        name: &[u8],
+        lease: u64,
+        value: Bytes,
+        keeps_place: bool,
+    ) -> std::result::Result<Waiter, Revisioned<Error>> {
+        let enqueuing = Waiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value);
         // The task completes the write even if this future is dropped, and then drops the waiter.
-        let enqueued =
-            tokio::spawn(Waiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value));
+        let enqueued = tokio::spawn(async move {
+            let mut waiter = enqueuing.await?;
+            waiter.keeps_key |= keeps_place;
+            Ok(waiter)
+        });
         enqueued.await.map_err(|_| self.reject(Error::Unknown))?
     }
 
@@ -90,7 +100,7 @@ impl Session<'_> {
                 None => deleted.await?,
                 Some(deadline) => match timeout_at(deadline, deleted).await {
                     Ok(outcome) => outcome?,
-                    Err(_elapsed) => return Ok(self.now(None)),
+                    Err(_elapsed) => return Ok(self.check_queued(&own).await?.map(|()| None)),
                 },
             };
         }
@@ -113,6 +123,15 @@ impl Session<'_> {
         }
         waiter.keeps_key = true;
         Ok(is_held.map(|_| Some(own)))
+    }
+
+    /// Fails if a key has left the queue, usually because its lease has ended.
+    async fn check_queued(&self, own: &LockKey) -> Result<()> {
+        let found = self.get(&own.key, None, Consistency::Stale).await?;
+        if found.value.is_none() {
+            return Err(found.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
+        }
+        Ok(found.map(drop))
     }
 
     /// Releases a lock. With `create_revision`, a later key with the same name is kept.
@@ -272,6 +291,7 @@ fn equals<'a>(key: &'a [u8], operand: Operand<'a>) -> Compare<'a> {
 mod tests {
     use std::pin::pin;
 
+    use futures_util::FutureExt;
     use tokio::time::timeout;
 
     use super::*;
@@ -342,6 +362,30 @@ mod tests {
             assert!(session.proclaim(&second.key, second.create_revision, b"b").await.unwrap().value);
             stalled.await.unwrap();
             assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().found.value, "b");
+        };
+        member.serve(clients, Member::commit).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn polling_client_stays_queued_until_its_lease_ends() {
+        let mut member = Member::start();
+        let service = member.service.clone();
+        let caller = caller();
+        let session = service.session(&caller);
+        let clients = async {
+            session.lock(b"job", 0, Bytes::new()).await.unwrap();
+            let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
+            let poll = || session.try_lock(b"job", lease, Bytes::new(), 2 * WAIT);
+
+            let mut waiting = pin!(poll());
+            assert!(timeout(WAIT, &mut waiting).await.is_err());
+            assert!(poll().now_or_never().is_none(), "this request is abandoned before its write commits");
+            assert_eq!(waiting.await.unwrap().value, None);
+
+            let mut waiting = pin!(poll());
+            assert!(timeout(WAIT, &mut waiting).await.is_err());
+            session.revoke(lease, None).await.unwrap();
+            assert_eq!(waiting.await.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(lease)));
         };
         member.serve(clients, Member::commit).await;
     }
