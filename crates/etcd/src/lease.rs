@@ -49,7 +49,7 @@ impl Etcd {
             let mut batches = batches.take_until(Box::pin(async { self.kv().until_revoked().await }));
             // The error is a pair: the IDs that were collected so far, and the stream's status.
             while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
-                let Revisioned { header, value } = self.kv().renew_all(ids.clone(), None).await.map_err(error::of)?;
+                let Revisioned { header, value } = self.kv().renew_all(ids.clone()).await.map_err(error::of)?;
                 for (id, ttl_millis) in ids.into_iter().zip(value) {
                     // A TTL of 0 tells the client that the lease has expired.
                     let ttl = seconds(ttl_millis.unwrap_or(0));

@@ -53,7 +53,7 @@ async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
             sleep(Duration::from_millis(rng.u64(1..ttl_millis + 1000))).await;
             let Some(renewing) = service(world, until, &mut rng).await else { return };
             let sent_at = now(world);
-            match timeout(CLIENT_TIMEOUT, renewing.session(&caller()).renew(id, None)).await {
+            match timeout(CLIENT_TIMEOUT, renewing.session(&caller()).renew(id)).await {
                 Ok(Ok(_)) => renewed_at = sent_at,
                 Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
                     let held_millis = now(world) - renewed_at;

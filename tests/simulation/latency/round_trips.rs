@@ -100,7 +100,7 @@ impl Request {
             }
             Request::Write => drop(kv.transact(put(), None).await.unwrap()),
             Request::Grant => drop(kv.grant(0, 3_600_000, None).await.unwrap()),
-            Request::Renewal => drop(kv.renew(LEASE, None).await.unwrap()),
+            Request::Renewal => drop(kv.renew(LEASE).await.unwrap()),
             Request::Event => {
                 let next = WatchPosition::start_of(service.position().revision + 1);
                 let mut watcher = kv.resume(KeyRange::One(key.clone().into()), next).await.unwrap().value;

@@ -53,7 +53,7 @@ async fn renew(
 ) -> Result<Duration, ClientError> {
     let request = async {
         let service = service(world, cut_off_at, &mut rng).await?;
-        let response = service.session(&caller()).renew(lease, None).await;
+        let response = service.session(&caller()).renew(lease).await;
         sleep(time_limit.mul_f64(1.2 * rng.f64())).await;
         Some(response.map_err(Error::from))
     };

@@ -79,7 +79,7 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
                     timeout(CLIENT_TIMEOUT, service.session(&caller()).grant(lease, rng.u64(500..20_000), None)).await;
                 granted.map(|granted| granted.map(|_| 0).map_err(|error| error.value))
             }
-            8 => timeout(CLIENT_TIMEOUT, service.session(&caller()).renew(rng.u64(1..4), None))
+            8 => timeout(CLIENT_TIMEOUT, service.session(&caller()).renew(rng.u64(1..4)))
                 .await
                 .map(|renewed| renewed.map(|_| 0).map_err(|error| error.value)),
             9 => timeout(CLIENT_TIMEOUT, send_pipeline(world, &service, &mut rng)).await,

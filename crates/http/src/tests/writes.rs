@@ -230,6 +230,16 @@ async fn condition_on_a_lock_is_rejected() {
     }
 }
 
+#[tokio::test]
+async fn renewal_retry_with_a_key_sees_an_ended_lease() {
+    let server = Server::start().await;
+    prepare(&server).await;
+    let renewal = with_headers("POST", "/v1/leases/7", "idempotency-key: 1\r\n", "");
+    assert_eq!(server.ask(&renewal).await.status, 200);
+    server.other_client().revoke(7, None).await.unwrap();
+    assert_eq!(server.ask(&renewal).await.status, 404);
+}
+
 /// A retry has no further effect, or is rejected like the first attempt.
 #[tokio::test]
 async fn retried_write_takes_effect_once() {

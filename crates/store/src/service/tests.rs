@@ -147,10 +147,10 @@ async fn lease_is_listed_and_renewed_until_revoked() {
         root.grant(7, 90_000, None).await.unwrap();
         root.grant(8, 60_000, None).await.unwrap();
         assert_eq!(root.leases().await.unwrap().value, [8, 7]);
-        assert_eq!(root.renew(7, None).await.unwrap().value, 90_000);
+        assert_eq!(root.renew(7).await.unwrap().value, 90_000);
         root.revoke(7, None).await.unwrap();
         assert_eq!(root.lease(7, false).await.unwrap().value, None);
-        assert_eq!(root.renew(7, None).await.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(7)));
+        assert_eq!(root.renew(7).await.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(7)));
     })
     .await;
 }

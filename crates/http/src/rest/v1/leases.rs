@@ -59,7 +59,7 @@ pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
             Success::large_json(header, &lease, request.client)
         }
         Method::POST => {
-            let renewed = request.kv.renew(id, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
+            let renewed = request.kv.renew(id).await.map_err(ApiError::write)?;
             Ok(Success::json(renewed.header, &json!({ "lease": id, "ttl_ms": renewed.value })))
         }
         Method::DELETE => {

@@ -39,8 +39,11 @@ impl Session<'_> {
     }
 
     /// Restarts the TTL of a lease, and returns the TTL in milliseconds.
-    pub async fn renew(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
-        let renewed = self.renew_all(vec![lease], idempotency_key).await?;
+    ///
+    /// A renewal has no idempotency key, because a stored result would report a full TTL to a retry
+    /// that has not restarted it.
+    pub async fn renew(&self, lease: u64) -> Result<u64> {
+        let renewed = self.renew_all(vec![lease]).await?;
         let ttl = renewed.map(|ttls| match ttls.first() {
             Some(&Some(ttl_millis)) => Ok(ttl_millis),
             Some(None) | None => Err(ApplyError::LeaseNotFound(lease)),
@@ -50,8 +53,8 @@ impl Session<'_> {
 
     /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not
     /// exist.
-    pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
-        let done = self.write(Command::Renew { leases }, idempotency_key).await?;
+    pub async fn renew_all(&self, leases: Vec<u64>) -> Result<Vec<Option<u64>>> {
+        let done = self.write(Command::Renew { leases }, None).await?;
         Ok(done.map(|output| {
             let Output::Renewed(ttls) = output else { unexpected(&output) };
             ttls
