@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use raftkv_client::Condition;
+use raftkv_client::{Condition, Error};
 use serde_json::{Value, json};
 
 use crate::cluster::TIMEOUT;
@@ -23,6 +23,8 @@ pub const BACKUP_TARGET: &str = "backups";
 const FLAGS: &[&str] = &["--snapshot-count=500", "--snapshot-log-bytes=8MiB", "--backup-interval=7s"];
 /// A transaction that puts this key needs the test format. The client library sends each put as one.
 const TEST_FORMAT_KEY: &str = "next-format";
+/// The client library repeats a rejected write for this long.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Each status request needs a TLS handshake, so faster polls would slow the clients down.
 const STATUS_PERIOD: Duration = Duration::from_millis(250);
 
@@ -192,18 +194,19 @@ impl Cluster {
             return Ok(());
         }
         let outdated = self.ids(Version::Old);
+        let names_outdated = |why: &str| outdated.iter().any(|id| why.contains(&format!("member {id} cannot apply")));
         for id in self.ids(Version::New) {
             let client = self.member(id).node.client();
-            let written = block_on(client.put(TEST_FORMAT_KEY, "value"));
+            let impatient = client.clone().timeout(REJECTION_TIMEOUT);
+            let what = format!("member {id} accepts the new command, or names one of {outdated:?}");
+            let is_accepted = poll(&what, TIMEOUT, || match block_on(impatient.put(TEST_FORMAT_KEY, "value")) {
+                Ok(_) => Some(true),
+                Err(Error::NotApplied(why)) if names_outdated(&why) => Some(false),
+                Err(_) => None,
+            })?;
             let is_stored = block_on(client.get(TEST_FORMAT_KEY))?.is_some();
-            let is_right = match &written {
-                Ok(_) => is_stored && outdated.is_empty(),
-                Err(error) => {
-                    let is_named = |old| error.to_string().contains(&format!("member {old}"));
-                    !is_stored && outdated.iter().any(is_named)
-                }
-            };
-            ensure!(is_right, "with {outdated:?} outdated, member {id} returned {written:?}; stored: {is_stored}");
+            let is_right = is_accepted == outdated.is_empty() && is_stored == is_accepted;
+            ensure!(is_right, "member {id}, with {outdated:?} outdated: accepted {is_accepted}, stored {is_stored}");
         }
         Ok(())
     }
