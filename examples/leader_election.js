@@ -23,7 +23,7 @@ class Cluster {
   headers = {};
 
   constructor(urls) {
-    this.urls = urls;
+    this.urls = urls.map((url) => url.replace(/\/$/, ''));
     const { RAFTKV_USER: user, RAFTKV_PASSWORD: password } = process.env;
     if (user) this.headers.Authorization = `Basic ${Buffer.from(`${user}:${password}`).toString('base64')}`;
   }
@@ -91,17 +91,19 @@ class Lease {
     }
   }
 
-  /** Releases the lock. If no member responds, the lease expires by itself. */
+  /** Releases the lock. Returns false if no member responds. */
   async revoke() {
     this.hasEnded = true;
     for (let attempt = 0; attempt < this.cluster.urls.length; attempt++) {
-      if (await this.cluster.request('DELETE', `leases/${this.id}`, { expect: [204, 404] })) return;
+      if (await this.cluster.request('DELETE', `leases/${this.id}`, { expect: [204, 404] })) return true;
     }
+    return false;
   }
 }
 
 /** Waits for the lock and returns it. Returns null if the lease ends first. */
 async function campaign(cluster, lease, name) {
+  console.log(`${name} waits for the lock ${LOCK}`);
   const query = new URLSearchParams({ lease: lease.id, value: name, wait: `${Math.round(TIMEOUT_MS / 2)}ms` });
   while (lease.isValid() && !isStopping) {
     const response = await cluster.request('POST', `locks/${LOCK}?${query}`, { expect: [200, 404, 409] });
@@ -134,12 +136,15 @@ async function main(name, urls) {
   while (!isStopping) {
     const lease = await Lease.grant(cluster);
     if (!lease) continue;
+    let isRevoked;
     try {
       const lock = await campaign(cluster, lease, name);
-      if (lock && lease.isValid()) await lead(cluster, lease, lock, name);
+      if (lock && lease.isValid() && !isStopping) await lead(cluster, lease, lock, name);
     } finally {
-      await lease.revoke();
+      isRevoked = await lease.revoke();
     }
+    // A lease does not expire during an outage, so it would delay the next election.
+    while (!isRevoked && !isStopping) isRevoked = await lease.revoke();
   }
 }
 
@@ -147,8 +152,9 @@ module.exports = { Cluster, Lease, campaign };
 
 if (require.main === module) {
   const [name, ...urls] = process.argv.slice(2);
-  if (!name) {
-    console.error('usage: leader_election.js NAME [URL...]');
+  const isUrl = (text) => /^https?:\/\/[^,]+$/.test(text);
+  if (!name || isUrl(name) || !urls.every(isUrl)) {
+    console.error('usage: leader_election.js NAME [http://HOST:PORT ...]');
     process.exit(2);
   }
   // Stopping runs the `finally` above, so the next leader does not have to wait for the TTL.

@@ -10,6 +10,7 @@ import base64
 import http.client
 import json
 import os
+import re
 import signal
 import sys
 import threading
@@ -35,7 +36,7 @@ class Cluster:
     """Sends requests to one member until that fails, and then to the next."""
 
     def __init__(self, urls):
-        self.urls = urls
+        self.urls = [url.rstrip("/") for url in urls]
         self.current = 0
         self.headers = {}
         if user := os.environ.get("RAFTKV_USER"):
@@ -102,18 +103,20 @@ class Lease:
             self.ended.wait(RENEWAL_SECONDS)
 
     def revoke(self):
-        """Releases the lock. If no member responds, the lease expires by itself."""
+        """Releases the lock. Returns False if no member responds."""
         self.ended.set()
         for _ in self.cluster.urls:
             try:
                 self.cluster.request("DELETE", f"leases/{self.id}", expect=(204, 404))
-                return
+                return True
             except Unavailable:
                 continue
+        return False
 
 
 def campaign(cluster, lease, name):
     """Waits for the lock and returns it. Returns None if the lease ends first."""
+    print(f"{name} waits for the lock {LOCK}", flush=True)
     query = urllib.parse.urlencode({"lease": lease.id, "value": name, "wait": f"{TIMEOUT_SECONDS / 2:.3f}s"})
     while lease.is_valid():
         try:
@@ -160,12 +163,16 @@ def main(name, urls):
             if lock and lease.is_valid():
                 lead(cluster, lease, lock, name)
         finally:
-            lease.revoke()
+            is_revoked = lease.revoke()
+        # A lease does not expire during an outage, so it would delay the next election.
+        while not is_revoked:
+            is_revoked = lease.revoke()
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2:
-        print("usage: leader_election.py NAME [URL...]", file=sys.stderr)
+    is_url = re.compile(r"https?://[^,]+").fullmatch
+    if len(sys.argv) < 2 or is_url(sys.argv[1]) or not all(map(is_url, sys.argv[2:])):
+        print("usage: leader_election.py NAME [http://HOST:PORT ...]", file=sys.stderr)
         sys.exit(2)
     # Exiting runs the `finally` above, so the next leader does not have to wait for the TTL.
     for number in (signal.SIGINT, signal.SIGTERM):
