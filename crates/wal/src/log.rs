@@ -1,8 +1,8 @@
 //! The open log. It writes appends as frames, moves to the next segment when one is full, and
 //! removes segments that are no longer needed.
 //!
-//! The log writes [frames](crate::record) to the *active* [segment](crate::segment); the earlier
-//! ones are *closed*. The [spare](crate::spare) becomes the next segment. The *boot number*
+//! The log writes [frames](crate::record) to the *active* [segment]; the earlier
+//! ones are *closed*. The [spare] becomes the next segment. The *boot number*
 //! increases with each start of the member.
 //!
 //! A new segment begins as a *draft*, under a temporary name. To *publish* it is to sync its first
