@@ -9,20 +9,20 @@ use crate::harness::{KillOnDrop, free_port, must_run, raftkv, wait_for, wait_for
 
 enum Ends {
     ByItself,
-    WithCtrlC,
+    WithSignal,
 }
 
 /// Each example, with a part of what it must print.
 const EXAMPLES: [(&str, &str, Ends); 9] = [
-    ("raftkv", "started in", Ends::WithCtrlC),
+    ("raftkv", "started in", Ends::WithSignal),
     ("raftkv put user/1 Ann", "", Ends::ByItself),
     ("raftkv get user/1", "Ann", Ends::ByItself),
     ("raftkv history user/1", "put\tuser/1\tAnn", Ends::ByItself),
-    ("raftkv watch user/ --prefix --initial", "Ann", Ends::WithCtrlC),
+    ("raftkv watch user/ --prefix --initial", "Ann", Ends::WithSignal),
     ("raftkv status", "The cluster is healthy", Ends::ByItself),
     ("raftkv backup first.backup", "revision 2", Ends::ByItself),
-    ("raftkv --temporary", "http://127.0.0.1:", Ends::WithCtrlC),
-    ("raftkv demo", "http://127.0.0.1:", Ends::WithCtrlC),
+    ("raftkv --temporary", "http://127.0.0.1:", Ends::WithSignal),
+    ("raftkv demo", "http://127.0.0.1:", Ends::WithSignal),
 ];
 
 /// Returns the commands that a help text lists before its options, apart from `help`.
@@ -68,13 +68,14 @@ fn examples_in_the_help_work_in_order() {
         wait_for_or(what, || printed().contains(expected).then_some(()));
         match ends {
             Ends::ByItself => assert!(process.0.wait().unwrap().success(), "{line}: {}", printed()),
-            Ends::WithCtrlC => running.push((line, process)),
+            Ends::WithSignal => running.push((line, process)),
         }
     }
 
     for (line, mut process) in running.into_iter().rev() {
         assert_eq!(process.0.try_wait().unwrap(), None, "{line}");
-        kill_process(Pid::from_child(&process.0), Signal::INT).unwrap();
+        // If the tests run as a background job, their children inherit an ignored SIGINT.
+        kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
         wait_for(&format!("`{line}` ends"), || process.0.try_wait().unwrap());
     }
 }
