@@ -70,18 +70,21 @@ impl Costs {
     }
 
     /// Allows twice the costs of a cluster that has never seen a fault.
-    fn check(&self, parameters: &Parameters, members: u64, load: Load) -> Result<(), String> {
+    ///
+    /// The disks are measured at the `members` that take the load, but the messages in the whole
+    /// cluster. That is larger if a request to remove a member has timed out without effect.
+    fn check(&self, parameters: &Parameters, members: u64, cluster_size: u64, load: Load) -> Result<(), String> {
         let Parameters { latency, jitter, sync_millis, .. } = parameters;
         let writes = load.clients * WRITES;
         let group_commit = if load.clients > 1 { 10 } else { 0 };
         let requests = if load.reads { 2 } else { 1 };
         // Each follower responds to one heartbeat per tick. If it appears to lag, it also receives
         // and acknowledges the last entries again.
-        let heartbeats = 4 * members * self.millis / TICK_MILLIS;
+        let heartbeats = 4 * cluster_size * self.millis / TICK_MILLIS;
         let limits = Costs {
             // A request goes to the leader, to the followers and back.
             millis: WRITES * 2 * (group_commit + requests * 4 * (latency + jitter) + 2 * sync_millis),
-            messages: writes * requests * members * 10 + heartbeats,
+            messages: writes * requests * cluster_size * 10 + heartbeats,
             syncs: writes * members * 3,
             log_bytes: writes * members * 600,
         };
@@ -132,7 +135,8 @@ async fn check_load(world: &Shared, parameters: &Parameters, load: Load) {
             return;
         }
         let costs = Costs::so_far(&lock(world), &members).since(before);
-        let mut outcome = costs.check(parameters, members.len() as u64, load);
+        let cluster_size = lock(world).oracle.members().len() as u64;
+        let mut outcome = costs.check(parameters, members.len() as u64, cluster_size, load);
         for client in clients {
             let written = match client.is_finished() {
                 true => client.await.unwrap_or_else(|error| Err(error.to_string())),
