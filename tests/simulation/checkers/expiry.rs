@@ -176,6 +176,8 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     if elections != Some(u64::from(event != Event::Nothing)) {
         return Ok(());
     }
+    // The leader may have handed over to a fitter voter just before it was killed.
+    let event = if lock(world).oracle.began_with_transfer(term + 1) { Event::Transfer } else { event };
     // A probe that has returned above could not judge, and counts as not run.
     match event {
         Event::Nothing => count_reached("probe: expiry under one leader"),

@@ -40,6 +40,8 @@ pub struct Oracle {
     /// The vote of each member in each term. A vote must survive every crash.
     votes: BTreeMap<Ballot, u64>,
     leaders: BTreeMap<u64, u64>,
+    /// The campaigns that a leadership transfer has started.
+    transfers: BTreeSet<Ballot>,
     /// Every entry that a leader ever sent, by index and term.
     entries: BTreeMap<LogPosition, Sent>,
     /// The committed entries after `base`.
@@ -178,6 +180,11 @@ impl Oracle {
         self.leaders.range(term..).any(|(_, leader)| *leader == member)
     }
 
+    /// Returns whether the leader of this term was elected through a leadership transfer.
+    pub fn began_with_transfer(&self, term: u64) -> bool {
+        self.leaders.get(&term).is_some_and(|&voter| self.transfers.contains(&Ballot { voter, term }))
+    }
+
     pub fn elections(&self) -> usize {
         self.leaders.len()
     }
@@ -227,7 +234,12 @@ impl Oracle {
         }
         let (term, kind) = (message.term, message.get_msg_type());
         match kind {
-            MessageType::MsgRequestVote => self.check_vote(from, term, from),
+            MessageType::MsgRequestVote => {
+                self.check_vote(from, term, from);
+                if message.context == raft::CAMPAIGN_TRANSFER {
+                    self.transfers.insert(Ballot { voter: from, term });
+                }
+            }
             MessageType::MsgRequestVoteResponse if !message.reject => self.check_vote(from, term, message.to),
             MessageType::MsgAppend => {
                 self.check_leader(from, term);
