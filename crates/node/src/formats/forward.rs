@@ -63,12 +63,26 @@ mod tests {
 
     const REQUEST: RequestId = RequestId { node: 1, boot: 2, counter: 3 };
 
-    /// Any change of the JSON needs a new version of the peer protocol.
+    /// Any change of these fields needs a new version of the peer protocol.
+    #[test]
+    fn writes_have_the_documented_format() {
+        let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into())] };
+        let context = [1, 2, 3].map(u64::to_le_bytes).concat().into();
+        let entries = vec![Entry { context, data: "a".into(), ..Entry::default() }].into();
+        let message =
+            Message { msg_type: MessageType::MsgPropose, from: 1, to: 2, index: 7, entries, ..Message::default() };
+        assert_eq!(writes.clone().into_message(1, 2), message);
+        assert_eq!(Forward::read(&message), Some(writes));
+    }
+
+    /// Any change of these fields or of the JSON needs a new version of the peer protocol.
     #[test]
     fn response_has_the_documented_format() {
         let response = Forward::Response { batch: 7, rejected: vec![(REQUEST, Rejection::Busy)] };
-        let message = response.clone().into_message(2, 1);
-        assert_eq!(message.context, r#"[[{"node":1,"boot":2,"counter":3},"Busy"]]"#);
+        let context = r#"[[{"node":1,"boot":2,"counter":3},"Busy"]]"#.into();
+        let message =
+            Message { msg_type: MessageType::MsgPropose, from: 2, to: 1, index: 7, context, ..Message::default() };
+        assert_eq!(response.clone().into_message(2, 1), message);
         assert_eq!(Forward::read(&message), Some(response));
     }
 
