@@ -36,6 +36,7 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - run: rustup default 1.93
       - run: cargo check --locked --workspace --all-targets
+      - run: cargo check --locked --workspace --test e2e --test chaos
 
   # These two jobs unset CI, because some tools and kernel features are missing there. The end of
   # the output lists the skipped tests. The job `check` runs them all.
@@ -47,7 +48,7 @@ jobs:
       - run: rustup default "$RUST_VERSION"
       - run: .ci/install-tools system age bsdutils e2fsprogs etcd-client iproute2 jq nginx redis-server redis-tools zsh
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= cargo test --locked --no-fail-fast
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= scripts/slow-tests
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= scripts/e2e
 
   macos:
     runs-on: macos-15
@@ -58,4 +59,5 @@ jobs:
       # Some tests simulate machines with loopback addresses, and macOS has only 127.0.0.1.
       - run: for address in 127.0.0.{2..9} 127.0.{1,2}.{1..9}; do sudo ifconfig lo0 alias "$address" up; done
       - run: CI='' cargo test --locked --no-fail-fast
-      - run: CI='' scripts/slow-tests zsh
+      - run: CI='' scripts/e2e
+      - run: CI='' scripts/e2e zsh

@@ -112,7 +112,7 @@ pub struct Options {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub nodes: u64,
     /// Seed for the faults and requests; reproduces a run as far as timing allows [default: random
-    /// with scripts/chaos, 1 with cargo test]
+    /// with scripts/chaos, 1 with scripts/e2e]
     #[arg(long, default_value_t = 1, hide_default_value = true)]
     pub seed: u64,
     /// Duration, or the maximum duration with --kills or --partitions [default: 0.3, or 24 hours

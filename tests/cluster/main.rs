@@ -1,29 +1,21 @@
-//! Tests `raftkv` as a user runs it: real processes that talk over real sockets.
+//! The process tests of `cargo test`: a few for each capability, on real processes and sockets.
 //!
-//! The tests start nodes on reserved ports. They kill, stop, pause, wipe and restart them, and
-//! check that every member still has every acknowledged write. See [`requirements`] for tests that
-//! need other tools or privileges.
+//! They need no tools but bash and curl, and take a few seconds each. All other process tests are in
+//! the end-to-end suite, `tests/e2e`.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod backups;
 mod cli;
-mod disk;
-mod docs;
-mod embedding;
 mod etcd;
-mod formats;
+mod failover;
+mod first_steps;
 mod http;
-mod integrity;
-mod machines;
+mod last_frame;
 mod membership;
-mod operations;
 mod redis;
-mod replication;
+mod releases;
 mod security;
-mod shell;
-mod temporary;
-mod undo;
+mod single_node;
 
-use raftkv_history as history;
-use raftkv_test_support::{harness, pages, requirements};
+use raftkv_test_support::{harness, pages, requirements, shell};

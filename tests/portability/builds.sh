@@ -6,6 +6,7 @@ check_macos() {
     rustup target add aarch64-apple-darwin
     rustup component add clippy
     cargo_without_c aarch64-apple-darwin clippy --all-targets -- -D warnings
+    cargo_without_c aarch64-apple-darwin clippy --test e2e --test chaos -- -D warnings
 }
 
 check_unsupported() {

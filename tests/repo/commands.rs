@@ -1,6 +1,6 @@
 //! Checks that the documented commands can be pasted into zsh or bash, with BSD or GNU tools.
 //!
-//! `tests/cluster/docs` runs the `sh` blocks in both shells, but only with this machine's tools. The
+//! `tests/e2e/docs` runs the `sh` blocks in both shells, but only with this machine's tools. The
 //! checks here also cover the indented blocks, the notes of the Helm chart and the help texts.
 
 use std::fs;

@@ -9,6 +9,11 @@ pub fn root() -> &'static Path {
     support.ancestors().nth(2).expect("this crate is in tests/support")
 }
 
+/// Returns the text of a file, given its path from the root.
+pub fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
 /// The Markdown files that users and contributors read, as paths from the root.
 pub fn pages() -> Vec<String> {
     let mut pages =
@@ -31,7 +36,7 @@ pub fn pages() -> Vec<String> {
 
 /// Returns the content of each fenced block in this language on a page.
 pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
-    let markdown = fs::read_to_string(root().join(page)).unwrap();
+    let markdown = read(page);
     let fence = format!("```{language}\n");
     markdown.split(&fence).skip(1).map(|rest| rest.split_once("```").expect("the block ends").0.to_owned()).collect()
 }

@@ -33,10 +33,13 @@ fn report_skipped(requirement: &str) {
     list.write_all(format!("{message}\n").as_bytes()).unwrap();
 }
 
-/// Returns the file that lists the skipped tests, which `tests/skipped` prints. Its name contains
-/// cargo's process ID, so each run of `cargo test` has its own list.
+/// Returns the file that lists the skipped tests. `scripts/e2e` chooses its own. The default name
+/// contains cargo's process ID, so that `tests/skipped` finds the list of its run of `cargo test`.
 pub fn skipped_list_path() -> PathBuf {
-    env::current_exe().unwrap().with_file_name(format!("skipped-tests-{}.txt", parent_id()))
+    match env::var_os("SKIPPED_TESTS_FILE") {
+        Some(path) => path.into(),
+        None => env::current_exe().unwrap().with_file_name(format!("skipped-tests-{}.txt", parent_id())),
+    }
 }
 
 /// Returns whether a shell script exits with 0.

@@ -18,7 +18,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
 /// The help is wrapped at this column, unless the terminal is narrower.
 pub const COLUMNS_MAX: usize = 120;
 
-/// `tests/cluster/cli/help.rs` runs these commands in order.
+/// `tests/e2e/cli/help.rs` runs these commands in order.
 pub const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
 The flags of etcd's raftexample work unchanged.

@@ -1,9 +1,0 @@
-//! Tests corrupt, full and hung disks.
-
-mod corruption;
-pub mod data_directory;
-mod full;
-mod hung;
-mod last_frame;
-mod replaced;
-mod system_calls;

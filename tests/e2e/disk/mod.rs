@@ -1,0 +1,8 @@
+//! Tests corrupt, full and hung disks.
+
+mod corruption;
+pub mod data_directory;
+mod full;
+mod hung;
+mod replaced;
+mod system_calls;

@@ -1,0 +1,149 @@
+//! Runs the commands of README.md and of the pages in `docs/`, and compares what they print. Also
+//! tests `scripts/cluster` and the Procfile.
+
+mod examples;
+mod first_run;
+mod leader_election;
+
+use raftkv_test_support::walkthrough::{
+    CURL_UNTIL_READY, Checkout, Shell, blocks, require_shell_tools, run_page, try_run,
+};
+
+use crate::pages::{pages, read};
+use crate::requirements::{require_program, require_python_module};
+
+/// This page has its own test, because it needs Python and waits for a lease to expire.
+const TUTORIAL: &str = "docs/tutorial.md";
+/// This page has its own test, because it starts six machines.
+const SMALL_CLUSTERS: &str = "docs/small-clusters.md";
+
+#[test]
+fn documented_commands_print_what_is_shown() {
+    run_pages(Shell::Bash);
+}
+
+#[test]
+#[ignore = "slow"]
+fn documented_commands_work_in_zsh() {
+    if require_program("zsh") {
+        run_pages(Shell::Zsh);
+    }
+}
+
+#[test]
+fn tutorial_service_survives_failover_and_undo() {
+    run_alone(Shell::Bash, TUTORIAL, &["jq", "python3"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn tutorial_works_in_zsh() {
+    run_alone(Shell::Zsh, TUTORIAL, &["zsh", "jq", "python3"]);
+}
+
+#[test]
+fn small_clusters_recover_and_move_between_sites() {
+    run_alone(Shell::Bash, SMALL_CLUSTERS, &["jq"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn small_clusters_work_in_zsh() {
+    run_alone(Shell::Zsh, SMALL_CLUSTERS, &["zsh", "jq"]);
+}
+
+fn run_pages(shell: Shell) {
+    if !require_shell_tools() || !require_program("jq") {
+        return;
+    }
+    let mut pages_with_commands = Vec::new();
+    for page in pages() {
+        let blocks = blocks(&read(&page));
+        if !blocks.is_empty() && page != TUTORIAL && page != SMALL_CLUSTERS {
+            run_page(shell, &page, &blocks);
+            pages_with_commands.push(page);
+        }
+    }
+    for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/security.md"] {
+        assert!(pages_with_commands.iter().any(|found| found == page), "{page} has no commands: are blocks found?");
+    }
+}
+
+/// Runs a page that has its own test, and needs these programs.
+fn run_alone(shell: Shell, page: &str, programs: &[&str]) {
+    if !require_shell_tools() || !programs.iter().copied().all(require_program) {
+        return;
+    }
+    let blocks = blocks(&read(page));
+    assert!(!blocks.is_empty(), "{page} has no commands: are blocks found?");
+    run_page(shell, page, &blocks);
+}
+
+#[test]
+fn cluster_script_starts_kills_and_restarts_nodes() {
+    if !require_shell_tools() {
+        return;
+    }
+    let checkout = Checkout::new(Shell::Bash);
+    let run = |commands: &str| checkout.must_run(commands);
+    let started = run("scripts/cluster start 2");
+    assert!(started.contains("member 2 started") && started.contains("waiting for a second member"), "{started}");
+    let started = run("scripts/cluster start");
+    assert!(started.contains("member 1 started") && started.contains("member 2 is already running"), "{started}");
+    let status = run("scripts/cluster status");
+    assert_eq!((status.matches(" leader ").count(), status.matches(" follower ").count()), (2, 2), "{status}");
+
+    run("curl -sSf http://127.0.0.1:12380/my-key -XPUT -d foo");
+    assert_eq!(run("scripts/cluster kill 2"), "member 2 killed\n");
+    run("curl -sSf http://127.0.0.1:12380/my-key -XPUT -d bar");
+    assert_eq!(run("curl -sSf http://127.0.0.1:32380/my-key"), "bar");
+    let status = run("scripts/cluster status");
+    assert!(status.lines().any(|line| line.starts_with("2 ") && line.contains(" down ")), "{status}");
+    run("scripts/cluster start 2");
+    assert_eq!(run("curl -sSf http://127.0.0.1:22380/my-key"), "bar");
+
+    let stopped = run("scripts/cluster stop");
+    assert_eq!(stopped.matches(" stopped\n").count(), 3, "{stopped}");
+    assert!(run("scripts/cluster logs 1").contains("stopped"));
+    run("scripts/cluster start");
+    assert_eq!(run("curl -sSf http://127.0.0.1:12380/my-key"), "bar");
+    run("scripts/cluster clean");
+    assert!(!checkout.path("target/cluster").exists());
+    let usage = checkout.run("scripts/cluster kill");
+    assert_eq!(usage.status.code(), Some(2), "{usage:?}");
+}
+
+#[test]
+fn procfile_after_single_node_starts_new_cluster() {
+    if !require_shell_tools() || !require_python_module("honcho") {
+        return;
+    }
+    let checkout = Checkout::new(Shell::Bash);
+    // The data of a single node must not become the data of the cluster's first node.
+    let single = checkout.serve("cargo run");
+    checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:9121/single -XPUT -d single"));
+    single.interrupt();
+
+    let runner = checkout.serve("exec python3 -m honcho start");
+    for (port, value) in [(12380, "one"), (22380, "two"), (32380, "three")] {
+        checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{port}/my-key -XPUT -d {value}"));
+        for reader in [12380, 22380, 32380] {
+            let read = checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{reader}/my-key"));
+            assert_eq!(read, value, "written at {port}, read at {reader}");
+        }
+    }
+    runner.interrupt();
+}
+
+#[test]
+fn zsh_rejects_what_works_only_in_bash() {
+    if !require_program("zsh") {
+        return;
+    }
+    for mistake in ["# a comment", "echo /kv?prefix=a", "echo \"a!b\"", "say='echo a'; $say", "status=1"] {
+        let commands = format!("{mistake}\ntrue");
+        try_run(&mut Shell::Bash.command(&commands)).unwrap();
+        try_run(&mut Shell::Zsh.command(&commands)).expect_err(mistake);
+    }
+    assert_eq!(try_run(&mut Shell::Zsh.command("echo a\necho b")).unwrap(), "a\nb\n");
+}

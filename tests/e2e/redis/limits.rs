@@ -1,0 +1,45 @@
+//! Tests the limits on what a Redis client may ask for.
+
+use crate::redis_port::{check, start};
+
+const TOO_LARGE: &str = "-EXECABORT not applied: a transaction has at most 10000 keys";
+
+#[test]
+fn oversized_argument_is_rejected() {
+    let (_cluster, ports) = start(1);
+    let slow_pattern = format!("*{}b", "a".repeat(1000));
+    check(
+        ports[0],
+        &[
+            (&format!("CLIENT SETNAME {}", "n".repeat(256)), "+OK"),
+            (&format!("CLIENT SETNAME {}", "n".repeat(257)), "-ERR a client name must have at most 256"),
+            (&format!("SENTINEL REPLICAS {}", "n".repeat(128)), "*0"),
+            (&format!("SENTINEL REPLICAS {}", "n".repeat(129)), "-ERR No such master"),
+            (&format!("SUBSCRIBE{}", " +sdown".repeat(129)), "-ERR a connection has at most 128 subscriptions"),
+            (&format!("SET {} 1", "a".repeat(2000)), "+OK"),
+            (&format!("SCAN 0 MATCH {slow_pattern}"), "-ERR the pattern takes too long"),
+            (&format!("EVAL redis.call('KEYS',ARGV[1]) 0 {slow_pattern}"), "-ERR the pattern takes too long"),
+        ],
+    );
+}
+
+#[test]
+fn oversized_transaction_applies_nothing() {
+    let (_cluster, ports) = start(1);
+    let (multi, increment, unchanged) = (("MULTI", "+OK"), ("INCR a", "+QUEUED"), ("EXISTS a", ":0"));
+    let keys = " k".repeat(5000);
+
+    let watch = format!("WATCH{keys}");
+    let watch = (watch.as_str(), "+OK");
+    let one_more = ("WATCH k", "-ERR at most 10000 keys can be watched");
+    check(ports[0], &[watch, watch, one_more, multi, increment, ("EXEC", "*-1"), unchanged]);
+
+    let delete = format!("DEL{keys}");
+    let delete = (delete.as_str(), "+QUEUED");
+    check(ports[0], &[multi, increment, delete, delete, ("EXEC", TOO_LARGE), unchanged]);
+
+    let mut steps = vec![multi];
+    steps.extend(std::iter::repeat_n(increment, 10_000));
+    steps.extend([("INCR a", TOO_LARGE), ("EXEC", "-EXECABORT Transaction discarded"), unchanged]);
+    check(ports[0], &steps);
+}

@@ -1,0 +1,5 @@
+//! Tests that members keep every acknowledged write through crashes and elections.
+
+mod availability;
+mod linearizable;
+mod snapshots;
