@@ -304,7 +304,8 @@ fn restart(world: &mut World, id: u64) {
 }
 
 #[test]
-fn verdict_matches_the_truth_under_gray_faults() {
+#[ignore = "a long run, for scripts/check"]
+fn long_verdict_is_true_under_gray_faults() {
     for seed in 0..3 {
         let result = run(seed, 0, true);
         assert!(result.failure.is_none(), "{}", result.report(seed, 0));

@@ -1,7 +1,7 @@
 //! The deterministic simulation: runs clusters of the shipped node, log, store and service with
 //! random faults, in one thread. The same seed always gives the same run.
 //!
-//! `cargo test` runs the scripts in `scripts/` and `lab/` and the first seeds in `seeds.txt`,
+//! `cargo test` runs the scripts in `scripts/` and `lab/` and the first seed in `seeds.txt`,
 //! `scripts/check` the others, and `scripts/simulate` new seeds.
 //!
 //! Start with [`mod@run`], which runs one seed with these parts:
@@ -85,7 +85,8 @@ fn same_seed_reproduces_all_events() {
 
 /// Seed 24 chooses thread-local settings, and seed 25 is an integrity scenario, which does not.
 #[test]
-fn earlier_seed_of_a_batch_changes_no_digest() {
+#[ignore = "a long run, for scripts/check"]
+fn long_earlier_seed_of_a_batch_changes_no_digest() {
     let digest = |first_seed: &str, seeds: &str| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--quiet", "--ignored", "--exact", "--nocapture", "simulate"]);
@@ -114,7 +115,8 @@ fn long_same_seed_reproduces_all_events() {
 
 #[cfg(feature = "backups")]
 #[test]
-fn same_backup_seed_reproduces_all_events() {
+#[ignore = "a long run, for scripts/check"]
+fn long_same_backup_seed_reproduces_all_events() {
     check_reproduction(&[("SIMULATE_SEED", "0"), ("SIMULATE_SECONDS", "10"), ("SIMULATE_BACKUPS", "1")]);
 }
 
@@ -144,19 +146,20 @@ fn check_listed_seeds(range: std::ops::Range<usize>) {
 }
 
 #[test]
-fn first_listed_seeds_pass() {
-    check_listed_seeds(0..4);
+fn first_listed_seed_passes() {
+    check_listed_seeds(0..1);
 }
 
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_other_listed_seeds_pass() {
-    check_listed_seeds(4..usize::MAX);
+    check_listed_seeds(1..usize::MAX);
 }
 
-/// The few seeds of `cargo test` would seldom have these races.
+/// Ordinary seeds seldom have these races.
 #[test]
-fn users_and_jobs_race_with_slow_work() {
+#[ignore = "a long run, for scripts/check"]
+fn long_users_and_jobs_race_with_slow_work() {
     let mut counts = reached::counted_branches();
     counts.retain(|name, _| name.starts_with("users:") || name.starts_with("jobs:"));
     for seed in 0..3 {

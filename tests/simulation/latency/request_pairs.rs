@@ -131,7 +131,8 @@ async fn measure(world: &Shared, at_leader: bool) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_at_a_follower_share_round_trips() {
+#[ignore = "a long run, for scripts/check"]
+async fn long_requests_at_a_follower_share_round_trips() {
     check_cluster(3, async |world| measure(world, false).await).await;
 }
 

@@ -196,7 +196,8 @@ fn check_membership(world: &World) -> Result<(), String> {
 }
 
 #[test]
-fn each_flag_style_survives_some_accidents() {
+#[ignore = "a long run, for scripts/check"]
+fn long_each_flag_style_survives_some_accidents() {
     const FAULT_MILLIS: Millis = 60_000;
     for seed in 0..Style::ALL.len() as u64 {
         let outcome = run(seed, FAULT_MILLIS, true);
