@@ -138,6 +138,9 @@ where
         let dir = TemporaryDir::create()?;
         config.data_dir = Some(dir.path().to_owned());
         temporary_dir = Some(dir);
+    } else {
+        // The default depends on which directories exist, and must not change during the start.
+        config.data_dir = Some(config.data_dir());
     }
     let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
     // In a cluster, raft has its own thread, so that client load cannot delay heartbeats.

@@ -5,6 +5,7 @@
 //! something declare that with the methods in `kind`.
 
 mod backups;
+mod data_dir;
 mod etcd;
 mod file;
 pub mod kind;
@@ -201,9 +202,11 @@ pub struct Config {
     #[arg(long, list(","), value_name = "URL,URL", value_parser = value(origins), help_heading = "Addresses")]
     pub allow_origin: Option<Origins>,
 
-    /// Directory for the log, the snapshots and this member's identity [default: raftkv-ID]
+    /// Directory for the log, the snapshots and this member's identity [default: raftkv-default,
+    /// or raftkv-ID with --id, --cluster or --join]
     ///
-    /// Never share or copy it.
+    /// If raftkv-default does not exist but raftkv-1 does, the member uses raftkv-1. Never share or
+    /// copy a data directory.
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
     pub data_dir: Option<PathBuf>,
 
@@ -322,7 +325,8 @@ pub struct Config {
 }
 
 impl Default for Config {
-    /// Returns the defaults of all flags: one member on port 9121, with its data in `./raftkv-1`.
+    /// Returns the defaults of all flags: one member on port 9121, with its data in
+    /// `./raftkv-default`.
     fn default() -> Self {
         Config::from_flags(&[])
     }
@@ -420,13 +424,16 @@ impl Config {
         self.has_client_ca() && !self.tls.allow_plain
     }
 
+    /// Returns whether `--cluster` is set. Its default stands for a single member at any address.
+    fn has_member_list(&self) -> bool {
+        self.cluster != [Member { id: 1, urls: vec![PeerUrl::default()] }]
+    }
+
     /// Returns the options for the replicated log, which may keep `memory_bytes_max` in memory.
     pub fn log_options(&self, memory_bytes_max: u64, tls: Tls) -> Options {
-        // The default list stands for a single node at any address.
-        let is_default = self.cluster == [Member { id: 1, urls: vec![PeerUrl::default()] }];
         Options {
             startup: Startup {
-                members: if is_default { Vec::new() } else { self.cluster.clone() },
+                members: if self.has_member_list() { self.cluster.clone() } else { Vec::new() },
                 id: self.id,
                 join: match &self.join {
                     Join::No => None,
@@ -457,11 +464,6 @@ impl Config {
             tls,
             peer_listener: None,
         }
-    }
-
-    /// Returns `--data-dir` or its default.
-    pub fn data_dir(&self) -> PathBuf {
-        self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.id.unwrap_or(1)).into())
     }
 }
 

@@ -24,7 +24,7 @@ Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id
 The flags of etcd's raftexample work unchanged.
 
 Examples:
-  Start one member, with its data in ./raftkv-1:
+  Start one member, with its data in ./raftkv-default:
     raftkv
   In another terminal, write a key, and print its value and its changes:
     raftkv put user/1 Ann

@@ -32,7 +32,7 @@ fn defaults_start_one_node_on_port_9121() {
     assert_eq!(config.cluster[0].id, 1);
     assert_eq!(config.cluster[0].urls, [PeerUrl::parse("http://127.0.0.1:9021").unwrap()]);
     assert_eq!((&config.listen, &config.listen_peer), (&None, &None));
-    assert_eq!(config.data_dir(), PathBuf::from("raftkv-1"));
+    assert_eq!(config.data_dir(), PathBuf::from("raftkv-default"));
     assert_eq!((config.tick, config.election_ticks), (Duration::from_millis(100), 10));
     assert_eq!(config.request_timeout, Duration::from_secs(5));
     assert_eq!((config.max_value_bytes, config.wal_segment_bytes), (3 << 19, 64 << 20));

@@ -1,0 +1,73 @@
+//! Chooses the default data directory.
+//!
+//! A start without `--id`, `--cluster` and `--join` uses `raftkv-default`, and any other start uses
+//! `raftkv-ID`. So `cargo run` leaves `raftkv-1` to raftexample's commands.
+//!
+//! But a member must not lose sight of its data, or it would serve an empty store. Version 0.3 used
+//! `raftkv-1` for both kinds of start, and a single member gets more flags when it grows into a
+//! cluster. In these two cases, the member uses the other directory if only that one exists.
+
+use std::path::{Path, PathBuf};
+
+use crate::{Config, Join, PeerUrl};
+
+const DEFAULT_DIR: &str = "raftkv-default";
+
+impl Config {
+    /// Returns `--data-dir` or its default, which depends on the contents of the working directory.
+    pub fn data_dir(&self) -> PathBuf {
+        // A broken link counts as existing, because its volume may not be mounted yet.
+        let exists = |dir: &Path| dir.symlink_metadata().is_ok();
+        self.data_dir.clone().unwrap_or_else(|| self.default_data_dir(exists))
+    }
+
+    fn default_data_dir(&self, exists: impl Fn(&Path) -> bool) -> PathBuf {
+        let numbered = PathBuf::from(format!("raftkv-{}", self.id.unwrap_or(1)));
+        let (own, earlier) = if self.id.is_none() && !self.has_member_list() && matches!(self.join, Join::No) {
+            (DEFAULT_DIR.into(), numbered)
+        } else if self.may_be_default_member() {
+            (numbered, DEFAULT_DIR.into())
+        } else {
+            return numbered;
+        };
+        if !exists(&own) && exists(&earlier) { earlier } else { own }
+    }
+
+    /// Returns whether the flags fit a member that has begun in `raftkv-default`. It has the ID 1,
+    /// and the default peer port unless it advertises another one.
+    fn may_be_default_member(&self) -> bool {
+        let mut listed_urls = self.cluster.iter().flat_map(|member| &member.urls);
+        let lists_default_port = listed_urls.any(|url| url.port() == PeerUrl::default().port());
+        self.id.unwrap_or(1) == 1 && (lists_default_port || self.advertise_peer.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_follows_flags_and_existing_directories() {
+        let both = "raftkv-default raftkv-1";
+        for (flags, existing, expected) in [
+            ("", "", "raftkv-default"),
+            ("", both, "raftkv-default"),
+            ("--port 1 --advertise-peer http://kv1:1", "", "raftkv-default"),
+            ("--join http://kv2:9121", "", "raftkv-1"),
+            ("--join http://kv2:9121", both, "raftkv-1"),
+            // An upgrade from 0.3.
+            ("", "raftkv-1", "raftkv-1"),
+            // The member has grown into a cluster.
+            ("--join http://kv2:9121", "raftkv-default", "raftkv-default"),
+            ("--id 1 --cluster http://kv1:9021,http://kv2:9021", "raftkv-default", "raftkv-default"),
+            ("--cluster http://kv1:1,http://kv2:1 --advertise-peer http://kv1:1", "raftkv-default", "raftkv-default"),
+            // These are other members.
+            ("--id 1 --cluster http://127.0.0.1:12379", "raftkv-default", "raftkv-1"),
+            ("--id 2 --join http://127.0.0.1:9121", both, "raftkv-2"),
+        ] {
+            let config = Config::from_flags(&Vec::from_iter(flags.split_whitespace()));
+            let chosen = config.default_data_dir(|dir| existing.split(' ').any(|name| dir == Path::new(name)));
+            assert_eq!(chosen, Path::new(expected), "{flags:?} beside {existing:?}");
+        }
+    }
+}
