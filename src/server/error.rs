@@ -1,7 +1,7 @@
 //! Server errors, with their exit codes and hints about which flag to change.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raftkv_log::{Conflict, Mark, Marked, StartError, Stopped, WalError};
@@ -51,10 +51,20 @@ pub enum Error {
 fn hint(error: &StartError) -> String {
     match error {
         StartError::NotTheOwner { owner, .. } => format!("; use --id {owner} or another --data-dir"),
-        StartError::AnotherCluster { members, .. } => format!(
-            "; to start a new cluster and keep this data, add --data-dir with a new directory. If these members have \
-             moved to the addresses in --cluster, add --moved-from {members} on each of them. Otherwise, correct \
-             --cluster"
+        StartError::AnotherCluster { members } => format!(
+            ". Add `--data-dir {}` to start a new cluster, or add --moved-from {members} on each member if they have \
+             moved to the addresses in --cluster",
+            unused_data_dir()
+        ),
+        StartError::NotSingle { .. } => format!(
+            ". Add `--data-dir {}` to start a new single member, or list all members in --cluster to restart that \
+             cluster",
+            unused_data_dir()
+        ),
+        StartError::PeersBootstrapped { .. } => format!(
+            ". Add `--data-dir {}` to join the new cluster; to use this member's data instead, stop the others, start \
+             this member first, and give them new data directories",
+            unused_data_dir()
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
         StartError::Bind { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
@@ -108,6 +118,12 @@ fn hint(error: &StartError) -> String {
     }
 }
 
+/// Returns a name for a new data directory in the working directory.
+fn unused_data_dir() -> String {
+    let mut names = (1..).map(|number| format!("raftkv-new-{number}"));
+    names.find(|name| !Path::new(name).exists()).expect("the names never end")
+}
+
 impl Error {
     /// Returns 2 for a usage error, 0 for a removed member, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
@@ -132,6 +148,8 @@ fn start_exit_code(error: &StartError) -> u8 {
         StartError::Wal(WalError::Marked(Marked { mark: Mark::Removed, .. })) => REMOVED,
         StartError::NotTheOwner { .. }
         | StartError::AnotherCluster { .. }
+        | StartError::NotSingle { .. }
+        | StartError::PeersBootstrapped { .. }
         | StartError::InvalidOptions(_)
         | StartError::AmbiguousEntry
         | StartError::NotListed { .. }

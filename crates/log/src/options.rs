@@ -178,6 +178,13 @@ pub enum StartError {
     NotTheOwner { id: u64, owner: u64 },
     #[error("the data directory belongs to another cluster: it knows the members {members}")]
     AnotherCluster { members: String },
+    #[error("the data directory belongs to another cluster: it has the members {members}, not just this one")]
+    NotSingle { members: String },
+    #[error(
+        "the data directory belongs to another cluster: it has only this member, and {url} has formed a new cluster \
+         without its data"
+    )]
+    PeersBootstrapped { url: PeerUrl },
     #[error(
         "this data directory is a copy of the one with which member {id} runs at {url}. A member must never run twice. \
          To join under a new ID, move the directory aside and start again"
@@ -226,6 +233,8 @@ impl StartError {
             | StartError::NotEmpty { .. }
             | StartError::NotTheOwner { .. }
             | StartError::AnotherCluster { .. }
+            | StartError::NotSingle { .. }
+            | StartError::PeersBootstrapped { .. }
             | StartError::NothingToResume { .. }
             | StartError::NotListed { .. }
             | StartError::AmbiguousEntry

@@ -114,6 +114,14 @@ impl Startup {
         if !self.members.is_empty() && !known.members.iter().chain(&known.initial_members).any(is_listed) {
             return Err(StartError::AnotherCluster { members: format_members(&known.members) });
         }
+
+        // A list of one is only out of date if the cluster has grown from it. It cannot be older than
+        // another initial member. etcd ignores the list on a restart, so its users may pass any.
+        let is_initial_peer = |peer: &Member| peer.id != known.id && known.initial_members.contains(peer);
+        let lists_only_itself = self.is_single() && self.id.is_some_and(is_own_entry) && !self.replaces_etcd;
+        if is_initial && lists_only_itself && known.members.iter().any(is_initial_peer) {
+            return Err(StartError::NotSingle { members: format_members(&known.members) });
+        }
         Ok(())
     }
 

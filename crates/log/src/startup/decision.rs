@@ -172,6 +172,17 @@ impl Startup {
         Ok(())
     }
 
+    /// Checks that a single member, whose list now names further members, can grow into that cluster.
+    /// The others join it if it starts first. Otherwise they may have bootstrapped without it.
+    pub(super) fn check_growth(&self, initial_members: &[Member], survey: &Survey) -> Result<(), StartError> {
+        for (url, view) in survey.views() {
+            if view.initial_members == self.members && view.initial_members != initial_members {
+                return Err(StartError::PeersBootstrapped { url: url.clone() });
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the members that complete the list of a restored member that replaces etcd: the
     /// `former` ones, if it was one of them. A copy on another machine leaves them alone.
     pub(super) fn expected_members(&self, former: &[Member], own_urls: &[PeerUrl]) -> Vec<Member> {

@@ -266,6 +266,8 @@ impl<'a, E: Environment> Opener<'a, E> {
             while let Err(blocked) = flags.check_restored(&own_urls, &self.survey(flags.seeds(), &own_urls).await) {
                 self.wait(blocked).await?;
             }
+        } else if known.members.len() == 1 && flags.members.len() > 1 {
+            flags.check_growth(&known.initial_members, &self.survey(flags.seeds(), &own_urls).await)?;
         }
         // The other members have not seen this start's settings yet, so a refusal changes nothing for them.
         if let Some(local) = opened.requirements_if_lowered(self.settings) {

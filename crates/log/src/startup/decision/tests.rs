@@ -157,6 +157,11 @@ fn flags_must_refer_to_the_directory() {
     check(list(NAMES).id(2).urls_on_resume(&data(NAMES), &at("")), Fails("belongs to member 1, not to 2"));
     check(list("kv3 kv1").id(2).urls_on_resume(&data(NAMES), &at("")), Is(urls("kv1")));
     check(list("db1 db2").urls_on_resume(&data(NAMES), &named("db1")), Fails("another cluster"));
+    check(list("kv1").id(1).urls_on_resume(&data(NAMES), &at("")), Fails("not just this one"));
+    let grown = StoredMember { initial_members: vec![member(1, "kv1")], ..data(NAMES) };
+    check(list("kv1").id(1).urls_on_resume(&grown, &at("")), Is(urls("kv1")));
+    let shrunk = StoredMember { members: vec![member(1, "kv1")], ..data(NAMES) };
+    check(list("kv1").id(1).urls_on_resume(&shrunk, &at("")), Is(urls("kv1")));
     // All initial members have been replaced, and the list is out of date.
     let successor = StoredMember { id: 4, members: vec![member(4, "db1")], ..data(NAMES) };
     check(list(NAMES).id(1).urls_on_resume(&successor, &at("")), Is(urls("db1")));
