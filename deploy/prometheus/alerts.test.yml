@@ -309,6 +309,8 @@ tests:
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="PromotionWaiting", member="2"}'
         values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="OtherCluster", member="2"}'
+        values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="VerificationFailing", member="2"}'
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="b", name="DiskFull", member="2"}'
@@ -322,6 +324,7 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvReplicationSlow", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvOtherCluster", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvCertificateExpired", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
@@ -333,6 +336,7 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvReplicationSlow", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvOtherCluster", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvCertificateExpired", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}

@@ -105,6 +105,15 @@ groups:
           summary: "A learner waits for the repair or the removal of member {{ $labels.member }} of {{ $labels.job }}."
           runbook_url: docs/troubleshooting.md#promotionwaiting
 
+      - alert: RaftkvOtherCluster
+        expr: max by (namespace, job) (raftkv_problem{name="OtherCluster"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} overlaps with another cluster, so clients may see different data."
+          runbook_url: docs/troubleshooting.md#othercluster
+
       - alert: RaftkvMemberRestarting
         expr: |
           changes(process_start_time_seconds[30m]) > 3

@@ -99,6 +99,12 @@ impl<A: Send + 'static> Node<A> {
             let action = "make its data directory readable, and run `raftkv verify`";
             problems.push(Problem::new(ProblemKind::VerificationFailing, Some(id), cause, action));
         }
+        if let Some(url) = self.foreign_members.first() {
+            let cause = format!("member {id} and {url} belong to different clusters, but one lists the other");
+            let action = "check which cluster has your data, and restart the members of the other one with new data \
+                          directories. If you need both clusters, correct the wrong URL";
+            problems.push(Problem::new(ProblemKind::OtherCluster, Some(id), cause, action));
+        }
         problems
     }
 

@@ -73,7 +73,7 @@ use raftkv_channels::{
     ChangeFailure, CommitSender, Failure, Leadership, ProposeReceiver, Rejection, Request, Space, StateCopy,
 };
 use raftkv_cluster::metrics::{Metrics, Reason};
-use raftkv_cluster::{ClusterId, Process};
+use raftkv_cluster::{ClusterId, PeerUrl, Process};
 use raftkv_transport as transport;
 use raftkv_transport::Peers;
 use raftkv_wal as wal;
@@ -175,6 +175,8 @@ pub struct Node<A> {
     last_index_at_start: Option<u64>,
     /// The number of other voters from which a stream was open at the last tick.
     connected_voters: u8,
+    /// The members of other clusters that this member lists, or that list it.
+    foreign_members: Vec<PeerUrl>,
 
     propose_channel: ProposeReceiver<A>,
     /// A follower passes this flag on to the leader, which then announces each commit at once.
@@ -228,6 +230,7 @@ impl<A: Send + 'static> Node<A> {
         Node {
             last_index_at_start,
             connected_voters: 0,
+            foreign_members: Vec::new(),
             now: 0,
             request_ticks,
             stop_by: None,

@@ -62,6 +62,9 @@ pub enum Event {
     Preempted { by: PeerUrl },
     /// Discovery found a working cluster at `at`, while this member is restored and still alone.
     OtherCluster { at: PeerUrl },
+    /// Discovery found members of other clusters that this member lists, or that list it. `urls`
+    /// replaces those of the previous event, and is empty once they are gone.
+    ForeignMembers { urls: Vec<PeerUrl> },
     /// Discovery found these voters in the log of a member of this cluster.
     PeerVoters { voters: Vec<u64> },
     /// A member asks to join or to move. The transport has verified that it listens at its URL.

@@ -207,3 +207,33 @@ fn member_of_another_cluster_is_rejected() {
     ours.nodes[stopped].wait_ready();
     ours.must_agree();
 }
+
+/// Member 1 has run alone, and returns with its old flags after the others have bootstrapped.
+#[test]
+fn overlapping_clusters_are_both_unhealthy() {
+    let mut cluster = Cluster::new(3);
+    let list = Vec::from_iter(cluster.nodes.iter().map(Node::url)).join(",");
+    let (single, others) = cluster.nodes.split_first_mut().unwrap();
+    single.set_cluster(&single.url());
+    single.start();
+    single.put_with_retries("k", "single");
+    assert_eq!(single.wait_reported("is healthy"), Some(0));
+    single.kill();
+    others.iter_mut().for_each(Node::start);
+    others.iter().for_each(Node::wait_ready);
+
+    single.start();
+    for node in [&*single, &others[0]] {
+        assert_eq!(node.wait_reported("belong to different clusters"), Some(1));
+    }
+    others.iter_mut().for_each(Node::wipe);
+    assert_eq!(single.wait_reported("is healthy"), Some(0));
+
+    single.kill();
+    single.set_cluster(&list);
+    single.start();
+    single.wait_ready();
+    others.iter_mut().for_each(Node::start);
+    others.iter().for_each(Node::wait_ready);
+    assert_eq!(others[1].must_get("k"), b"single");
+}

@@ -20,7 +20,7 @@ use super::environment::Environment;
 use super::survey::{Survey, awaits, has_run_at};
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
-/// still alone, or has new inbound peers.
+/// still alone, has new inbound peers, or knows of another cluster.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between surveys at all other times.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,6 +64,7 @@ impl Monitor {
         let mut due = Instant::now();
         let mut located = BTreeMap::new();
         let mut warned = BTreeSet::new();
+        let mut foreign = BTreeSet::new();
         let mut tasks = JoinSet::new();
         let mut own_move = Move::default();
         let mut invitations = Vec::new();
@@ -81,6 +82,7 @@ impl Monitor {
             sleep(INTERVAL).await;
             let own = describe(node).await?;
             let mut urls = environment.take_inbound_peers();
+            urls.extend(foreign.iter().cloned());
             let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
             let is_idle = own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty();
             if is_idle && Instant::now() < due {
@@ -99,6 +101,11 @@ impl Monitor {
 
             self.report_clusters(&own, &survey, node).await?;
             warn_of_other_clusters(&own, &survey, &mut warned);
+            let found = self.foreign_members(&own, &survey);
+            if found != foreign {
+                foreign = found;
+                node.send(Event::ForeignMembers { urls: foreign.iter().cloned().collect() }).await.ok()?;
+            }
             for (invited, task) in &invitations {
                 let has_joined =
                     survey.views().any(|(url, view)| url.host() == invited.host() && own.is_same_cluster(view));
@@ -142,6 +149,19 @@ impl Monitor {
         Some(())
     }
 
+    /// Returns the URLs of the running members of other clusters that this member lists, in its flags
+    /// or its log, or that list this member.
+    fn foreign_members(&self, own: &ClusterView, survey: &Survey) -> BTreeSet<PeerUrl> {
+        let mut foreign = BTreeSet::new();
+        for (url, view) in survey.views().filter(|(_, view)| is_other_cluster(view, own)) {
+            let is_listed = self.seeds.contains(url) || own.members.iter().any(|member| member.urls.contains(url));
+            if is_listed || view.member_at(&own.urls).is_some() {
+                foreign.insert(url.clone());
+            }
+        }
+        foreign
+    }
+
     /// Returns the event that stops this node if its address belongs to another cluster.
     fn find_other_cluster(&self, own: &ClusterView, survey: &Survey) -> Option<Event> {
         match &self.origin {
@@ -168,7 +188,7 @@ impl Monitor {
 /// unless it is already in `warned`.
 fn warn_of_other_clusters(own: &ClusterView, survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
     for (url, view) in survey.views() {
-        if view.cluster_id.is_some() && !own.is_same_cluster(view) && !warned.contains(url) {
+        if is_other_cluster(view, own) && !warned.contains(url) {
             warned.insert(url.clone());
             warn!(
                 "{url} belongs to another cluster. Check which of the two is current before you stop or \
@@ -257,6 +277,11 @@ async fn invite_former_member(url: PeerUrl, environment: impl Environment, node:
         environment.clone().invite(url.clone(), own).await;
         sleep(INTERVAL).await;
     }
+}
+
+/// Whether `view` shows an established cluster other than this member's.
+fn is_other_cluster(view: &ClusterView, own: &ClusterView) -> bool {
+    view.cluster_id.is_some() && !own.is_same_cluster(view)
 }
 
 /// Whether this member is still bootstrapping, and the established cluster of `view` will never

@@ -109,6 +109,7 @@ impl<A: Send + 'static> Node<A> {
             Event::Preempted { .. } => {}
             Event::Displaced { by } => return Err(Stopped::Displaced { by }),
             Event::OtherCluster { at } => return Err(Stopped::OtherCluster { at }),
+            Event::ForeignMembers { urls } => self.foreign_members = urls,
             Event::PeerVoters { voters } => return self.check_voters(&voters),
             Event::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
             Event::Accepted { peer, leader } => {

@@ -61,6 +61,8 @@ pub enum ProblemKind {
     NoQuorum,
     /// A member reaches a majority, but has no leader.
     NoLeader,
+    /// A member lists a running member of another cluster, or is listed by one.
+    OtherCluster,
     /// The last write at a member has timed out.
     WritesTimingOut,
     /// The leader's entries wait longer than the request timeout for their commit.
@@ -107,9 +109,10 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::NoQuorum,
         Self::NoLeader,
+        Self::OtherCluster,
         Self::WritesTimingOut,
         Self::ReplicationSlow,
         Self::MemberUnreachable,
@@ -143,6 +146,7 @@ impl ProblemKind {
         match self {
             Self::NoQuorum
             | Self::NoLeader
+            | Self::OtherCluster
             | Self::WritesTimingOut
             | Self::ReplicationSlow
             | Self::CertificateExpired
