@@ -79,3 +79,21 @@ fn removed_id_is_never_used_again() {
     assert_eq!(cluster.nodes[removed].id, 4);
     cluster.nodes[other].must_put("k", "v");
 }
+
+/// The user posts the URL of a fourth member to `/3`.
+#[test]
+fn post_for_existing_member_changes_nothing() {
+    let mut cluster = Cluster::start(3);
+    let fourth = cluster.new_member(4);
+    let [third_url, fourth_url] = [2, fourth].map(|at| cluster.nodes[at].url());
+    for node in &cluster.nodes[..3] {
+        let mistake = node.add(3, &fourth_url);
+        assert_eq!(mistake.status, 409, "{}", mistake.text());
+        assert!(mistake.text().contains("PUT /v1/members/3"), "{}", mistake.text());
+        assert_eq!(node.get("v1/members/3").unwrap().json()["urls"][0], third_url);
+        node.must_add(3, &third_url);
+        node.must_add(4, &fourth_url);
+    }
+    cluster.nodes[fourth].start();
+    cluster.wait_voter(4);
+}

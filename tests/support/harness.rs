@@ -494,7 +494,7 @@ impl Node {
         format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    /// Asks this member to add member `id`, or to change its URL.
+    /// Asks this member to add member `id`.
     pub fn add(&self, id: u64, url: &str) -> Response {
         request("POST", self.address(), &format!("/{id}"), url.as_bytes()).unwrap()
     }
@@ -502,6 +502,12 @@ impl Node {
     pub fn must_add(&self, id: u64, url: &str) {
         let response = self.add(id, url);
         assert_eq!(response.status, 204, "POST /{id} at {}: {}\n{}", self.id, response.text(), self.log());
+    }
+
+    /// Changes the peer URL of member `id`.
+    pub fn must_move(&self, id: u64, url: &str) {
+        let response = request("PUT", self.address(), &format!("/v1/members/{id}"), url.as_bytes()).unwrap();
+        assert_eq!(response.status, 204, "moving {id} at {}: {}\n{}", self.id, response.text(), self.log());
     }
 
     pub fn remove(&self, id: u64) -> Response {

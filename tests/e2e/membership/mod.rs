@@ -180,7 +180,7 @@ fn member_addresses_survive_restart_and_move() {
     let moved = free_port();
     let url = format!("http://127.0.0.1:{moved}");
     cluster.nodes[fourth].kill();
-    cluster.nodes[0].must_add(4, &url);
+    cluster.nodes[0].must_move(4, &url);
     cluster.nodes[fourth].listen_for_peers_at(moved);
     cluster.nodes[fourth].start();
     cluster.nodes[fourth].wait_ready();
@@ -195,7 +195,7 @@ fn member_that_knows_an_old_address_catches_up() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
     let moved = free_port();
-    cluster.nodes[0].must_add(1, &format!("http://127.0.0.1:{moved}"));
+    cluster.nodes[0].must_move(1, &format!("http://127.0.0.1:{moved}"));
     cluster.nodes[0].kill();
     // Its flags have the old address, too. The log overrides them.
     cluster.nodes[0].start();

@@ -107,7 +107,7 @@ fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
     builder.raft(header, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
 }
 
-/// `POST` adds a member or changes its URLs. `DELETE` removes it.
+/// `POST` adds a member, and `DELETE` removes it.
 async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]) -> Result<Header, ApiError> {
     Parameters::parse(request.uri.query())?.reject_unused()?;
     request.headers.reject_unused()?;
@@ -122,6 +122,18 @@ async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]
     };
     let membership = kv.membership().await.map_err(ApiError::write)?;
     reject_if_key(kv, id).await?;
+    if let Change::Add(member) = &change
+        && let Some(existing) = membership.find_member(member.id).await.map_err(ApiError::change)?.value
+        && existing.urls != member.urls
+    {
+        let id = member.id;
+        let reason = format!(
+            "not applied: member {id} already exists at {}; choose an unused ID to add a member, or send \
+             PUT /v1/members/{id} to move this one",
+            existing.urls[0]
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+    }
     membership.reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
 }
 

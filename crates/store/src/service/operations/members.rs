@@ -153,8 +153,13 @@ impl Membership<'_> {
         self.reconfigure(Change::Promote(id)).await
     }
 
+    /// Returns the current member with this ID, if there is one.
+    pub async fn find_member(&self, id: u64) -> Result<Option<MemberStatus>, ChangeFailure> {
+        Ok(self.0.now(self.current_members().await?.value.into_iter().find(|member| member.id == id)))
+    }
+
     async fn existing_member(&self, id: u64) -> Result<MemberStatus, ChangeFailure> {
-        let found = self.current_members().await?.value.into_iter().find(|member| member.id == id);
+        let found = self.find_member(id).await?.value;
         found.map(|member| self.0.now(member)).ok_or_else(|| self.conflict(Conflict::NoMember(id)))
     }
 
