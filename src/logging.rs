@@ -10,18 +10,22 @@ use std::io::{self, IsTerminal, Write};
 use std::panic::{self, PanicHookInfo};
 use std::sync::atomic::Ordering;
 use std::sync::{LazyLock, mpsc};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use raftkv_config::LogFormat;
-use tracing::{Level, warn};
+use tracing::{Event, Level, Subscriber, warn};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::format::{Format, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
+const AUDIT_TARGET: &str = "audit";
 const QUEUED_LINES_MAX: usize = 4096;
 /// Longer lines are truncated, which bounds the queue at about 16 MiB.
 const LINE_BYTES_MAX: usize = 4096;
@@ -36,13 +40,14 @@ static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 /// Starts logging. Must be called at most once.
 pub fn init(format: LogFormat, level: Level) -> Result<(), String> {
-    let targets = filter(level)?.with_target("audit", LevelFilter::INFO);
+    let targets = filter(level)?.with_target(AUDIT_TARGET, LevelFilter::INFO);
+    let text = Text::new(&targets);
     let registry = tracing_subscriber::registry().with(targets);
     let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
     *WORKER.lock() = Some(worker);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone());
     match format {
-        LogFormat::Text => registry.with(lines.with_ansi(use_color())).init(),
+        LogFormat::Text => registry.with(lines.with_ansi(use_color()).event_format(text)).init(),
         LogFormat::Json => registry.with(lines.json().flatten_event(true)).init(),
     }
     panic::set_hook(Box::new(report_panic));
@@ -80,6 +85,29 @@ fn report_panic(panic: &PanicHookInfo<'_>) {
     let report = format!("thread {:?} {panic}\n{backtrace}\n", thread::current().name().unwrap_or_default());
     // A process that unwinds may survive the panic, so it keeps logging.
     if cfg!(panic = "abort") { finish(&report) } else { write_after(|| (), &report) }
+}
+
+/// The text format. It labels the lines of the audit log, and shows module paths only for debugging.
+struct Text {
+    shows_modules: bool,
+}
+
+impl Text {
+    fn new(filter: &Targets) -> Self {
+        let mut levels = filter.iter().map(|(_, level)| level).chain(filter.default_level());
+        Text { shows_modules: levels.any(|level| level >= LevelFilter::DEBUG) }
+    }
+}
+
+impl<S, N> FormatEvent<S, N> for Text
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, context: &FmtContext<'_, S, N>, writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let shows_target = self.shows_modules || event.metadata().target() == AUDIT_TARGET;
+        Format::default().with_target(shows_target).format_event(context, writer, event)
+    }
 }
 
 /// The sending end of the queue. Each write is one line.

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
 use raftkv::config::Notice;
-use raftkv::daemon::{self, signals, systemd};
+use raftkv::daemon::{self, readiness, signals, systemd};
 use raftkv::{Config, Error, Server, logging};
 use raftkv_cli::Next;
 use raftkv_process::Signals;
@@ -49,12 +49,10 @@ fn run(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
 
 /// Starts the member, and shuts it down at a signal.
 async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
-    let is_temporary = config.temporary;
-    let is_drop_in = config.etcd.drop_in.is_some();
     let stop = CancellationToken::new();
     let stop_signals = Signals::listen().map_err(Error::Runtime)?;
     tokio::spawn(signals::stop_then_exit(stop_signals, stop.clone()));
-    if is_temporary {
+    if config.temporary {
         tokio::spawn(signals::stop_with_parent(stop.clone()));
     }
     let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
@@ -63,7 +61,7 @@ async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
     // The settings of the file are already in the other fields.
     let config = Config { owns_process: true, file: None, ..config };
     let server = tokio::select! {
-        server = Server::start(config) => server?,
+        server = Server::start(config.clone()) => server?,
         never = systemd::report_slow_start() => match never {},
         // A member may wait indefinitely for its cluster, or for a hung disk.
         () = stop.cancelled() => {
@@ -77,8 +75,8 @@ async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
         () = stop.cancelled() => systemd::report_stopping(),
         () = server.stopped() => {}
         never = signals::reload_on_hangup(&mut hangups, &server) => match never {},
-        never = daemon::log_readiness(&server), if is_drop_in => match never {},
-        Err(error) = daemon::print_addresses(&server), if is_temporary => return Err(error),
+        never = readiness::log(&server, &config) => match never {},
+        Err(error) = daemon::print_addresses(&server), if config.temporary => return Err(error),
     }
     server.shutdown().await
 }

@@ -1,11 +1,10 @@
 //! What a library must leave to its host: signals, logging, resource limits, the allocator, stdout,
 //! and the reports to systemd. The `raftkv` program adds these to a [`Server`].
 
+pub mod readiness;
 pub mod signals;
 pub mod systemd;
 
-use std::convert::Infallible;
-use std::future::pending;
 use std::io::{self, Write};
 use std::process;
 
@@ -35,14 +34,6 @@ pub fn log_notices(notices: Vec<Notice>) {
             Notice::Warning(text) => warn!("{text}"),
         }
     }
-}
-
-/// Logs etcd's line once the member is ready. Start scripts and test harnesses wait for it.
-pub async fn log_readiness(server: &Server) -> Infallible {
-    if server.ready().await.is_ok() {
-        info!("ready to serve client requests");
-    }
-    pending().await
 }
 
 /// Prints one line of JSON once the member is ready.

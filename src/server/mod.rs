@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use raftkv_base::Backoff;
 use raftkv_config::Config;
 use raftkv_front_end::Api;
 use raftkv_log::Leadership;
@@ -36,7 +37,8 @@ pub(crate) use self::memory::allocator;
 use self::parts::Parts;
 use self::supervisor::Supervisor;
 
-const READY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Each check of the readiness asks the leader, and a learner may wait long for its promotion.
+const READY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
 /// A running member.
 ///
@@ -121,6 +123,10 @@ impl Server {
         self.member.api.service.watch_leadership()
     }
 
+    pub(crate) fn is_auth_enabled(&self) -> bool {
+        self.member.api.service.is_auth_enabled()
+    }
+
     /// Waits until `/readyz` would succeed: the cluster has a leader, and this member has caught up
     /// and votes. Without a quorum, it waits indefinitely.
     ///
@@ -130,8 +136,9 @@ impl Server {
     pub async fn ready(&self) -> Result<(), Error> {
         let api = self.member.api.clone();
         let ready = self.member.runtime.spawn(async move {
+            let mut backoff = READY_BACKOFF;
             while !matches!(api.is_ready().await, Ok(true)) {
-                sleep(READY_CHECK_INTERVAL).await;
+                sleep(backoff.next_delay()).await;
             }
         });
         AbortOnDropHandle::new(ready).await.map_err(|_| Error::NotRunning)

@@ -17,7 +17,7 @@ use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_process::MemoryLimit;
 use raftkv_store::{HEADROOM_DIVISOR, Service, Store, settings};
 use tokio::runtime;
-use tracing::info;
+use tracing::{debug, info};
 
 use super::advertise::Advertised;
 use super::certificates::{Reloader, report_expired};
@@ -158,8 +158,10 @@ impl Setup {
         let addresses = advertised.addresses(&self.tls);
         let listening = ports.http_addresses().map_err(Error::Runtime)?;
         let redis = ports.redis_address().map_err(Error::Runtime)?.map(tracing::field::display);
-        info!(id = store.id(), clients = ?listening, redis, "started in {:.1?}", self.started.elapsed());
-        info!("web console at {}/", addresses.client_url);
+        let data_dir = self.config.data_dir();
+        let elapsed = self.started.elapsed();
+        info!(redis, "member {} started in {elapsed:.1?}, with its data in {}", store.id(), data_dir.display());
+        debug!(addresses = ?listening, "listening for clients");
         self.shares.log(&self.config);
         protections::warn_about_exposure(&self.config, &self.tls, &ports, &advertised.peer_urls, &store)
             .map_err(Error::Runtime)?;
@@ -175,7 +177,6 @@ impl Setup {
         let options = http::options::Options { origins, backup_status, has_backups };
         let clients = ports.serve(api.clone(), options, self.tls, addresses.redis_address.clone());
 
-        let data_dir = self.config.data_dir();
         let runtime = runtime::Handle::current();
         Ok((clients, Member { api, addresses, data_dir, certificates: self.certificates, runtime }))
     }

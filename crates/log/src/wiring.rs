@@ -18,7 +18,7 @@ use raftkv_wal::{Scrubber, Wal, writer};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tracing::info;
+use tracing::debug;
 
 use crate::apply::Applier;
 use crate::batcher;
@@ -50,7 +50,7 @@ impl<S: StateMachine> Prepared<S> {
         let Prepared { options, data_dir, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
         let Identity { member: id, bootstrap_hash, .. } = opened.identity;
-        info!(
+        debug!(
             id,
             bootstrap_hash = %format_args!("{bootstrap_hash:016x}"),
             members = members.len(),

@@ -11,7 +11,7 @@ use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, Snapsh
 use raftkv_channels::{Change, JoinRequest};
 use raftkv_cluster::ClusterId;
 use raftkv_wal::Append;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::core::Effects;
 use crate::core::memory_log::entry_writes;
@@ -166,7 +166,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn on_cluster_id(&mut self, cluster_id: ClusterId) {
-        info!(%cluster_id, "cluster ID established");
+        debug!(%cluster_id, "cluster ID established");
         self.peers.set_cluster_id(cluster_id);
         self.members.forget_older_cluster();
         self.write_directory_ids();

@@ -258,7 +258,7 @@ fn unused_log_is_deleted_without_other_files() {
     cluster.nodes[1].set_flags(&["--join"]);
     cluster.nodes.iter_mut().for_each(Node::start);
     let node = &mut cluster.nodes[0];
-    node.wait_logged("data directory open", 1);
+    node.wait_logged("started in", 1);
     node.kill();
     fs::write(node.dir.join("wal/notes"), "precious").unwrap();
     node.start();

@@ -79,17 +79,17 @@ fn client_port_is_on_loopback_if_peers_are() {
     let root = tempfile::tempdir().unwrap();
     let (peer, other) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
     for (name, host, listen, expected) in [
-        ("local", "127.0.0.1", None, "clients=[127.0.0.1:PORT"),
-        ("named", "kv.internal", None, "clients=[[::]:PORT]"),
-        ("container", "127.0.0.1", Some("0.0.0.0"), "clients=[0.0.0.0:PORT]"),
-        ("sidecar", "kv.internal", Some("127.0.0.1"), "clients=[127.0.0.1:PORT]"),
+        ("local", "127.0.0.1", None, "clients addresses=[127.0.0.1:PORT"),
+        ("named", "kv.internal", None, "clients addresses=[[::]:PORT]"),
+        ("container", "127.0.0.1", Some("0.0.0.0"), "clients addresses=[0.0.0.0:PORT]"),
+        ("sidecar", "kv.internal", Some("127.0.0.1"), "clients addresses=[127.0.0.1:PORT]"),
     ] {
         if name == "named" && !require("IPv6", TcpListener::bind("[::1]:0").is_ok()) {
             continue;
         }
         let own = peer.replace("127.0.0.1", host);
         let mut node = Node::at(1, &format!("http://{own}"), &root.path().join(name), &[]);
-        let mut flags = vec!["--listen-peer".to_owned(), peer.clone()];
+        let mut flags = vec!["--log-level=debug".to_owned(), "--listen-peer".to_owned(), peer.clone()];
         flags.extend(listen.map(|address| format!("--listen={address}:{}", node.port)));
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         node.set_flags(&flags);

@@ -90,6 +90,7 @@ fn joining_machine_killed_early_finds_its_address() {
 fn check_kills_while_joining(keeps_advertise_peer: bool) {
     let mut cluster = Cluster::start(1);
     let machine = cluster.new_machine(0);
+    cluster.nodes[machine].add_flag("--log-level=debug");
     let steps = ["joining the cluster", "listening for peers", "first start", "data directory open", "started in"];
     for step in steps {
         let count = |node: &Node, text| node.log().matches(text).count();
@@ -101,7 +102,7 @@ fn check_kills_while_joining(keeps_advertise_peer: bool) {
         cluster.nodes[machine].kill();
         if !keeps_advertise_peer {
             let flag = format!("--join=http://127.0.0.1:{}", cluster.nodes[0].port);
-            cluster.nodes[machine].set_flags(&[&flag]);
+            cluster.nodes[machine].set_flags(&[&flag, "--log-level=debug"]);
         }
     }
     cluster.nodes[machine].start();
@@ -122,6 +123,7 @@ fn machine_joins_while_leaders_die() {
         for _ in 0..3 {
             let leader = cluster.leader();
             let machine = cluster.new_machine((leader + 1) % 3);
+            cluster.nodes[machine].add_flag("--log-level=debug");
             cluster.nodes[machine].start();
             cluster.nodes[machine].wait_logged("listening for peers", 1);
             cluster.nodes[leader].kill();

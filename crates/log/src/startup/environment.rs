@@ -15,7 +15,7 @@ use raftkv_net::Tls;
 use raftkv_transport as transport;
 use raftkv_transport::{InboundPeers, StartupPort};
 use tokio::net::TcpListener;
-use tracing::info;
+use tracing::debug;
 
 use super::address::Machine;
 use super::decision::WaitsFor;
@@ -113,7 +113,7 @@ impl RealEnvironment {
             None => listen(self.flags.listen.as_deref(), own_urls).await?,
         };
         let addresses = Vec::from_iter(listeners.iter().filter_map(|listener| listener.local_addr().ok()));
-        info!(?addresses, "listening for peers");
+        debug!(?addresses, "listening for peers");
         StartupPort::serve(listeners, self.tls.clone(), report, self.inbound_peers.clone()).map_err(failed)
     }
 }

@@ -369,7 +369,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                     let opened = data_dir.create(hash, id, cluster_id, &initial_members, self.boot)?;
                     let action =
                         if cluster_id.is_some() { "joined an existing cluster" } else { "bootstrapping a new cluster" };
-                    info!(id, data_dir = %data_dir.path.display(), "first start: {action}");
+                    info!("first start: {action}");
                     return Ok(OpenedMember { opened, members, own_urls: own.urls });
                 }
                 Ok(Step::Join { url, member: Member { id, urls }, replaces }) => {

@@ -3,7 +3,7 @@
 use raftkv_process::MemoryLimit;
 use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting, format_bytes};
 use raftkv_store::state::HISTORY_BYTES_MIN;
-use tracing::{info, warn};
+use tracing::{debug, warn};
 
 use crate::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};
 
@@ -80,7 +80,7 @@ impl Shares {
     /// Logs the limits, and warns if they do not fit together.
     pub fn log(&self, config: &Config) {
         let Shares { memory_bytes, quota_bytes, client_bytes, .. } = *self;
-        info!(memory_bytes, quota_bytes, client_memory_bytes = client_bytes, "memory limits");
+        debug!(memory_bytes, quota_bytes, client_memory_bytes = client_bytes, "memory limits");
         if let Some(wanted_bytes) = config.quota_bytes
             && wanted_bytes > quota_bytes
         {

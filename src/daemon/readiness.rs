@@ -1,0 +1,51 @@
+//! Tells the user that the member is ready, and what to type next.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use crate::{Config, Server};
+
+/// These are etcd's words. Start scripts and test harnesses wait for them.
+const READY: &str = "ready to serve client requests";
+
+/// How long a member waits for its first leader before it explains the wait.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Logs a line once the member is ready, and a warning before it if the cluster has no leader.
+pub async fn log(server: &Server, config: &Config) -> Infallible {
+    let mut leadership = server.watch_leadership();
+    if timeout(LEADER_TIMEOUT, leadership.wait_for(|leadership| leadership.leader != 0)).await.is_err() {
+        // A default directory may be left over from another command.
+        let alternative = match config.data_dir {
+            None => ", or add --data-dir with a new directory to start a new cluster",
+            Some(_) => "",
+        };
+        let data_dir = server.data_dir().display();
+        warn!("not ready: the cluster in {data_dir} has no leader. Start its other members{alternative}");
+    }
+
+    if server.ready().await.is_ok() {
+        let url = &server.addresses().client_url;
+        match config.etcd.drop_in {
+            Some(_) => info!("{READY}"),
+            None => info!("{READY} and the web console at {url}; try: {}", first_command(server)),
+        }
+    }
+    pending().await
+}
+
+/// Returns a command that works at this member without credentials.
+fn first_command(server: &Server) -> String {
+    let url = &server.addresses().client_url;
+    if url.starts_with("https://") {
+        format!("curl --insecure {url}/readyz")
+    } else if server.is_auth_enabled() {
+        format!("curl {url}/readyz")
+    } else {
+        format!("curl {url}/my-key -XPUT -d hello")
+    }
+}
