@@ -21,7 +21,7 @@ const USAGE: u8 = 2;
 pub enum Error {
     #[error("{0}{hint}", hint = hint(.0))]
     Start(#[from] StartError),
-    #[error("{flag} {address} cannot be bound: {source}")]
+    #[error("{flag} {address} cannot be bound: {source}{}", bind_hint(.source))]
     Bind { flag: &'static str, address: String, source: io::Error },
     #[error("{0}")]
     Usage(String),
@@ -45,6 +45,13 @@ pub enum Error {
     Output(io::Error),
     #[error("the member has stopped")]
     NotRunning,
+}
+
+fn bind_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => "; stop the process that listens there, or choose another port",
+        _ => "",
+    }
 }
 
 /// Returns advice to append to an error from the log library, which knows no flags.
@@ -87,6 +94,11 @@ fn hint(error: &StartError) -> String {
         StartError::OtherMachine { here, .. } => format!("; use --id {here}, or correct --cluster"),
         StartError::OwnUrls(Conflict::Separated(_)) => {
             ": restart it with --advertise-peer, for example http://10.0.0.1:9021".to_owned()
+        }
+        StartError::Wal(WalError::Locked(_)) => {
+            ". To run a second member beside it, give that one its own --data-dir and ports, or use --temporary for a \
+             throwaway one"
+                .to_owned()
         }
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),

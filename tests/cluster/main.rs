@@ -10,6 +10,7 @@ mod cli;
 mod etcd;
 mod failover;
 mod first_steps;
+mod greeting;
 mod http;
 mod last_frame;
 mod membership;

@@ -21,11 +21,7 @@ const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quo
 pub enum Error {
     #[error(transparent)]
     Disk(#[from] DiskError),
-    #[error(
-        "the data directory {} is in use by another process; stop that process, or choose another data directory. \
-         A process that cannot be killed is blocked on disk I/O",
-        .0.display()
-    )]
+    #[error("the data directory {} is in use by another process; stop that process first", .0.display())]
     Locked(PathBuf),
     #[error(
         "{} is no longer the directory that this member has opened: a volume was mounted or unmounted there, or the \

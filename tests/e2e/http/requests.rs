@@ -148,7 +148,7 @@ fn http_methods_and_headers_are_respected() {
     assert_eq!((missing.status, missing.text().trim_end()), (404, "Failed to GET"));
     let not_a_key = request("DELETE", node.port, "/not-a-number", b"").unwrap();
     assert_eq!(not_a_key.status, 400);
-    assert!(not_a_key.text().contains("/v1/kv/{key}"), "{}", not_a_key.text());
+    assert!(not_a_key.text().contains("/v1/kv/"), "{}", not_a_key.text());
     let patch = request("PATCH", node.port, "/page", b"").unwrap();
     assert_eq!(patch.status, 405);
     assert!(patch.headers["allow"].contains("PUT, GET"));

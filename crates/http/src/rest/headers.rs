@@ -4,7 +4,7 @@
 //! handler consumes the conditions that it supports. [`Headers::reject_unused`] then rejects the
 //! others, so that none is silently ignored.
 
-use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{ACCEPT, HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Compare, KeyRange, Operand, Relation};
@@ -23,6 +23,7 @@ static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 #[derive(Debug, Default)]
 pub struct Headers {
     pub accept: Option<HeaderValue>,
+    pub host: Option<HeaderValue>,
     pub last_event_id: Option<HeaderValue>,
     pub leader_timeout: Option<HeaderValue>,
     /// A read's `If-None-Match`: the ETags that the client has cached.
@@ -53,6 +54,7 @@ impl Headers {
             conditions: conditions.map(|(name, value)| (name.clone(), value.clone())).collect(),
             cached_etags: if is_read { headers.remove(IF_NONE_MATCH) } else { None },
             accept: headers.remove(ACCEPT),
+            host: headers.remove(HOST),
             last_event_id: headers.remove(&LAST_EVENT_ID),
             leader_timeout: headers.remove(&X_LEADER_TIMEOUT),
             is_read,

@@ -22,6 +22,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
+use hyper::http::uri::Authority;
 use hyper::{Method, Uri};
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::credentials::Authorization;
@@ -45,6 +46,16 @@ pub struct HttpRequest<'a> {
     pub(super) uri: &'a Uri,
     pub(super) headers: Headers,
     pub(super) body: &'a mut RequestBody,
+}
+
+impl HttpRequest<'_> {
+    /// Returns the URL by which the client knows this member, without a path.
+    fn member_url(&self) -> String {
+        let scheme = if self.client.is_tls { "https" } else { "http" };
+        let host_header = self.headers.host.as_ref().and_then(|host| host.to_str().ok());
+        let host = self.uri.authority().map(Authority::as_str).or(host_header);
+        format!("{scheme}://{}", host.unwrap_or("HOST:PORT"))
+    }
 }
 
 /// The paths that need no credentials. All others need a user, and the store checks the rest.
@@ -103,6 +114,9 @@ pub(super) async fn respond(
         Ok(kv) => kv,
         Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
     };
+    if uri.path() == "/" {
+        return raftexample::reject(&client.api, method, builder, raftexample::usage(&request));
+    }
     let key = match target::key(uri) {
         Ok(key) => key,
         Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),

@@ -60,6 +60,19 @@ pub fn reject(api: &Api, method: &Method, builder: ResponseBuilder, rejection: A
     }
 }
 
+/// Returns the error for a request without a key, which is often a new user's first request.
+pub fn usage(request: &HttpRequest<'_>) -> ApiError {
+    let url = request.member_url();
+    let lines = [
+        format!("{}; name one in the path:\n", store::Error::EmptyKey),
+        format!("  write:   curl {url}/my-key -XPUT -d hello"),
+        format!("  read:    curl {url}/my-key"),
+        format!("  delete:  curl {url}/v1/kv/my-key -XDELETE"),
+        format!("\nFor the web console, open {url}/ in a browser."),
+    ];
+    ApiError::bad_request(lines.join("\n"))
+}
+
 async fn put(request: &mut HttpRequest<'_>, kv: Session<'_>, key: &[u8]) -> Result<Header, ApiError> {
     let HttpRequest { client, uri, headers, body, .. } = request;
     Parameters::parse(uri.query())?.reject_unused()?;
@@ -111,15 +124,7 @@ fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
 async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]) -> Result<Header, ApiError> {
     Parameters::parse(request.uri.query())?.reject_unused()?;
     request.headers.reject_unused()?;
-    let change = if request.method == Method::POST {
-        let usage =
-            "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number";
-        Change::Add(Member { id: member_id(id, usage)?, urls: read_urls(request.client, request.body).await? })
-    } else {
-        let usage =
-            "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key";
-        Change::Remove(member_id(id, usage)?)
-    };
+    let change = read_change(request, id).await.map_err(|error| suggest_key_request(request, error))?;
     let membership = kv.membership().await.map_err(ApiError::write)?;
     reject_if_key(kv, id).await?;
     if let Change::Add(member) = &change
@@ -135,6 +140,29 @@ async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]
         return Err(ApiError::new(StatusCode::CONFLICT, reason));
     }
     membership.reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
+}
+
+async fn read_change(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Change, ApiError> {
+    if request.method == Method::POST {
+        let id = member_id(id, "not applied: POST /{id} adds the member with that numeric ID")?;
+        Ok(Change::Add(Member { id, urls: read_urls(request.client, request.body).await? }))
+    } else {
+        Ok(Change::Remove(member_id(id, "not applied: DELETE /{id} removes the member with that numeric ID")?))
+    }
+}
+
+/// Adds the command for a key to the error of a malformed membership change. The user has probably
+/// meant a key: `curl -d` sends `POST` unless it has `-XPUT`.
+fn suggest_key_request(request: &HttpRequest<'_>, mut error: ApiError) -> ApiError {
+    let url = request.member_url();
+    let path = request.uri.path();
+    let advice = if request.method == Method::POST {
+        format!(". To write a key, use PUT: curl {url}{path} -XPUT -d VALUE")
+    } else {
+        format!(". To delete a key: curl {url}/v1/kv{path} -XDELETE")
+    };
+    error.reason.to_mut().push_str(&advice);
+    error
 }
 
 /// Rejects a membership change if the client may have meant a current or deleted key of that name.

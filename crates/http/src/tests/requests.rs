@@ -79,7 +79,7 @@ async fn short_path_spares_member_with_name_of_key() {
         // The history still has the deleted key.
         server.ask(request("DELETE", "/v1/kv/3")).await;
     }
-    server.ask(request("DELETE", "/03")).await.rejects(400, "DELETE /v1/kv/{key} deletes a key");
+    server.ask(request("DELETE", "/03")).await.rejects(400, "/v1/kv/03 -XDELETE");
     assert_eq!(server.ask(request("DELETE", "/v1/members/3")).await.status, 204);
     assert_eq!(server.ask(request("DELETE", "/5")).await.status, 204, "there was never a key 5");
 }
@@ -107,12 +107,20 @@ async fn keys_and_values_are_any_bytes() {
 }
 
 #[tokio::test]
+async fn request_without_key_gets_400_and_usage() {
+    let server = Server::start().await;
+    for method in ["GET", "PUT", "POST"] {
+        let response = server.ask(request(method, "/")).await;
+        assert_eq!(response.status, 400, "{method}");
+        assert!(response.text().starts_with("the key is empty") && response.text().contains("-XPUT"), "{response:?}");
+    }
+}
+
+#[tokio::test]
 async fn invalid_request_gets_status_and_reason() {
     let server = Server::start().await;
     let long = format!("/{}", "k".repeat(4097));
     let table = [
-        ("PUT", "/", 400, "the key is empty"),
-        ("GET", "/", 400, "the key is empty"),
         ("GET", "*", 400, "no path"),
         ("PUT", "/%zz", 400, "percent escape"),
         ("GET", "/%4", 400, "percent escape"),
@@ -135,9 +143,8 @@ async fn invalid_request_gets_status_and_reason() {
         ("PUT", "/version", 409, "reserved"),
         ("PUT", "/status", 409, "reserved"),
         ("GET", "/api/v1/kv/k", 404, "reserved"),
-        ("DELETE", "/my-key", 400, "/v1/kv/{key}"),
+        ("DELETE", "/my-key", 400, "/v1/kv/my-key -XDELETE"),
         ("POST", "/my-key", 400, "ID"),
-        ("POST", "/", 400, "empty"),
         ("POST", "/5", 400, "http://"),
         ("POST", "/0", 400, "IDs start at 1"),
         ("POST", "/+5", 400, "ID"),

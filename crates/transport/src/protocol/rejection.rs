@@ -125,8 +125,8 @@ impl PeerRejection {
 /// Why a peer's request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RequestError {
-    #[error("no such endpoint")]
-    NotFound,
+    #[error("this is the peer port, which serves only other members; use the client port{}", curl_example(.client_url))]
+    NotFound { client_url: Option<String> },
     #[error("only {0} is allowed here")]
     Method(Method),
     #[error("{0}")]
@@ -149,13 +149,17 @@ pub(crate) enum RequestError {
     Timeout,
 }
 
+fn curl_example(client_url: &Option<String>) -> String {
+    client_url.as_ref().map(|url| format!(": curl {url}/my-key")).unwrap_or_default()
+}
+
 impl RequestError {
     /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
     pub fn code(&self) -> &'static str {
         match self {
             RequestError::Rejected(rejection) => rejection.code(),
             RequestError::Frame(error) => error.code(),
-            RequestError::NotFound => "not-found",
+            RequestError::NotFound { .. } => "not-found",
             RequestError::Method(_) => "method",
             RequestError::Malformed(_) => "malformed",
             RequestError::TooLarge => "too-large",
@@ -169,7 +173,7 @@ impl RequestError {
 
     pub fn status(&self) -> StatusCode {
         match self {
-            RequestError::NotFound => StatusCode::NOT_FOUND,
+            RequestError::NotFound { .. } => StatusCode::NOT_FOUND,
             RequestError::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             RequestError::Rejected(rejection) => rejection.status(),
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,

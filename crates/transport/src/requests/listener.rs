@@ -157,7 +157,7 @@ async fn route(
     let allowed = match path {
         SNAPSHOT | CALL | JOIN => Method::POST,
         STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
-        _ => return Err(RequestError::NotFound),
+        _ => return Err(RequestError::NotFound { client_url: shared.client_url.clone() }),
     };
     if *request.method() != allowed {
         return Err(RequestError::Method(allowed));
@@ -194,7 +194,7 @@ async fn route(
             reverse::insert_upgrade_headers(response.headers_mut());
             Ok(response)
         }
-        _ => Err(RequestError::NotFound),
+        _ => Err(RequestError::NotFound { client_url: shared.client_url.clone() }),
     }
 }
 
@@ -283,7 +283,7 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
         | RequestError::SnapshotNotStored => {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        RequestError::NotFound | RequestError::Rejected(_) | RequestError::Busy | RequestError::Timeout => {}
+        RequestError::NotFound { .. } | RequestError::Rejected(_) | RequestError::Busy | RequestError::Timeout => {}
     }
     response
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_base::LogThrottle;
 use raftkv_cluster::metrics::{Metrics, Reason};
-use raftkv_net::{Connection, Tls};
+use raftkv_net::{Connection, Port, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -30,6 +30,8 @@ pub const BODY_BYTES_MAX: usize = 64 << 20;
 /// The state that all connections share.
 pub struct Shared {
     pub identity: LocalIdentity,
+    /// The URL of the client port, for a client that has come to the peer port.
+    pub client_url: Option<String>,
     pub metrics: Arc<Metrics>,
     pub events: EventSender,
     pub known_peers: KnownPeers,
@@ -64,6 +66,11 @@ impl Shared {
         let (reversed_sender, reversed_receiver) = mpsc::channel(1);
         Arc::new(Shared {
             identity,
+            client_url: process
+                .profile
+                .client_urls
+                .first()
+                .map(|url| url.for_client(settings.tls.secures(Port::Client))),
             metrics: settings.metrics,
             events: EventSender::new(events),
             known_peers: KnownPeers::default(),

@@ -101,7 +101,9 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let by = request.parameters.signed("add")?;
     let preconditions = request.headers.preconditions(key)?;
     request.reject_unused()?;
-    let by = by.ok_or_else(|| ApiError::bad_request("POST adds to a number: use ?add=1"))?;
+    let by = by.ok_or_else(|| {
+        ApiError::bad_request("to write a key, use PUT (curl -XPUT); POST adds to a number, and needs ?add=1")
+    })?;
     let Revisioned { header, value } =
         transact(request.kv, key, preconditions, Op::Add { key: key.into(), by }).await?;
     let OpResult::Added { number } = value else { unreachable!("the operation adds") };

@@ -16,7 +16,7 @@ pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 #[derive(Debug, Default)]
 pub struct ApiError {
     pub status: StatusCode,
-    /// One line, without the newline.
+    /// The text, without its final newline. Only the usage at `/` has more than one line.
     pub reason: Cow<'static, str>,
     /// Overrides the error code that the status implies.
     code: Option<&'static str>,
