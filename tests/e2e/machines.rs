@@ -12,17 +12,30 @@ use crate::requirements::require_network_namespace;
 /// This variable is set in a test process that has its own namespaces.
 const ISOLATED: &str = "CLUSTER_TEST_ISOLATED";
 
-/// Returns three machines with these flags: `kv-0` at 10.0.0.1 to `kv-2` at 10.0.0.3. Their servers
-/// are not started, and their names do not resolve yet.
+/// Returns true if the calling test has a network of its own, with only the loopback interface.
 ///
-/// A process with threads cannot enter a user namespace. So this first runs the calling test in a
-/// child process, and returns `None` in the parent once the test has passed or is skipped.
-pub fn three_machines(flags: &[&str]) -> Option<Cluster> {
-    if env::var_os(ISOLATED).is_none() {
-        let mut unshare = require_network_namespace()?;
+/// A process with threads cannot enter a user namespace. So this runs the test again in a child
+/// process, and returns false in the parent once the test has passed or is skipped.
+#[must_use = "only the child process may continue"]
+pub fn isolate() -> bool {
+    if env::var_os(ISOLATED).is_some() {
+        shell("ip link set lo up");
+        return true;
+    }
+    if let Some(mut unshare) = require_network_namespace() {
         unshare.arg(env::current_exe().unwrap()).args(["--exact", thread::current().name().unwrap()]);
         let report = stdout_of(unshare.envs([(ISOLATED, "1"), ("NO_PROXY", "*")]));
         assert!(report.contains(" 1 passed"), "{report}");
+    }
+    false
+}
+
+/// Returns three machines with these flags: `kv-0` at 10.0.0.1 to `kv-2` at 10.0.0.3. Their servers
+/// are not started, and their names do not resolve yet.
+///
+/// Returns `None` if the test must end; see [`isolate`].
+pub fn three_machines(flags: &[&str]) -> Option<Cluster> {
+    if !isolate() {
         return None;
     }
     shell(
@@ -30,7 +43,6 @@ pub fn three_machines(flags: &[&str]) -> Option<Cluster> {
          touch /run/hosts
          echo 'hosts: files' > /run/nsswitch.conf
          for file in hosts nsswitch.conf; do mount --bind /run/$file /etc/$file; done
-         ip link set lo up
          ip link add lan up address 02:00:00:00:00:fe type bridge
          ip address add 10.0.0.254/24 dev lan",
     );

@@ -1,4 +1,4 @@
-//! Tests the ways to start local members in the order in which a new user tries them.
+//! Tests the README's use of `scripts/cluster`, also beside other processes.
 
 use std::net::TcpListener;
 
@@ -54,28 +54,4 @@ fn cluster_script_with_taken_peer_port_starts_none() {
     assert!(!start.status.success(), "{start:?}");
     assert!(error.contains(&format!("member 3: {address} is already in use")), "{error}");
     assert_eq!(checkout.must_run("scripts/cluster status").matches(" down ").count(), 3);
-}
-
-#[test]
-fn raftexample_after_cargo_run_keeps_both_stores() {
-    if !require_shell_tools() {
-        return;
-    }
-    let documented = blocks(&read("docs/raftexample.md")).remove(0).commands;
-    let (original, _) = documented.split_once(" --data-dir").unwrap();
-    let checkout = Checkout::new(Shell::Bash);
-    let single = checkout.serve("cargo run");
-    checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:9121/my-key -XPUT -d single"));
-    single.interrupt();
-
-    let refused = checkout.run(original);
-    assert_eq!(refused.status.code(), Some(2), "{refused:?}");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("--data-dir"), "{refused:?}");
-
-    let servers = [checkout.serve(&documented), checkout.serve("cargo run")];
-    checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:12380/my-key -XPUT -d example"));
-    assert_eq!(checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:9121/my-key")), "single");
-    for server in servers {
-        server.interrupt();
-    }
 }

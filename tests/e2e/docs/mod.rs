@@ -1,6 +1,7 @@
 //! Runs the commands of README.md and of the pages in `docs/`, and compares what they print. Also
 //! tests `scripts/cluster` and the Procfile.
 
+mod any_order;
 mod examples;
 mod first_run;
 mod leader_election;

@@ -30,7 +30,15 @@ pub struct Checkout {
 
 impl Checkout {
     pub fn new(shell: Shell) -> Self {
-        let ports = DOCUMENTED_PORTS.map(|port| (port, free_port().to_string())).into();
+        Checkout::with_ports(shell, DOCUMENTED_PORTS.map(|port| (port, free_port().to_string())).into())
+    }
+
+    /// Returns a checkout for a test that has a network of its own.
+    pub fn with_documented_ports() -> Self {
+        Checkout::with_ports(Shell::Bash, DOCUMENTED_PORTS.map(|port| (port, port.to_owned())).into())
+    }
+
+    fn with_ports(shell: Shell, ports: BTreeMap<&'static str, String>) -> Self {
         let checkout = Checkout { dir: TempDir::new().unwrap(), shell, ports };
         for name in ["README.md", "Procfile", "scripts/cluster"] {
             checkout.add(name, &fs::read_to_string(root().join(name)).unwrap());
