@@ -3,9 +3,9 @@
 //! A start without `--id`, `--cluster` and `--join` uses `raftkv-default`, and any other start uses
 //! `raftkv-ID`. So `cargo run` leaves `raftkv-1` to raftexample's commands.
 //!
-//! But a member must not lose sight of its data, or it would serve an empty store. Version 0.3 used
-//! `raftkv-1` for both kinds of start, and a single member gets more flags when it grows into a
-//! cluster. In these two cases, the member uses the other directory if only that one exists.
+//! Two exceptions keep a member from serving an empty store. Version 0.3 used `raftkv-1` for both
+//! kinds of start, so `raftkv-default` is never created beside it. And a single member gets more
+//! flags when it grows into a cluster, so it keeps `raftkv-default` while they fit that member.
 
 use std::path::{Path, PathBuf};
 
@@ -23,20 +23,19 @@ impl Config {
 
     fn default_data_dir(&self, exists: impl Fn(&Path) -> bool) -> PathBuf {
         let numbered = PathBuf::from(format!("raftkv-{}", self.id.unwrap_or(1)));
-        let (own, earlier) = if self.id.is_none() && !self.has_member_list() && matches!(self.join, Join::No) {
-            (DEFAULT_DIR.into(), numbered)
-        } else if self.may_be_default_member() {
-            (numbered, DEFAULT_DIR.into())
+        let uses_default = if exists(Path::new(DEFAULT_DIR)) {
+            self.may_be_default_member()
         } else {
-            return numbered;
+            self.id.is_none() && !self.has_member_list() && matches!(self.join, Join::No) && !exists(&numbered)
         };
-        if !exists(&own) && exists(&earlier) { earlier } else { own }
+        if uses_default { DEFAULT_DIR.into() } else { numbered }
     }
 
     /// Returns whether the flags fit a member that has begun in `raftkv-default`. It has the ID 1,
     /// and the default peer port unless it advertises another one.
     fn may_be_default_member(&self) -> bool {
-        let mut listed_urls = self.cluster.iter().flat_map(|member| &member.urls);
+        let mut listed_urls =
+            self.cluster.iter().flat_map(|member| &member.urls).chain(self.moved_from.iter().flatten());
         let lists_default_port = listed_urls.any(|url| url.port() == PeerUrl::default().port());
         self.id.unwrap_or(1) == 1 && (lists_default_port || self.advertise_peer.is_some())
     }
@@ -54,11 +53,11 @@ mod tests {
             ("", both, "raftkv-default"),
             ("--port 1 --advertise-peer http://kv1:1", "", "raftkv-default"),
             ("--join http://kv2:9121", "", "raftkv-1"),
-            ("--join http://kv2:9121", both, "raftkv-1"),
             // An upgrade from 0.3.
             ("", "raftkv-1", "raftkv-1"),
             // The member has grown into a cluster.
-            ("--join http://kv2:9121", "raftkv-default", "raftkv-default"),
+            ("--join http://kv2:9121", both, "raftkv-default"),
+            ("--cluster http://kv1:1 --moved-from http://127.0.0.1:9021", both, "raftkv-default"),
             ("--id 1 --cluster http://kv1:9021,http://kv2:9021", "raftkv-default", "raftkv-default"),
             ("--cluster http://kv1:1,http://kv2:1 --advertise-peer http://kv1:1", "raftkv-default", "raftkv-default"),
             // These are other members.
