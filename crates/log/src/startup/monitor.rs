@@ -149,13 +149,14 @@ impl Monitor {
         Some(())
     }
 
-    /// Returns the URLs of the running members of other clusters that this member lists, in its flags
-    /// or its log, or that list this member.
+    /// Returns the URLs of the running members of other clusters that this member lists, or that
+    /// list this member. The flags count only while it is alone, because they may be out of date.
     fn foreign_members(&self, own: &ClusterView, survey: &Survey) -> BTreeSet<PeerUrl> {
         let mut foreign = BTreeSet::new();
         for (url, view) in survey.views().filter(|(_, view)| is_other_cluster(view, own)) {
-            let is_listed = self.seeds.contains(url) || own.members.iter().any(|member| member.urls.contains(url));
-            if is_listed || view.member_at(&own.urls).is_some() {
+            let is_in_log = own.members.iter().any(|member| member.urls.contains(url));
+            let is_in_flags = own.members.len() == 1 && self.seeds.contains(url);
+            if is_in_log || is_in_flags || view.member_at(&own.urls).is_some() {
                 foreign.insert(url.clone());
             }
         }
