@@ -68,9 +68,8 @@ fn hint(error: &StartError) -> String {
              cluster",
             unused_data_dir()
         ),
-        StartError::PeersBootstrapped { .. } => format!(
-            ". Add `--data-dir {}` to join the new cluster; to use this member's data instead, stop the others, start \
-             this member first, and give them new data directories",
+        StartError::CannotJoin { .. } => format!(
+            ". Add `--data-dir {}` to join that cluster, or use this member's earlier flags to serve its own store",
             unused_data_dir()
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
@@ -96,8 +95,8 @@ fn hint(error: &StartError) -> String {
             ": restart it with --advertise-peer, for example http://10.0.0.1:9021".to_owned()
         }
         StartError::Wal(WalError::Locked(_)) => {
-            ". To run a second member beside it, give that one its own --data-dir and ports, or use --temporary for a \
-             throwaway one"
+            ". For a second store that runs at the same time, start with only --temporary, or with another \
+             --data-dir, --port and --cluster"
                 .to_owned()
         }
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
@@ -161,7 +160,7 @@ fn start_exit_code(error: &StartError) -> u8 {
         StartError::NotTheOwner { .. }
         | StartError::AnotherCluster { .. }
         | StartError::NotSingle { .. }
-        | StartError::PeersBootstrapped { .. }
+        | StartError::CannotJoin { .. }
         | StartError::InvalidOptions(_)
         | StartError::AmbiguousEntry
         | StartError::NotListed { .. }

@@ -180,11 +180,8 @@ pub enum StartError {
     AnotherCluster { members: String },
     #[error("the data directory belongs to another cluster: it has the members {members}, not just this one")]
     NotSingle { members: String },
-    #[error(
-        "the data directory belongs to another cluster: it has only this member, and {url} has formed a new cluster \
-         without its data"
-    )]
-    PeersBootstrapped { url: PeerUrl },
+    #[error("the data directory has the store of a single member, and {url} belongs to another cluster")]
+    CannotJoin { url: PeerUrl },
     #[error(
         "this data directory is a copy of the one with which member {id} runs at {url}. A member must never run twice. \
          To join under a new ID, move the directory aside and start again"
@@ -234,7 +231,7 @@ impl StartError {
             | StartError::NotTheOwner { .. }
             | StartError::AnotherCluster { .. }
             | StartError::NotSingle { .. }
-            | StartError::PeersBootstrapped { .. }
+            | StartError::CannotJoin { .. }
             | StartError::NothingToResume { .. }
             | StartError::NotListed { .. }
             | StartError::AmbiguousEntry

@@ -55,7 +55,7 @@ fn machines_join_one_server_and_outlive_it() {
     cluster.must_agree();
 }
 
-/// It keeps its data, and warns because its operator may believe that it has joined.
+/// It keeps its data, and its operator must not believe that it has joined.
 #[test]
 fn machine_with_its_own_data_does_not_join() {
     let mut cluster = Cluster::start(1);
@@ -65,7 +65,15 @@ fn machine_with_its_own_data_does_not_join() {
     other.nodes[0].set_cluster("");
     other.nodes[0].set_flags(&[&format!("--join=http://127.0.0.1:{}", cluster.nodes[0].port)]);
     other.nodes[0].start();
-    other.nodes[0].wait_logged("belongs to another cluster", 1);
+    assert_eq!(other.nodes[0].wait().code(), Some(2));
+    other.nodes[0].wait_logged("belongs to another cluster. Add `--data-dir", 1);
+
+    // If the cluster is down, the member notices it only later.
+    cluster.nodes[0].kill();
+    other.nodes[0].start();
+    other.nodes[0].wait_ready();
+    cluster.start_all();
+    assert_eq!(other.nodes[0].wait_reported("belong to different clusters"), Some(1));
     assert_eq!(other.nodes[0].must_get("k"), b"v");
     assert_eq!(run(&cluster.nodes[0], "member update 7 http://127.0.0.1:7").0, Some(1), "there is no member 7");
     assert_eq!(ids(&cluster.nodes[0]), [1]);

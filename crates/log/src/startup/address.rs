@@ -115,11 +115,12 @@ impl Startup {
             return Err(StartError::AnotherCluster { members: format_members(&known.members) });
         }
 
-        // A list of one is only out of date if the cluster has grown from it. It cannot be older than
-        // another initial member. etcd ignores the list on a restart, so its users may pass any.
+        // raftexample's single member has found the directory of the first of its three members. A
+        // cluster that has grown from one member may keep such a list, and so may one on a network.
+        let is_local_single =
+            self.is_single() && self.id.is_some_and(is_own_entry) && logged.urls.iter().all(PeerUrl::is_loopback);
         let is_initial_peer = |peer: &Member| peer.id != known.id && known.initial_members.contains(peer);
-        let lists_only_itself = self.is_single() && self.id.is_some_and(is_own_entry) && !self.replaces_etcd;
-        if is_initial && lists_only_itself && known.members.iter().any(is_initial_peer) {
+        if is_initial && is_local_single && known.members.iter().any(is_initial_peer) {
             return Err(StartError::NotSingle { members: format_members(&known.members) });
         }
         Ok(())

@@ -172,15 +172,14 @@ impl Startup {
         Ok(())
     }
 
-    /// Checks that a single member, whose list now names further members, can grow into that cluster.
-    /// The others join it if it starts first. Otherwise they may have bootstrapped without it.
-    pub(super) fn check_growth(&self, initial_members: &[Member], survey: &Survey) -> Result<(), StartError> {
-        for (url, view) in survey.views() {
-            if view.initial_members == self.members && view.initial_members != initial_members {
-                return Err(StartError::PeersBootstrapped { url: url.clone() });
-            }
+    /// Checks that no seed of a single member with data belongs to another cluster. Empty seeds join
+    /// this member, but a member with data cannot join their cluster.
+    pub(super) fn check_growth(&self, own: &ClusterView, survey: &Survey) -> Result<(), StartError> {
+        let seeds = self.seeds();
+        match survey.views().find(|(url, view)| seeds.contains(url) && !own.is_same_cluster(view)) {
+            Some((url, _)) => Err(StartError::CannotJoin { url: url.clone() }),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Returns the members that complete the list of a restored member that replaces etcd: the

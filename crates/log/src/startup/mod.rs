@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use raftkv_base::{Backoff, blocking};
 use raftkv_channels::{ChangeFailure, Conflict, Directory, JoinRequest};
-use raftkv_cluster::discovery::{EmptyDirectory, Report};
+use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::settings::MemberSettings;
 use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_transport::{InboundPeers, find_duplicate, record_inbound_peer};
@@ -266,8 +266,10 @@ impl<'a, E: Environment> Opener<'a, E> {
             while let Err(blocked) = flags.check_restored(&own_urls, &self.survey(flags.seeds(), &own_urls).await) {
                 self.wait(blocked).await?;
             }
-        } else if known.members.len() == 1 && flags.members.len() > 1 {
-            flags.check_growth(&known.initial_members, &self.survey(flags.seeds(), &own_urls).await)?;
+        } else if known.members.len() == 1 && known.initial_members.len() == 1 && !flags.is_single() {
+            let cluster_id = opened.replay.cluster_id();
+            let own = ClusterView { cluster_id, initial_members: known.initial_members, ..ClusterView::default() };
+            flags.check_growth(&own, &self.survey(flags.seeds(), &own_urls).await)?;
         }
         // The other members have not seen this start's settings yet, so a refusal changes nothing for them.
         if let Some(local) = opened.requirements_if_lowered(self.settings) {

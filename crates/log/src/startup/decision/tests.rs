@@ -157,16 +157,25 @@ fn flags_must_refer_to_the_directory() {
     check(list(NAMES).id(2).urls_on_resume(&data(NAMES), &at("")), Fails("belongs to member 1, not to 2"));
     check(list("kv3 kv1").id(2).urls_on_resume(&data(NAMES), &at("")), Is(urls("kv1")));
     check(list("db1 db2").urls_on_resume(&data(NAMES), &named("db1")), Fails("another cluster"));
-    check(list("kv1").id(1).urls_on_resume(&data(NAMES), &at("")), Fails("not just this one"));
-    let grown = StoredMember { initial_members: vec![member(1, "kv1")], ..data(NAMES) };
-    check(list("kv1").id(1).urls_on_resume(&grown, &at("")), Is(urls("kv1")));
-    let shrunk = StoredMember { members: vec![member(1, "kv1")], ..data(NAMES) };
-    check(list("kv1").id(1).urls_on_resume(&shrunk, &at("")), Is(urls("kv1")));
     // All initial members have been replaced, and the list is out of date.
     let successor = StoredMember { id: 4, members: vec![member(4, "db1")], ..data(NAMES) };
     check(list(NAMES).id(1).urls_on_resume(&successor, &at("")), Is(urls("db1")));
     // A new member crashed before it received the entry that adds it.
     check(list("db1 db2").urls_on_resume(&StoredMember { id: 5, ..data(NAMES) }, &named("db2")), Is(urls("db2")));
+}
+
+#[test]
+fn single_member_refuses_directory_of_local_cluster() {
+    let resume = |known: &StoredMember| list("127.0.0.1").id(1).urls_on_resume(known, &at(""));
+    let three = data("127.0.0.1 127.0.0.2 127.0.0.3");
+    check(resume(&three), Fails("not just this one"));
+
+    let alone = vec![member(1, "127.0.0.1")];
+    let grown = StoredMember { initial_members: alone.clone(), ..three.clone() };
+    let shrunk = StoredMember { members: alone, ..three };
+    check(resume(&grown), Is(urls("127.0.0.1")));
+    check(resume(&shrunk), Is(urls("127.0.0.1")));
+    check(list("kv1").id(1).urls_on_resume(&data(NAMES), &at("")), Is(urls("kv1")));
 }
 
 #[test]
