@@ -21,7 +21,7 @@ pub async fn log(server: &Server, config: &Config) -> Infallible {
     if timeout(LEADER_TIMEOUT, leadership.wait_for(|leadership| leadership.leader != 0)).await.is_err() {
         // A default directory may be left over from another command.
         let alternative = match config.data_dir {
-            None => ", or add --data-dir with a new directory to start a new cluster",
+            None => ", or add --data-dir with a new directory if that cluster is obsolete",
             Some(_) => "",
         };
         let data_dir = server.data_dir().display();

@@ -150,7 +150,7 @@ pub(crate) enum RequestError {
 }
 
 fn curl_example(client_url: &Option<String>) -> String {
-    client_url.as_ref().map(|url| format!(": curl {url}/my-key")).unwrap_or_default()
+    client_url.as_ref().map(|url| format!(", as in: curl {url}/my-key")).unwrap_or_default()
 }
 
 impl RequestError {
