@@ -7,6 +7,7 @@ const CONSOLE = 'crates/http/src/console/*.js';
 const SITE = 'docs/**/*.js';
 
 module.exports = [
+  { ignores: ['docs/lab/recordings/'] },
   js.configs.recommended,
   { rules: { 'no-nested-ternary': 'error', 'no-unused-expressions': 'error' } },
   {
@@ -19,7 +20,7 @@ module.exports = [
       'no-restricted-globals': ['error', 'confirm', 'event', 'length', 'name', 'parent', 'self', 'status', 'top'],
     },
   },
-  { files: [SITE], languageOptions: { globals: globals.browser } },
+  { files: [SITE], languageOptions: { sourceType: 'script', globals: globals.browser } },
   { ignores: [CONSOLE, SITE], languageOptions: { sourceType: 'commonjs', globals: globals.node } },
   // These tests pass functions to the browser.
   { files: ['tests/{console,site}/*.js'], languageOptions: { globals: globals.browser } },

@@ -1,6 +1,8 @@
 // Draws the members on a ring, with their timers, their links, their clients and the messages of one step.
 
-import { h, termColor } from './dom.js';
+/* global h, termColor -- dom.js */
+/* exported drawDiagram, tone */
+'use strict';
 
 const WIDTH = 440;
 const RING_RADIUS_X = 150;
@@ -13,7 +15,7 @@ const LANE_OFFSET = 10;
 const FLIGHT_MILLIS = 900;
 
 /** Draws a state. The messages either fly, or have left an arrow behind. */
-export function drawDiagram({ state, step, memberCount, isInFlight }) {
+function drawDiagram({ state, step, memberCount, isInFlight }) {
   const { height, position } = ring(memberCount);
   const members = [...state.members.values()];
   const ids = [...state.members.keys()];
@@ -162,7 +164,7 @@ function drawArrival({ message, start, end, label }) {
 }
 
 /** Classifies a message, for its color. */
-export function tone({ kind, fields, lost }) {
+function tone({ kind, fields, lost }) {
   if (lost) return 'lost';
   if (/denied|rejected/.test(fields)) return 'no';
   return kind.endsWith('Reply') ? 'yes' : 'request';

@@ -1,9 +1,12 @@
 // Creates HTML and SVG elements. Strings always become text, never markup.
 
+/* exported h, termColor */
+'use strict';
+
 const SVG_TAGS = new Set(['svg', 'g', 'circle', 'line', 'path', 'rect', 'text']);
 
 /** Creates an element from a selector like `p.note`. Children that are false are left out. */
-export function h(selector, attributes = {}, ...children) {
+function h(selector, attributes = {}, ...children) {
   const [tag, ...classes] = selector.split('.');
   const element = SVG_TAGS.has(tag)
     ? document.createElementNS('http://www.w3.org/2000/svg', tag)
@@ -20,6 +23,6 @@ export function h(selector, attributes = {}, ...children) {
 const TERM_HUES = [20, 60, 212, 145, 38, 280, 178, 335, 85, 245];
 
 /** Returns the style that gives a member or an entry the color of its term. */
-export function termColor(term) {
+function termColor(term) {
   return `--hue: ${TERM_HUES[term % TERM_HUES.length]}`;
 }

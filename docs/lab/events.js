@@ -1,9 +1,11 @@
 // Puts a step into words: its messages, the changes of the members, the clients and the faults.
 
-import { tone } from './diagram.js';
-import { h } from './dom.js';
-import { range } from './recording.js';
-import { requestInWords, titleInWords } from './wording.js';
+/* global tone -- diagram.js */
+/* global h -- dom.js */
+/* global range -- recording.js */
+/* global requestInWords, titleInWords -- wording.js */
+/* exported describeTitle, describeMessages, describeChanges, describeSurroundings */
+'use strict';
 
 const NEW_ROLES = {
   down: 'goes down',
@@ -18,14 +20,14 @@ const RULES = { 'holds back pre-votes': 'delays pre-votes', 'loses all Heartbeat
 /** A shorter pause between two steps is not mentioned. */
 const PAUSE_MILLIS_MIN = 50;
 
-export function describeTitle({ kind, title, elapsedMillis }) {
+function describeTitle({ kind, title, elapsedMillis }) {
   const text = kind === 'messages' ? title : titleInWords(title);
   const pause = elapsedMillis >= PAUSE_MILLIS_MIN && h('small', {}, `${(elapsedMillis / 1000).toFixed(1)} s later`);
   return h('p.lab-title', {}, text, pause);
 }
 
 /** Lists the messages. Those with the same content share a line. */
-export function describeMessages({ messages }) {
+function describeMessages({ messages }) {
   const groups = Map.groupBy(messages, ({ from, to, kind, fields, lost }) => {
     const requester = kind.endsWith('Reply') ? to : from;
     return `${requester} ${kind} ${fields} ${lost}`;
@@ -45,7 +47,7 @@ function listIds(ids) {
 }
 
 /** Lists what the step changes in the members. Members with the same changes share a line. */
-export function describeChanges({ before, after }) {
+function describeChanges({ before, after }) {
   const groups = Map.groupBy(after.members.values(), (member) => changes(before.members.get(member.id), member));
   groups.delete('');
   const items = Array.from(groups, ([text, members]) => {
@@ -79,7 +81,7 @@ function entriesOnlyIn(log, other) {
 }
 
 /** Lists the faults of the network, and the requests so far. */
-export function describeSurroundings({ network, clients }) {
+function describeSurroundings({ network, clients }) {
   const rules = network.rules.map((rule) => RULES[rule] ?? rule);
   const cutLinks = new Set(network.cut.map((link) => link.toSorted().join('–')));
   const faults = cutLinks.size > 0 ? [`blocks ${[...cutLinks].join(', ')}`, ...rules] : rules;

@@ -1,9 +1,11 @@
 // Draws the logs as the Raft paper does: a row for each member, and a column for each index.
 
-import { h, termColor } from './dom.js';
+/* global h, termColor -- dom.js */
+/* exported drawLogs, drawLegend */
+'use strict';
 
 /** Draws the logs of `state`, and highlights the entries that `before` does not have. */
-export function drawLogs({ state, before, indexes }) {
+function drawLogs({ state, before, indexes }) {
   const headings = ['ID', 'commit', ...indexes].map((text) => h('th', { scope: 'col' }, text));
   const rows = Array.from(state.members.values(), (member) =>
     h(
@@ -38,7 +40,7 @@ function abbreviate(holds) {
     .replace(/^\w+ (\d+) .*(learner|voter)$/, '$2 $1');
 }
 
-export function drawLegend() {
+function drawLegend() {
   const sample = (isCommitted) => h('span.lab-entry', { style: termColor(2), 'data-committed': isCommitted });
   return h(
     'p.lab-legend',

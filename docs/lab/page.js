@@ -1,9 +1,12 @@
 // Finds the experiments in the rendered docs/lab.md. docs/design/lab.md describes its conventions.
 
+/* exported findExperiments, contentOf */
+'use strict';
+
 const SCRIPT_LINK = 'a[href*="tests/simulation/lab/"]';
 
 /** Returns the text of each experiment. It does not change the page. */
-export function findExperiments() {
+function findExperiments() {
   return Array.from(document.querySelectorAll(`main > p > ${SCRIPT_LINK}`), readExperiment);
 }
 
@@ -57,6 +60,6 @@ function readChoices(choiceList, feedbackList) {
 }
 
 /** Returns a copy of an element's content. */
-export function contentOf(element) {
+function contentOf(element) {
   return [...element.cloneNode(true).childNodes];
 }

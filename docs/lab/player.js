@@ -1,12 +1,13 @@
 // Turns each experiment of docs/lab.md into a player for its recording. See docs/design/lab.md.
 
-import { drawDiagram } from './diagram.js';
-import { h } from './dom.js';
-import { describeChanges, describeMessages, describeSurroundings, describeTitle } from './events.js';
-import { drawLegend, drawLogs } from './logs.js';
-import { contentOf, findExperiments } from './page.js';
-import { buildQuestion } from './question.js';
-import { countdown, extent, loadSteps } from './recording.js';
+/* global drawDiagram -- diagram.js */
+/* global h -- dom.js */
+/* global describeChanges, describeMessages, describeSurroundings, describeTitle -- events.js */
+/* global drawLegend, drawLogs -- logs.js */
+/* global contentOf, findExperiments -- page.js */
+/* global buildQuestion -- question.js */
+/* global countdown, extent, loadSteps -- recording.js */
+'use strict';
 
 /** While playing, a step stays for this long, plus the time for its text and its countdown. */
 const STEP_MILLIS = 2200;
@@ -254,10 +255,10 @@ class Player {
 }
 
 /** Puts a player in the place of an experiment's text, which stays available below it. */
-async function install(experiment) {
+function install(experiment) {
   const { name, introduction, body, answer } = experiment;
   try {
-    const player = new Player(experiment, await loadSteps(name));
+    const player = new Player(experiment, loadSteps(name));
     const summary = h('summary', {}, 'Read this experiment as text, with its terminal output');
     answer.hidden = true;
     introduction.after(player.element, h('details.lab-transcript', {}, summary, body, answer));
@@ -281,7 +282,10 @@ function routeKey(event) {
 
 addEventListener('keydown', routeKey, { capture: true });
 addEventListener('hashchange', followLink);
-await Promise.all(findExperiments().map(install));
-// The players have moved the heading that a link has asked for.
-document.querySelector(':target')?.scrollIntoView();
-followLink();
+// All other scripts have run by then.
+addEventListener('DOMContentLoaded', () => {
+  findExperiments().forEach(install);
+  // The players have moved the heading that a link has asked for.
+  document.querySelector(':target')?.scrollIntoView();
+  followLink();
+});

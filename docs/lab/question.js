@@ -1,10 +1,12 @@
 // Asks the question of an experiment, and gives feedback on the reader's choice.
 
-import { h } from './dom.js';
-import { contentOf } from './page.js';
+/* global h -- dom.js */
+/* global contentOf -- page.js */
+/* exported buildQuestion */
+'use strict';
 
 /** Builds the question. It calls `onAnswer` after each choice, and `onContinue` to show the result. */
-export function buildQuestion({ question, choices }, { onAnswer, onContinue }) {
+function buildQuestion({ question, choices }, { onAnswer, onContinue }) {
   const feedback = h('div.lab-feedback');
   const proceed = h('button.lab-primary', { onclick: onContinue }, 'See what happens');
   const buttons = choices.map((choice) => {

@@ -1,5 +1,11 @@
 // Reads a recording. tests/simulation/script_runner/recording/format.rs writes it.
 
+/* exported loadSteps, countdown, extent, range */
+'use strict';
+
+/** The lines of each recording, by name. Each script in recordings/ adds its own. */
+const recordings = new Map();
+
 const EMPTY = {
   members: new Map(),
   timers: new Map(),
@@ -9,15 +15,10 @@ const EMPTY = {
 };
 
 /** Returns the steps of an experiment, each with its messages and the state `before` and `after` it. */
-export async function loadSteps(name) {
-  const url = new URL(`recordings/${name}.jsonl`, import.meta.url);
-  const response = await fetch(url);
-  if (!response.ok) throw new Error(`${url} returned status ${response.status}`);
-  const text = await response.text();
-
+function loadSteps(name) {
+  if (!recordings.has(name)) throw new Error(`the recording ${name} is missing`);
   const steps = [];
-  for (const json of text.trim().split('\n')) {
-    const line = JSON.parse(json);
+  for (const line of recordings.get(name)) {
     if (line.step) steps.push(beginStep(line.step, steps.at(-1)));
     else addLine(steps.at(-1), line);
   }
@@ -54,7 +55,7 @@ function addReadings(step, { member, readings }) {
 }
 
 /** Returns a state for each moment between the previous step and this one at which a timer changes. */
-export function countdown({ readings, millis, before }) {
+function countdown({ readings, millis, before }) {
   const earlier = readings.filter((reading) => reading.millis <= millis).sort((a, b) => a.millis - b.millis);
   const timers = new Map(before.timers);
   const states = new Map();
@@ -66,7 +67,7 @@ export function countdown({ readings, millis, before }) {
 }
 
 /** Returns the members and the log indexes that the steps need, so that the layout stays still. */
-export function extent(steps) {
+function extent(steps) {
   const members = steps.flatMap((step) => [...step.after.members.values()]);
   const memberCount = Math.max(...members.map((member) => member.id));
   const last = Math.max(...members.map((member) => member.log.length));
@@ -76,6 +77,6 @@ export function extent(steps) {
 }
 
 /** Returns the integers from `first` through `last`. */
-export function range(first, last) {
+function range(first, last) {
   return Array.from({ length: last - first + 1 }, (_, offset) => first + offset);
 }

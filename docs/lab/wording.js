@@ -1,5 +1,8 @@
 // Translates the commands of a script, so that a reader of the player need not know its language.
 
+/* exported titleInWords, requestInWords */
+'use strict';
+
 /** A step may have several commands. The first pattern that matches one of them names the step. */
 const TITLES = [
   [/kill (\d), start (\d)/, 'Member $1 crashes, member $2 returns'],
@@ -28,15 +31,15 @@ const REQUESTS = [
   [/add (\d)/, 'adds member $1'],
 ];
 
-export function titleInWords(commands) {
-  return translate(commands, TITLES);
+function titleInWords(commands) {
+  return inWords(commands, TITLES);
 }
 
-export function requestInWords(command) {
-  return translate(command, REQUESTS);
+function requestInWords(command) {
+  return inWords(command, REQUESTS);
 }
 
-function translate(text, phrases) {
+function inWords(text, phrases) {
   for (const [pattern, phrase] of phrases) {
     const match = text.match(pattern);
     if (match) return match[0].replace(pattern, phrase);

@@ -11,16 +11,11 @@ import shutil
 import sys
 from pathlib import Path
 
+import lab
 import navigation
 import repository
 
 IMAGE_SUFFIXES = {".gif", ".jpg", ".png", ".svg", ".webp"}
-
-LAB_PAGE = Path("docs/lab.md")
-LAB_PLAYER = """
-<link rel="stylesheet" href="lab/player.css">
-<script type="module" src="lab/player.js"></script>
-"""
 
 SOURCE_VIEW = """<!DOCTYPE html>
 <html lang="en">
@@ -54,8 +49,8 @@ class Site:
     def chapter(self, page, number, parent_names):
         """Converts a page to mdBook's format. The sidebar nests chapters by their numbers."""
         content = repository.read_with_links(page.path, lambda target: self.url(page.path, target))
-        if page.path == LAB_PAGE:
-            content += LAB_PLAYER
+        if page.path == lab.SOURCE:
+            content += lab.player_tags()
             for path in repository.files("docs/lab"):
                 self.copy(path)
         children = []
@@ -74,6 +69,8 @@ class Site:
 
     def url(self, page, target):
         """Returns the URL of a file as seen from a page, and adds the file to the site if needed."""
+        if target == lab.PAGE:
+            return relative_url(page, lab.SOURCE)
         if target.suffix == ".md":
             return relative_url(page, chapter_path(target))
         if target.suffix in IMAGE_SUFFIXES:

@@ -62,9 +62,10 @@ struct Step {
 #[test]
 fn page_marks_recorded_steps() {
     for (name, text) in experiments() {
-        let file = repository_path("docs/lab/recordings").join(&name).with_extension("jsonl");
+        let file = repository_path("docs/lab/recordings").join(&name).with_extension("js");
         let recording = fs::read_to_string(file).unwrap();
-        let steps = recording.lines().filter_map(|line| serde_json::from_str::<Line>(line).unwrap().step);
+        let lines = recording.lines().filter_map(|line| line.strip_suffix(','));
+        let steps = lines.filter_map(|line| serde_json::from_str::<Line>(line).unwrap().step);
         let (answer_steps, earlier_steps): (Vec<_>, Vec<_>) = steps.partition(|step| step.answer);
         let (earlier_text, answer_text) = text.split_once("**Question:**").expect("each experiment has a question");
         check_marks(&name, earlier_text, &earlier_steps);

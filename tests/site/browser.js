@@ -5,19 +5,31 @@ const assert = require('node:assert/strict');
 const { execFileSync } = require('node:child_process');
 const fs = require('node:fs');
 const path = require('node:path');
+const { pathToFileURL } = require('node:url');
 const axe = require('axe-core');
 const { chromium } = require('playwright-core');
 
 const DIRECTORY = path.join(__dirname, '../../target/site/html');
 // GitHub Pages also serves a project's site below a path.
 const SITE = 'https://site.test/raftkv/';
+const CLONE = pathToFileURL(path.join(__dirname, '../../')).href;
 
-/** Answers a request from the built site. Any other request fails, and with it the story. */
+/** Answers a request from the built site or the clone. Any other request fails, and with it the story. */
 function serve(route) {
   const [url] = route.request().url().split('?');
+  if (url.startsWith(CLONE)) return route.continue();
   const file = path.join(DIRECTORY, url.slice(SITE.length));
   const isInSite = url.startsWith(SITE) && fs.existsSync(file);
   return route.fulfill(isInSite ? { path: file } : { status: 404 });
+}
+
+async function adaptTheme(page, theme, isDesktop) {
+  await page.locator(`html.${theme}`).waitFor();
+  // mdBook decides only on load whether the sidebar fits.
+  const hasSidebar = await page.locator('#mdbook-sidebar-toggle-anchor').isChecked();
+  if (hasSidebar !== isDesktop) {
+    await page.locator('#mdbook-sidebar-toggle').dispatchEvent('click');
+  }
 }
 
 /** Checks accessibility and the width of the content: on a phone in dark, and on a desktop in light. */
@@ -28,13 +40,7 @@ async function checkView(page, name) {
   ]) {
     await page.emulateMedia({ colorScheme, reducedMotion: 'reduce' });
     await page.setViewportSize({ width, height });
-    await page.locator(`html.${theme}`).waitFor();
-    // mdBook decides only on load whether the sidebar fits.
-    const hasSidebar = await page.locator('#mdbook-sidebar-toggle-anchor').isChecked();
-    const isDesktop = width > height;
-    if (hasSidebar !== isDesktop) {
-      await page.locator('#mdbook-sidebar-toggle').dispatchEvent('click');
-    }
+    if (page.url().startsWith(SITE)) await adaptTheme(page, theme, width > height);
     await page.evaluate(axe.source);
     const { violations } = await page.evaluate(async () => {
       await Promise.allSettled(document.getAnimations().map((animation) => animation.finished));
@@ -51,8 +57,8 @@ async function checkView(page, name) {
   }
 }
 
-/** Runs a story. Any error in the browser's console fails it. */
-async function story(steps) {
+/** Runs a story on the pages below `root`. Any error in the browser's console fails it. */
+async function story(steps, root = SITE) {
   const executablePath = execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
   const browser = await chromium.launch({ executablePath });
   try {
@@ -66,11 +72,11 @@ async function story(steps) {
         errors.push(`${message.location().url}: ${message.text()}`);
       }
     });
-    await steps({ page, open: (file) => page.goto(SITE + file), check: (name) => checkView(page, name) });
+    await steps({ page, open: (file) => page.goto(root + file), check: (name) => checkView(page, name) });
     assert.deepEqual(errors, []);
   } finally {
     await browser.close();
   }
 }
 
-module.exports = { assert, story };
+module.exports = { CLONE, assert, story };

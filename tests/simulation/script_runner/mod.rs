@@ -60,8 +60,9 @@ pub fn check_all(dir: &str, recordings_dir: Option<&Path>, is_selected: impl Fn(
         }
         failures.extend(check_file(&file, &output).err());
         if let Some((dir, recording)) = recordings_dir.zip(recording) {
-            let file = dir.join(&name).with_extension("jsonl");
-            failures.extend(check_file(&file, &recording.into_json_lines()).err());
+            let name = name.trim_end_matches(".txt");
+            let file = dir.join(name).with_extension("js");
+            failures.extend(check_file(&file, &recording.into_javascript(name)).err());
         }
     }
     assert!(failures.is_empty(), "\n{}\n{RECORD}=1 records the new output.", failures.join("\n"));

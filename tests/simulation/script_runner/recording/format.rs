@@ -1,6 +1,7 @@
-//! The steps of a recording, and their file in JSON Lines, which `docs/lab/recording.js` reads.
+//! The steps of a recording, and their file, which `docs/lab/recording.js` reads.
 //!
 //! A line for each step is followed by a line for each message, and for each thing that has changed.
+//! The lines are JSON within a JavaScript call, because a page at a `file:` URL cannot fetch data.
 
 use std::collections::BTreeMap;
 
@@ -143,8 +144,8 @@ enum Line<'a> {
     },
 }
 
-pub fn json_lines(steps: &[Step]) -> String {
-    let mut text = String::new();
+pub fn javascript(name: &str, steps: &[Step]) -> String {
+    let mut text = format!("recordings.set('{name}', [\n");
     let empty = State::default();
     for (position, step) in steps.iter().enumerate() {
         let before = match step.kind {
@@ -154,13 +155,13 @@ pub fn json_lines(steps: &[Step]) -> String {
         let millis = step.at - steps[0].at;
         let heading =
             Line::Step { number: position + 1, kind: step.kind, title: &step.title, millis, answer: step.is_answer };
-        text += &format!("{}\n", json(&heading));
+        text += &format!("{},\n", json(&heading));
         let messages = step.messages.iter().map(Line::Message);
         for line in messages.chain(changes(before, &step.state)).chain(timers(step, steps[0].at)) {
-            text += &format!("  {}\n", json(&line));
+            text += &format!("  {},\n", json(&line));
         }
     }
-    text
+    text + "]);\n"
 }
 
 fn json(line: &Line<'_>) -> String {

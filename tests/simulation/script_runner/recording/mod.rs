@@ -82,13 +82,13 @@ impl Recording {
     }
 
     /// Names each step of messages after those that remain, and returns the content of the file.
-    pub fn into_json_lines(mut self) -> String {
+    pub fn into_javascript(mut self, name: &str) -> String {
         remove_routine_messages(&mut self.steps);
         for step in self.steps.iter_mut().filter(|step| step.kind == Kind::Messages) {
             let kinds = BTreeSet::from_iter(step.messages.iter().map(|message| message.kind));
             step.title = Vec::from_iter(kinds).join(", ");
         }
-        format::json_lines(&self.steps)
+        format::javascript(name, &self.steps)
     }
 
     /// Shows the state of a new world, without the way there.
