@@ -1,4 +1,4 @@
-// Opens the console in Chromium for one story. tests/cluster/http/console.rs runs the cluster, and passes
+// Opens the console in Chromium for one story. tests/e2e/http/console.rs runs the cluster, and passes
 // its client URLs in MEMBERS. With SCREENSHOTS=DIR, each checked view is also saved there.
 
 const assert = require('node:assert/strict');

@@ -2,6 +2,13 @@
 
 const { assert, members, order, request, story } = require('./browser');
 
+/** Runs in the browser. Returns whether all of an element is on the screen. */
+function isInView(element) {
+  return new Promise((resolve) => {
+    new IntersectionObserver(([{ intersectionRatio }]) => resolve(intersectionRatio > 0.99)).observe(element);
+  });
+}
+
 story(async ({ page, see, click, check }) => {
   const member = (id) => page.locator('.members li', { hasText: new RegExp(`^member-${id}`) });
   const entry = (content) => page.locator('.entries tr', { hasText: content }).last();
@@ -22,6 +29,16 @@ story(async ({ page, see, click, check }) => {
   await click('Show values');
   await member(1).getByText('cut off').waitFor();
   await member(1).locator('.badge.leader').waitFor({ state: 'detached' });
+
+  // Both writes are visible without scrolling. Clock ticks add rows, so the whole table must fit.
+  await request('PUT', '/v1/kv/x', 'new');
+  await entry('x = new').getByText('committed').nth(1).waitFor();
+  await page.setViewportSize({ width: 1280, height: 800 });
+  assert.equal(await page.evaluate(() => scrollY), 0);
+  for (const part of [entry('x = new'), page.getByText('x = <b>old').first(), page.locator('.entries')]) {
+    assert(await part.evaluate(isInView), `${part} needs scrolling`);
+  }
+
   const title = await member(1).locator('i.stored').last().getAttribute('title');
   const [, index, oldTerm] = title.match(/Index (\d+), term (\d+)/);
   const committedTerm = async (id) => +(await member(id).locator(`i.committed[title^="Index ${index},"]`).innerText());

@@ -7,6 +7,7 @@ import { diagram, roleOf } from './diagram.js';
 import { button, confirm, download, facts, h, notice, patch, withCode } from './dom.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { describeVerdict } from './health.js';
+import { hints } from './hints.js';
 import { logStrip, logWindow } from './log.js';
 import { memory } from './memory.js';
 import { monitor } from './monitor.js';
@@ -33,6 +34,7 @@ export function clusterView(_parameters, signal) {
       view,
       h('h1.hidden', {}, 'Cluster'),
       health(cluster),
+      h('div.hints', {}, hints(cluster)),
       h(
         monitor.isConnected ? 'div.stack' : 'div.stack.frozen',
         {},
@@ -40,8 +42,14 @@ export function clusterView(_parameters, signal) {
           'section.card',
           {},
           h('h2', {}, 'Members', (monitor.isStale || !monitor.isConnected) && h('span.badge.warning', {}, 'stale')),
-          h('div.members', {}, diagram(cluster), members(cluster, version, reportTransfer)),
+          h(
+            monitor.isDemo ? 'div.members.compact' : 'div.members',
+            {},
+            diagram(cluster),
+            members(cluster, version, reportTransfer),
+          ),
           entryTable(cluster.members),
+          legend(cluster),
           h('div', { role: 'status' }, results.transfer?.cloneNode(true)),
         ),
         h('div.columns', {}, charts(cluster.self.name)),
@@ -92,6 +100,8 @@ function health(cluster) {
 function members(cluster, version, report) {
   const { leader, self } = cluster;
   const shown = logWindow(cluster.members);
+  // The demo needs the room for its table of entries.
+  const isDetailed = !monitor.isDemo;
   const row = (member) => {
     const { position } = member;
     const lag =
@@ -103,10 +113,10 @@ function members(cluster, version, report) {
       !member.votes && !member.isUp && 'learner',
       position && `term ${position.term}`,
       lag !== null && `lag ${integer(lag)}`,
-      position?.round_trip_seconds != null && `round trip ${duration(position.round_trip_seconds)}`,
+      isDetailed && position?.round_trip_seconds != null && `round trip ${duration(position.round_trip_seconds)}`,
       member === self && 'serves this page',
-      member === self && version && `version ${version}`,
-      member === self && startTime() && `started ${dateTime(startTime())}`,
+      isDetailed && member === self && version && `version ${version}`,
+      isDetailed && member === self && startTime() && `started ${dateTime(startTime())}`,
     ];
     const canLead = session.isAdmin && leader && member !== leader && member.votes && member.isUp;
     return h(
@@ -133,16 +143,16 @@ function members(cluster, version, report) {
       logStrip(member, shown, describeVote(member)),
     );
   };
+  return h('ul', {}, cluster.members.map(row));
+}
+
+function legend({ members }) {
+  const { step } = logWindow(members);
   return h(
-    'div',
+    'small.legend.muted',
     {},
-    h('ul', {}, cluster.members.map(row)),
-    h(
-      'small.muted',
-      {},
-      `Each cell is ${count(shown.step, 'log entry', 'log entries')}, colored by its term, or gray if that is unknown. `,
-      'An outlined entry is stored on this member. A filled one is committed: no leader can replace it.',
-    ),
+    `Each cell is ${count(step, 'log entry', 'log entries')}, colored by its term, or gray if that is unknown. `,
+    'An outlined entry is stored on this member. A filled one is committed: no leader can replace it.',
   );
 }
 

@@ -33,6 +33,7 @@ const FILES: &[(&str, &str)] = files![
     "editor.js",
     "format.js",
     "health.js",
+    "hints.js",
     "history.js",
     "icon.svg",
     "key.js",
