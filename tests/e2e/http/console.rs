@@ -6,7 +6,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, KillOnDrop, Node, command, raftkv, request, stdout_of, wait_for};
+use crate::harness::{Cluster, KillOnDrop, Node, command, free_port, raftkv, request, stdout_of, wait_for};
 use crate::requirements::{require_node_module, require_program};
 
 pub fn require_browser() -> bool {
@@ -17,6 +17,9 @@ pub fn require_browser() -> bool {
 pub fn run_in_browser(name: &str, urls: &str, mut obey: impl FnMut(&str)) {
     let mut node = command("node");
     node.arg(format!("{}/tests/console/{name}.js", env!("CARGO_MANIFEST_DIR"))).env("MEMBERS", urls);
+    // A story may start further members.
+    let spare_ports = [(); 4].map(|()| free_port().to_string()).join(",");
+    node.env("BINARY", env!("CARGO_BIN_EXE_raftkv")).env("SPARE_PORTS", spare_ports);
     let mut story = KillOnDrop(node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     for order in BufReader::new(story.0.stdout.take().unwrap()).lines() {
         obey(&order.unwrap());
@@ -47,6 +50,11 @@ fn run_story(name: &str, start: impl FnOnce() -> Cluster) {
 #[test]
 fn keys_are_browsed_edited_and_watched() {
     run_story("keys", || Cluster::start(1));
+}
+
+#[test]
+fn offered_commands_write_a_key_and_add_members() {
+    run_story("hints", || Cluster::start(1));
 }
 
 #[test]
