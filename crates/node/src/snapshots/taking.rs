@@ -253,6 +253,8 @@ impl Taker {
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;
+        // The log no longer waits for a snapshot, and without a write, no retry would clear this.
+        self.error = None;
         if let Some(attempt) = &mut self.running {
             attempt.is_overtaken = true;
         }

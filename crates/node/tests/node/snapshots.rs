@@ -190,6 +190,20 @@ async fn failed_snapshot_is_taken_again_after_10_s() {
     assert_eq!(node.status().await.snapshot.index, 11);
 }
 
+#[tokio::test(start_paused = true)]
+async fn installed_snapshot_clears_the_last_failure() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, policy(10));
+    node.lead().await;
+    node.disk.set_capacity(Some(node.disk.used_bytes()));
+    node.write_up_to(15).await;
+    assert!(node.status().await.snapshot.error.is_some());
+
+    node.disk.set_capacity(None);
+    Leader::of(&node).replace_log_of(&node, 100).await;
+    let snapshot = node.status().await.snapshot;
+    assert_eq!((snapshot.index, snapshot.error), (100, None));
+}
+
 /// The log recovered at startup counts too.
 #[tokio::test(start_paused = true)]
 async fn restart_does_not_delay_snapshot_by_bytes() {
