@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,7 +18,7 @@ use crate::WriteSnapshot;
 /// has caught up.
 const HASHES_MAX: usize = 16_384;
 
-/// The recent hashes of the state, and whether clients may read it.
+/// The recent hashes of the state, whether clients may read it, and what became of its files.
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
@@ -27,6 +28,12 @@ pub struct StateChecks {
     pub is_unconfirmed: AtomicBool,
     /// The state contradicts the cluster's, so that no client may see it.
     pub has_diverged: AtomicBool,
+    /// The directories with files that the member has set aside.
+    pub set_aside: Mutex<Vec<PathBuf>>,
+    /// The path of an open directory that was moved or unmounted, and now holds no store.
+    pub moved_dir: Mutex<Option<PathBuf>>,
+    /// Set when the file with the last write turns out to be deleted or replaced. The node clears it.
+    pub is_last_frame_lost: AtomicBool,
 }
 
 #[derive(Debug, Default)]

@@ -1,9 +1,8 @@
 //! What the applier, the node and the handles share about the memory and the disk space in use.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use raftkv_cluster::settings::{Requirements, SharedSettings};
@@ -18,14 +17,8 @@ pub struct Usage {
     pub history_bytes: AtomicU64,
     /// The memory usage of the log entries at the last tick.
     pub log_bytes: AtomicU64,
-    /// The directories with files that the member has set aside.
-    pub set_aside: Mutex<Vec<PathBuf>>,
-    /// The path of an open directory that was moved or unmounted, and now holds no store.
-    pub moved_dir: Mutex<Option<PathBuf>>,
     /// The problems that the service has found, by the name of the part that has found them.
     pub problems: Mutex<BTreeMap<&'static str, Vec<Problem>>>,
-    /// Set when the file with the last write turns out to be deleted or replaced. The node clears it.
-    pub is_last_frame_lost: AtomicBool,
 }
 
 impl Usage {

@@ -246,16 +246,16 @@ impl DataDir {
     pub fn watch_files<S: StateMachine>(self, opened: &Opened<S>) -> impl Future<Output = wal::Error> + use<S> {
         let identity = opened.identity.clone();
         let scrubber = Scrubber::new(&opened.wal, identity.clone());
-        let usage = opened.applier.view().usage.clone();
+        let checks = opened.applier.view().checks.clone();
         let check = move |DataDir { disk, path, .. }: &DataDir| {
             // After an error, the last list is the best one until the next attempt.
             if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
-                *usage.set_aside.lock() = dirs;
+                *checks.set_aside.lock() = dirs;
             }
             identity.check_owner(disk.as_ref(), path)?;
             let moved = disk.moved_dir();
-            *usage.moved_dir.lock() = moved.map(|moved| moved.path);
-            usage.is_last_frame_lost.store(scrubber.is_last_frame_lost(), Relaxed);
+            *checks.moved_dir.lock() = moved.map(|moved| moved.path);
+            checks.is_last_frame_lost.store(scrubber.is_last_frame_lost(), Relaxed);
             Ok(())
         };
         self.watch(check)

@@ -63,7 +63,7 @@ impl<A: Send + 'static> Node<A> {
             },
             findings: self.integrity.findings.open_after(oldest_finding),
             verify_error: self.integrity.verifier.error.clone(),
-            set_aside: self.usage.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
+            set_aside: self.integrity.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
         }
     }
 

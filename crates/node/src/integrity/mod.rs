@@ -27,7 +27,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
 use raftkv_channels::state_checks::StateChecks;
-use raftkv_channels::usage::Usage;
 use raftkv_cluster::status::{FindingKind, Verification};
 use raftkv_transport::{Header, Packet, Peers};
 use tokio::sync::oneshot;
@@ -62,7 +61,6 @@ pub struct Integrity {
     boot: u64,
     election_ticks: u64,
     pub checks: Arc<StateChecks>,
-    usage: Arc<Usage>,
     pub comparisons: Comparisons,
     pub verifier: Verifier,
     pub findings: Findings,
@@ -106,7 +104,6 @@ impl Integrity {
             boot: settings.process.boot,
             election_ticks: settings.election_ticks as u64,
             checks: io.checks.clone(),
-            usage: io.usage.clone(),
             comparisons: Comparisons::new(io.checks.clone()),
             verifier: Verifier::new(io.scrubber.clone(), settings.verify_interval, settings.tick, settings.seed),
             findings: Findings::new(io.clock.clone(), io.metrics.clone()),
@@ -308,7 +305,7 @@ impl Integrity {
         }
         // After a failure, the verifier's backoff decides.
         let has_failed = self.verifier.faults.contains_key(&FindingKind::File) || self.verifier.is_blocked();
-        if self.usage.is_last_frame_lost.swap(false, Relaxed) && !has_failed {
+        if self.checks.is_last_frame_lost.swap(false, Relaxed) && !has_failed {
             self.verifier.expedite();
         }
     }
@@ -327,7 +324,7 @@ impl Integrity {
         self.is_outvoted = outvoted.is_some();
 
         self.faults = self.verifier.faults.clone();
-        if let Some(path) = &*self.usage.moved_dir.lock() {
+        if let Some(path) = &*self.checks.moved_dir.lock() {
             let detail = format!(
                 "{} no longer leads to its files. It keeps using them, but would restart without them. Move the \
                  directory back, or mount its volume again",
