@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_config::Config;
 use raftkv_front_end::metrics::Metrics;
-use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_net::Tls;
 use raftkv_store::Service;
+use raftkv_store::verdict::ProblemKind;
 use raftkv_tls::{Expiry, Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -109,7 +109,7 @@ pub async fn report_expired(tls: Tls, service: Service) {
         let end = humantime::format_rfc3339_seconds(end_of(expiry));
         let cause = format!("the {} certificate of member {id} expired at {end}", expiry.certificate);
         let action = "replace its file before a connection breaks. The member needs no restart";
-        Some(Problem::new(ProblemKind::CertificateExpired, Some(id), cause, action))
+        Some(ProblemKind::CertificateExpired.problem(Some(id), cause, action))
     };
     loop {
         let problems = tls.credentials.borrow().expiries.iter().filter_map(problem).collect();

@@ -11,7 +11,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use raftkv_log::verdict::Verdict;
+use raftkv_store::verdict::Verdict;
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::network::{Link, LinkFault, LinkFaults};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::set_threshold_seed;
-use raftkv_log::verdict::Verdict;
+use raftkv_store::verdict::Verdict;
 use tokio::time::sleep;
 
 use crate::checkers::recovery::check_recovery;

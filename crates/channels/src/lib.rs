@@ -9,10 +9,11 @@
 //! the service's output `A` is opaque, so the node can replicate any service.
 //!
 //! The modules have what both sides share besides: the [`clock`], the [`state_checks`] and the
-//! [`usage`].
+//! [`usage`]. The service turns the node's symptoms into advice through the [`advisor`].
 
 #![warn(clippy::disallowed_types)]
 
+pub mod advisor;
 mod change;
 pub mod clock;
 pub mod state_checks;
@@ -25,8 +26,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raftkv_cluster::discovery::ClusterView;
+use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
-use raftkv_cluster::verdict::HealthReports;
 use raftkv_cluster::{ClusterId, Member};
 use tokio::sync::{mpsc, oneshot};
 

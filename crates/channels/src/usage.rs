@@ -1,12 +1,9 @@
 //! What the applier, the node and the handles share about the memory and the disk space in use.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use parking_lot::Mutex;
 use raftkv_cluster::settings::{Requirements, SharedSettings};
-use raftkv_cluster::verdict::Problem;
 
 /// The latest figures of this member. The node reports them in its status.
 #[derive(Debug, Default)]
@@ -17,8 +14,6 @@ pub struct Usage {
     pub history_bytes: AtomicU64,
     /// The memory usage of the log entries at the last tick.
     pub log_bytes: AtomicU64,
-    /// The problems that the service has found, by the name of the part that has found them.
-    pub problems: Mutex<BTreeMap<&'static str, Vec<Problem>>>,
 }
 
 impl Usage {

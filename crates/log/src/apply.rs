@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_channels as channel;
+use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
@@ -39,6 +40,7 @@ pub struct SharedState<S> {
     pub(super) clock: Arc<Clock>,
     pub(crate) checks: Arc<StateChecks>,
     pub usage: Arc<Usage>,
+    pub(crate) advisor: Arc<Advisor>,
 }
 
 impl<S> SharedState<S> {
@@ -106,6 +108,7 @@ impl<S: StateMachine> Applier<S> {
             clock,
             checks: Arc::default(),
             usage: Arc::default(),
+            advisor: Arc::default(),
         });
         Applier { view, seen: Mutex::default(), changed }
     }

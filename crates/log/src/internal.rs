@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use raftkv_channels::advisor::Advise;
 use raftkv_channels::{Rejection, Request};
+use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::{Lags, Positions};
-use raftkv_cluster::verdict::{HealthReports, Problem};
 
 pub use crate::data_dir::ReplayHook;
 use crate::handle::Handle;
@@ -77,7 +78,7 @@ pub async fn health_reports<S: StateMachine>(handle: &Handle<S>) -> Result<Healt
     handle.ask(|reply| Request::HealthReports { reply }).await
 }
 
-/// Replaces the problems that `part` of the server contributes to this member's health report.
-pub fn report_problems<S: StateMachine>(handle: &Handle<S>, part: &'static str, problems: Vec<Problem>) {
-    handle.view.usage.problems.lock().insert(part, problems);
+/// Sets the function that supplies the problems in this member's health reports.
+pub fn set_advisor<S: StateMachine>(handle: &Handle<S>, advise: Advise) {
+    handle.view.advisor.set(advise);
 }

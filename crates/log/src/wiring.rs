@@ -188,6 +188,7 @@ pub fn wire<S: StateMachine>(
         snapshots,
         checks,
         usage,
+        advisor: handle.view.advisor.clone(),
         scrubber,
         metrics,
     };

@@ -66,6 +66,7 @@ use std::time::Duration;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_channels as channel;
+use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::{Clock, ClockRole};
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
@@ -157,6 +158,7 @@ pub struct NodeIo<A> {
     pub snapshots: Arc<Snapshots>,
     pub checks: Arc<StateChecks>,
     pub usage: Arc<Usage>,
+    pub advisor: Arc<Advisor>,
     pub scrubber: wal::Scrubber,
     pub metrics: Arc<Metrics>,
 }
@@ -199,6 +201,7 @@ pub struct Node<A> {
     rules: Rules,
     clock: Arc<Clock>,
     usage: Arc<Usage>,
+    advisor: Arc<Advisor>,
     peers: Box<dyn Peers>,
     peer_events: mpsc::Receiver<transport::Event>,
     metrics: Arc<Metrics>,
@@ -253,6 +256,7 @@ impl<A: Send + 'static> Node<A> {
             rules: io.rules,
             clock: io.clock,
             usage: io.usage,
+            advisor: io.advisor,
             peers: io.peers,
             peer_events: io.peer_events,
             metrics,

@@ -11,7 +11,7 @@
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
 //! tests them. Front ends use only the names at the crate root, and the backups those in
-//! [`backup`], [`moment`] and [`settings`].
+//! [`backup`], [`moment`] and [`settings`]. Both use [`verdict`].
 
 #![warn(missing_docs, clippy::disallowed_types)]
 
@@ -26,6 +26,7 @@ mod state_machine;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/member.rs"]
 pub mod testing;
+pub mod verdict;
 
 pub use self::service::*;
 pub use self::state_machine::{Loading, SnapshotCopies, Store};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use raftkv_config::shares::safe_quota_bytes;
 use raftkv_front_end::metrics::Metrics;
-use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::settings::format_bytes;
+use raftkv_store::verdict::{Problem, ProblemKind};
 use raftkv_store::{DataMemory, MemoryStatus, Service};
 use tokio::sync::watch;
 
@@ -44,7 +44,7 @@ fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<Proble
     );
     // Only this member rejects a deletion that its memory cannot hold.
     let action = format!("raise the limit again, and until then send large deletions only to member {id}");
-    Some(Problem::new(ProblemKind::MemoryTooSmall, Some(id), cause, action))
+    Some(ProblemKind::MemoryTooSmall.problem(Some(id), cause, action))
 }
 
 /// Divides the measured memory. If the estimates exceed it, the history gets less, because it

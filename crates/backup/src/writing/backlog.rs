@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::backup::JournalExtent;
+use raftkv_store::verdict::{Problem, ProblemKind};
 use tokio::time::Instant;
 
 /// A change usually reaches the archive within 10 s.
@@ -41,7 +41,7 @@ impl Backlog {
             format!("nothing can be restored yet: member {leader} has not completed a backup in {seconds} s")
         };
         let action = "if it does not catch up, read its log, and check the speed of its link to the target";
-        Some(Problem::new(ProblemKind::BackupFailing, Some(leader), cause, action))
+        Some(ProblemKind::BackupFailing.problem(Some(leader), cause, action))
     }
 }
 

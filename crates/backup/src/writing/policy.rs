@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::settings::{
     BACKUP_ALLOW_PLAINTEXT, BACKUP_RECIPIENTS, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
 };
+use raftkv_store::verdict::{Problem, ProblemKind};
 
 use crate::Recipients;
 
@@ -73,7 +73,7 @@ pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<Problem> {
                 format!("member {id} has other --{flag} than member {other}")
             };
             let action = format!("give all voters the same --{flag}");
-            problems.push(Problem::new(ProblemKind::BackupMisconfigured, Some(id), cause, action));
+            problems.push(ProblemKind::BackupMisconfigured.problem(Some(id), cause, action));
         }
     }
     problems

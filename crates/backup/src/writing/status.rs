@@ -7,8 +7,8 @@ use std::fmt;
 
 use raftkv_base::counted;
 use raftkv_log::ClusterId;
-use raftkv_log::verdict::{Problem, ProblemKind};
 use raftkv_store::moment::Time;
+use raftkv_store::verdict::{Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;
@@ -293,21 +293,21 @@ impl BackupStatus {
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
             let action = "check that member's backup flags, and its access to the target with `raftkv inspect`";
-            problems.push(Problem::new(ProblemKind::BackupFailing, Some(*member), cause, action));
+            problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
         }
         if let Some(gap) = gaps.last().filter(|gap| gap.is_open()) {
             let action = "run `raftkv backup FILE` to be safe until the leader's next full backup";
-            problems.push(Problem::new(ProblemKind::BackupDamaged, None, format!("the backups have a {gap}"), action));
+            problems.push(ProblemKind::BackupDamaged.problem(None, format!("the backups have a {gap}"), action));
         }
         if let Some(other) = other_histories.iter().find(|other| other.is_live) {
             let cause = format!("another cluster with this ID writes history {} to the backup target", other.id);
-            problems.push(Problem::new(ProblemKind::BackupTargetShared, None, cause, STOP_THE_CLONE));
+            problems.push(ProblemKind::BackupTargetShared.problem(None, cause, STOP_THE_CLONE));
         }
         if self.log_lacks_space {
             let cause =
                 format!("the log of member {id} is short of space, and the backups in {} share its disk", self.to);
             let action = "free some space, or move the backups to another disk";
-            problems.push(Problem::new(ProblemKind::BackupsFillingDisk, Some(id), cause, action));
+            problems.push(ProblemKind::BackupsFillingDisk.problem(Some(id), cause, action));
         }
         problems
     }

@@ -270,7 +270,7 @@ impl Node {
     }
 }
 
-fn health_report() -> raftkv_log::verdict::HealthReport {
+fn health_report() -> raftkv_log::health::HealthReport {
     let report = serde_json::json!({
         "version": "0.3.0", "role": "follower", "term": 1, "leader": 0, "applied": 1, "health": "full_disk",
         "writes_fail": false, "connection_errors": {}, "problems": [],

@@ -2,8 +2,8 @@
 
 use raftkv_channels::{Change, ChangeFailure, Conflict, Fitness, Rejection};
 use raftkv_cluster::discovery::Report;
+use raftkv_cluster::health::{HealthReport, Severity};
 use raftkv_cluster::status::{MemberHealth, Position, Role};
-use raftkv_cluster::verdict::{HealthReport, Severity};
 use raftkv_wal::snapshot::Meta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -25,11 +25,12 @@ use raftkv_base::blocking;
 use raftkv_channels::{
     Change, ChangeFailure, Failure, ProposeSender, Rejection, Request, RequestId, Space, WriteSnapshot, Writes,
 };
+use raftkv_cluster::health::Symptom;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::NodeStatus;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
 use raftkv_log::testing::{DataDir, WireOptions, Wired, wire};
-use raftkv_log::{Error, Handle, StateMachine};
+use raftkv_log::{Error, Handle, StateMachine, internal};
 use raftkv_node::fake_peers::{FakePeers, Forwarded, WritesReply, member, response_to};
 use raftkv_node::formats::forward::Forward;
 use raftkv_node::formats::notice::Notice;
@@ -183,6 +184,18 @@ impl TestNode {
 
     async fn status(&self) -> NodeStatus {
         self.handle.status().await.unwrap()
+    }
+
+    /// Returns what the node passes to its service for a health report.
+    async fn symptoms(&self) -> Vec<Symptom> {
+        let (sender, mut received) = mpsc::unbounded_channel();
+        let advise = move |symptoms| {
+            sender.send(symptoms).unwrap();
+            Vec::new()
+        };
+        internal::set_advisor(&self.handle, Box::new(advise));
+        internal::health_reports(&self.handle).await.unwrap();
+        received.try_recv().unwrap()
     }
 
     /// Lets member 2 forward writes, and returns the counters of the rejected ones, with the reason.

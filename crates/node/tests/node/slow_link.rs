@@ -67,10 +67,7 @@ async fn leader_stays_while_forwarded_writes_arrive() {
 async fn leader_rejects_writes_behind_an_overdue_entry() {
     let node = TestNode::leader().await;
     let write = || node.handle.write(Bytes::from_static(b"x"));
-    let is_reported = async || {
-        let reports = raftkv_log::internal::health_reports(&node.handle).await.unwrap();
-        reports[&1].problems.iter().any(|problem| problem.name == "ReplicationSlow")
-    };
+    let is_reported = async || matches!(node.symptoms().await[..], [Symptom::CommitsOverdue { .. }]);
     node.others.state().slow.extend([(2, 0), (3, 0)]);
     let early = async {
         sleep(REQUEST_TIMEOUT - 2 * TICK).await;

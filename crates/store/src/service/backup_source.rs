@@ -7,7 +7,6 @@
 use std::io;
 
 use bytes::Bytes;
-use raftkv_log::verdict::Problem;
 use raftkv_log::{ClusterId, PeerUrl};
 use tokio::sync::mpsc;
 
@@ -16,6 +15,7 @@ use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
 use crate::state::{HISTORY_BYTES_MIN, JournalCopy, JournalExtent};
+use crate::verdict::Problem;
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///

@@ -63,6 +63,7 @@ pub use self::operations::members::{ListedMember, Membership};
 pub use self::operations::pipeline::{Pipeline, PipelineError};
 pub use self::operations::reads::List;
 pub use self::operations::script::context::TxnContext;
+use self::operations::verdict::ServerProblems;
 pub use self::operations::writes::check_key;
 pub use self::revisioned::{Header, Result, Revisioned};
 pub use self::session::{Consistency, Session};
@@ -168,6 +169,7 @@ pub struct Service {
     may_bootstrap_auth: Arc<AtomicBool>,
     audit: Arc<Audit>,
     peer_reports: Arc<PeerReports>,
+    server_problems: Arc<ServerProblems>,
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
     /// One permit for each byte of the large writes in flight.
@@ -192,6 +194,7 @@ impl Service {
             COMMAND_BYTES_MAX.max(Memory(&log).in_flight_bytes_max() as usize / LARGE_WRITES_DIVISOR);
         Service {
             id,
+            server_problems: ServerProblems::attach(id, &log),
             log,
             value_bytes_max,
             watchers: Arc::default(),

@@ -14,10 +14,10 @@ compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolcha
 
 pub mod advice;
 pub mod discovery;
+pub mod health;
 pub mod metrics;
 pub mod settings;
 pub mod status;
-pub mod verdict;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use raftkv_log::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{Problem, ProblemKind};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -83,7 +83,7 @@ impl<'a> Probe<'a> {
                 (cause, "compare --backup-to, the mounts and the credentials of both")
             }
         };
-        Some(Problem::new(ProblemKind::BackupMisconfigured, Some(id), cause, action))
+        Some(ProblemKind::BackupMisconfigured.problem(Some(id), cause, action))
     }
 
     /// Returns whether this member's target has a file. Fails if it could not write the next one.

@@ -9,13 +9,13 @@
 use std::sync::Arc;
 
 use raftkv_log::internal::Memory;
-use raftkv_log::verdict::{Problem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::RwLockWriteGuard;
 
 use crate::service::Service;
 use crate::state::{Defragmentation, State};
 use crate::state_machine::{Loading, SnapshotCopies};
+use crate::verdict::{Problem, ProblemKind};
 
 /// The *headroom* is a tenth of the memory limit. With less than that free, memory is *nearly
 /// exhausted*.
@@ -84,7 +84,7 @@ impl MemoryStatus {
         self.is_nearly_exhausted.then(|| {
             let cause = format!("the memory of member {id} is nearly exhausted");
             let action = "run `raftkv status` at that member to see what uses it, or give it more memory";
-            Problem::new(ProblemKind::MemoryHigh, Some(id), cause, action)
+            ProblemKind::MemoryHigh.problem(Some(id), cause, action)
         })
     }
 }

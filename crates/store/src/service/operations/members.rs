@@ -4,8 +4,8 @@
 //! etcd's errors for a change that is already in effect.
 
 use raftkv_log::discovery::Report;
+use raftkv_log::health::HealthReports;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
-use raftkv_log::verdict::HealthReports;
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal};
 
 use super::shared_call::SharedCall;

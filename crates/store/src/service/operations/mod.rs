@@ -19,5 +19,5 @@ pub mod pipeline;
 pub mod reads;
 pub mod script;
 pub mod shared_call;
-mod verdict;
+pub(super) mod verdict;
 pub mod writes;

@@ -1,15 +1,19 @@
 //! Serves the cluster's verdict, and adds the problems of the store to it.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_log::internal;
-use raftkv_log::verdict::{Problem, ProblemKind, Verdict};
+use parking_lot::Mutex;
+use raftkv_log::{Handle, internal};
 use tokio::time::{sleep, timeout};
 
 use crate::service::limits::quota;
 use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
 use crate::state::Requirement;
+use crate::state_machine::Store;
+use crate::verdict::{Problem, ProblemKind, Verdict, advise};
 
 /// The share of the quota from which the store counts as filling.
 const FILLING_PERCENT: u64 = 90;
@@ -22,6 +26,25 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// If the node takes longer than this, the metrics drop the last verdict.
 const METRICS_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The problems found outside the node, by the part of the server that has found them.
+#[derive(Default)]
+pub(crate) struct ServerProblems(Mutex<BTreeMap<&'static str, Vec<Problem>>>);
+
+impl ServerProblems {
+    /// Returns an empty list. The health reports of member `id` have its problems after the node's.
+    pub(crate) fn attach(id: u64, log: &Handle<Store>) -> Arc<Self> {
+        let server_problems = Arc::<Self>::default();
+        let shared = server_problems.clone();
+        let all_problems = move |symptoms: Vec<_>| {
+            let mut problems = Vec::from_iter(symptoms.into_iter().map(|symptom| advise(id, symptom)));
+            problems.extend(shared.0.lock().values().flatten().cloned());
+            problems
+        };
+        internal::set_advisor(log, Box::new(all_problems));
+        server_problems
+    }
+}
 
 impl Session<'_> {
     /// Returns the health of the cluster, as far as this member can see. It needs no quorum, and
@@ -46,7 +69,7 @@ impl Service {
 
     /// Replaces the problems that `part` of the server contributes to the verdict.
     pub fn report_problems(&self, part: &'static str, problems: Vec<Problem>) {
-        internal::report_problems(&self.log, part, problems);
+        self.server_problems.0.lock().insert(part, problems);
     }
 
     /// Passes a new verdict to `show` every few seconds, or `None` if the node does not respond.
@@ -74,14 +97,14 @@ impl Service {
         }
         let cause = format!("`etcdctl snapshot save` leaves out the passwords of these users: {names}");
         let action = "set each password again with `etcdctl user passwd`, which hashes it as etcd does";
-        Some(Problem::new(ProblemKind::BackupLacksPasswords, None, cause, action))
+        Some(ProblemKind::BackupLacksPasswords.problem(None, cause, action))
     }
 
     fn quota_problem(&self) -> Option<Problem> {
         let (alarm, size_bytes) = self.log.read_stale(|store| (store.summary().alarm, store.summary().size_bytes));
         if let Some(member) = alarm {
             let cause = "an operator has raised the NOSPACE alarm, so the store rejects new values";
-            return Some(Problem::new(ProblemKind::StoreFull, Some(member), cause, "run `etcdctl alarm disarm`"));
+            return Some(ProblemKind::StoreFull.problem(Some(member), cause, "run `etcdctl alarm disarm`"));
         }
 
         let bytes = self.quota_bytes();
@@ -99,10 +122,10 @@ impl Service {
         let percent = size_bytes.saturating_mul(100) / bytes.max(1);
         if quota::is_full(size_bytes, bytes) {
             let cause = format!("the store is full, and rejects new values: it has reached {quota}");
-            Some(Problem::new(ProblemKind::StoreFull, capped_by, cause, action))
+            Some(ProblemKind::StoreFull.problem(capped_by, cause, action))
         } else if percent >= FILLING_PERCENT {
             let cause = format!("the store uses {percent}% of {quota}");
-            Some(Problem::new(ProblemKind::StoreFilling, capped_by, cause, action))
+            Some(ProblemKind::StoreFilling.problem(capped_by, cause, action))
         } else {
             None
         }

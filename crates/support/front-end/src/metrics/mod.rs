@@ -19,8 +19,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raftkv_log::metrics::{self as log, add};
-use raftkv_log::verdict::Verdict;
 use raftkv_net::PlainConnections;
+use raftkv_store::verdict::Verdict;
 use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
 pub use self::grpc::{GrpcMethod, GrpcMetrics};

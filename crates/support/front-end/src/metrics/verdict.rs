@@ -4,7 +4,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raftkv_log::metrics::add;
-use raftkv_log::verdict::Verdict;
+use raftkv_store::verdict::Verdict;
 
 use super::gauge;
 

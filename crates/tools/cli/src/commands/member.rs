@@ -5,7 +5,7 @@ use raftkv_base::counted;
 use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
 use raftkv_log::status::MemberHealth;
-use raftkv_log::verdict::tolerated_failures;
+use raftkv_store::verdict::tolerated_failures;
 use serde_json::json;
 
 use super::status::parse_verdict;

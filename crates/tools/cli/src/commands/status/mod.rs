@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use raftkv_base::counted;
 use raftkv_client::Client;
-use raftkv_log::verdict::{MemberVerdict, Problem, Verdict};
+use raftkv_store::verdict::{MemberVerdict, Problem, Verdict};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

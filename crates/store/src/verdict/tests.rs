@@ -1,6 +1,8 @@
+use raftkv_log::Profile;
+use raftkv_log::health::ConnectionError;
+use raftkv_log::status::MemberHealth::*;
+
 use super::*;
-use crate::Profile;
-use crate::status::MemberHealth::*;
 
 fn members(voters: u64) -> Vec<MemberStatus> {
     let member = |id| MemberStatus {
@@ -147,7 +149,7 @@ fn member_whose_writes_fail_is_not_counted_on() {
 
 #[test]
 fn stuck_member_is_believed_only_about_itself() {
-    let problem = |kind, member| Problem::new(kind, member, "cause", "action");
+    let problem = |kind: ProblemKind, member| kind.problem(member, "cause", "action");
     let mut reports = reports(&[Healthy, Healthy, Stuck]);
     reports.get_mut(&3).unwrap().problems =
         vec![problem(ProblemKind::BackupDamaged, None), problem(ProblemKind::MemoryHigh, Some(3))];

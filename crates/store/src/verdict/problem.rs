@@ -5,54 +5,7 @@
 
 use std::fmt::Display;
 
-use serde::{Deserialize, Serialize};
-
-/// Something that needs an operator's attention.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// The name of a [`ProblemKind`]. A newer member may report one that this version lacks.
-    pub name: String,
-    /// How urgent it is.
-    pub severity: Severity,
-    /// The ID of the member at fault, or `None` if the problem is the whole cluster's.
-    pub member: Option<u64>,
-    /// What was observed, as a sentence without its period.
-    pub cause: String,
-    /// What to do next, as a sentence without its period.
-    pub action: String,
-    /// The section of the documentation about it, relative to the repository.
-    pub link: String,
-}
-
-impl Problem {
-    /// Describes a problem of this kind.
-    pub fn new(kind: ProblemKind, member: Option<u64>, cause: impl Display, action: impl Display) -> Self {
-        let name = kind.name();
-        Problem {
-            link: format!("docs/troubleshooting.md#{}", name.to_lowercase()),
-            name,
-            severity: kind.severity(),
-            member,
-            cause: cause.to_string(),
-            action: action.to_string(),
-        }
-    }
-
-    /// Whether the problem is of this kind.
-    pub fn is(&self, kind: ProblemKind) -> bool {
-        self.name == kind.name()
-    }
-}
-
-/// How urgent a problem is. The more urgent one sorts first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Clients or data are at risk now.
-    Critical,
-    /// It can wait for working hours.
-    Warning,
-}
+use raftkv_log::health::{Problem, Severity};
 
 /// The kinds of problem that this version reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +88,24 @@ impl ProblemKind {
         Self::BackupsFillingDisk,
         Self::CertificateExpired,
     ];
+
+    /// Describes a problem of this kind.
+    pub fn problem(self, member: Option<u64>, cause: impl Display, action: impl Display) -> Problem {
+        let name = self.name();
+        Problem {
+            link: format!("docs/troubleshooting.md#{}", name.to_lowercase()),
+            name,
+            severity: self.severity(),
+            member,
+            cause: cause.to_string(),
+            action: action.to_string(),
+        }
+    }
+
+    /// Whether any of the problems is of this kind.
+    pub fn is_in(self, problems: &[Problem]) -> bool {
+        problems.iter().any(|problem| problem.name == self.name())
+    }
 
     /// Returns the name of the variant.
     pub fn name(self) -> String {

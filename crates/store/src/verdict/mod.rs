@@ -3,19 +3,21 @@
 //! Any member computes it from a [`HealthReport`] of each member that it reaches. `raftkv status`,
 //! the console, the metrics and the alerts only display it. `docs/design/verdict.md` has the reasons.
 
+mod advice;
 mod problem;
-mod report;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
 use raftkv_base::counted;
+use raftkv_log::health::{HealthReport, HealthReports};
+pub use raftkv_log::health::{Problem, Severity};
+use raftkv_log::status::{Lag, MemberHealth, MemberStatus, Role};
 use serde::{Deserialize, Serialize};
 
-pub use self::problem::{Problem, ProblemKind, Severity};
-pub use self::report::{ConnectionError, HealthReport, HealthReports};
-use crate::status::{Lag, MemberHealth, MemberStatus, Role};
+pub(crate) use self::advice::advise;
+pub use self::problem::ProblemKind;
 
 /// The health of a cluster, as far as one member can see.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -72,7 +74,7 @@ impl Verdict {
         let leader_works = members.iter().any(|member| Some(member.id) == evidence.leader_id() && !member.is_impaired);
         let accepts_writes = leader_works
             && spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some()
-            && !problems.iter().any(|problem| problem.is(ProblemKind::StoreFull));
+            && !ProblemKind::StoreFull.is_in(&problems);
         let tolerated_failures = if accepts_writes { tolerated_failures(&members) } else { 0 };
         let verdict =
             Verdict { seen_by: id, summary: String::new(), accepts_writes, tolerated_failures, problems, members };
@@ -86,7 +88,7 @@ impl Verdict {
 
     fn summarize(&self) -> String {
         let id = self.seen_by;
-        if self.problems.iter().any(|problem| problem.is(ProblemKind::NoQuorum)) {
+        if ProblemKind::NoQuorum.is_in(&self.problems) {
             return format!("The cluster has no quorum, and does not accept writes, as far as member {id} can see.");
         }
         if !self.accepts_writes {
@@ -184,7 +186,7 @@ impl<'a> Evidence<'a> {
     /// Returns each kind of problem once per member, the most urgent one first.
     fn problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
         let mut problems = self.leadership_problems(members);
-        let may_remove = self.leader.is_some() && !problems.iter().any(|problem| problem.is(ProblemKind::NoQuorum));
+        let may_remove = self.leader.is_some() && !ProblemKind::NoQuorum.is_in(&problems);
         problems.extend(members.iter().filter_map(|member| self.health_problem(member, may_remove)));
         for (&id, report) in self.reports {
             // What an unhealthy member knows about the others may be long out of date.
@@ -209,7 +211,7 @@ impl<'a> Evidence<'a> {
                 counted(voters.count(), "voter")
             );
             let action = "bring the unreachable members back. If their disks are lost, see `raftkv help recover`";
-            return vec![Problem::new(ProblemKind::NoQuorum, Some(self.id), cause, action)];
+            return vec![ProblemKind::NoQuorum.problem(Some(self.id), cause, action)];
         }
         if self.leader.is_none() {
             return vec![self.no_leader(self.id)];
@@ -225,14 +227,14 @@ impl<'a> Evidence<'a> {
             leader => format!("member {id} follows member {leader}, which does not confirm that it leads"),
         };
         let action = "if this lasts longer than an election, check the members' disks and the links between them";
-        Problem::new(ProblemKind::NoLeader, Some(id), cause, action)
+        ProblemKind::NoLeader.problem(Some(id), cause, action)
     }
 
     fn health_problem(&self, member: &MemberVerdict, may_remove: bool) -> Option<Problem> {
         let MemberVerdict { id, name, health, .. } = member;
         let subject = if name.is_empty() { format!("member {id}") } else { format!("member {id} ({name})") };
-        let problem = |kind, detail: &str, action: &str| {
-            Some(Problem::new(kind, Some(*id), format!("{subject} {health}{detail}"), action))
+        let problem = |kind: ProblemKind, detail: &str, action: &str| {
+            Some(kind.problem(Some(*id), format!("{subject} {health}{detail}"), action))
         };
         match health {
             MemberHealth::Healthy => None,

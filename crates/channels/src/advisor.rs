@@ -1,0 +1,30 @@
+//! Lets the service describe the node's symptoms to operators.
+
+use std::fmt;
+
+use parking_lot::Mutex;
+use raftkv_cluster::health::{Problem, Symptom};
+
+/// Returns all problems of a member, given its node's symptoms. The node calls it for each health
+/// report, so it must not block.
+pub type Advise = Box<dyn Fn(Vec<Symptom>) -> Vec<Problem> + Send>;
+
+/// Holds the service's [`Advise`]. Without one, health reports list no problems.
+#[derive(Default)]
+pub struct Advisor(Mutex<Option<Advise>>);
+
+impl Advisor {
+    pub fn set(&self, advise: Advise) {
+        *self.0.lock() = Some(advise);
+    }
+
+    pub fn problems(&self, symptoms: Vec<Symptom>) -> Vec<Problem> {
+        self.0.lock().as_ref().map(|advise| advise(symptoms)).unwrap_or_default()
+    }
+}
+
+impl fmt::Debug for Advisor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Advisor").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,69 @@
+//! Turns the node's symptoms into problems, each with the action that clears it.
+
+use raftkv_log::health::{Problem, Symptom};
+use raftkv_log::status::{Finding, FindingKind};
+
+use super::problem::ProblemKind;
+
+/// Describes a symptom that the node of member `id` has observed.
+pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
+    match symptom {
+        Symptom::CommitsOverdue { waiting_bytes } => ProblemKind::ReplicationSlow.problem(
+            Some(id),
+            format!(
+                "member {id} leads, but a majority has not stored its entries within the request timeout; {} KiB are \
+                 waiting",
+                waiting_bytes.div_ceil(1024)
+            ),
+            "check the members' disks, and whether their links have the bandwidth for the load",
+        ),
+        Symptom::WriteTimedOut => ProblemKind::WritesTimingOut.problem(
+            Some(id),
+            format!("the last write at member {id} has timed out"),
+            "check the disks, and the bandwidth and the MTU of the links between the members",
+        ),
+        Symptom::SnapshotFailed { error } => ProblemKind::SnapshotsFailing.problem(
+            Some(id),
+            format!("member {id} cannot take snapshots, so its log keeps growing: {error}"),
+            "run `df` on its machine, and check the space and the permissions of its data directory",
+        ),
+        Symptom::VerificationFailed { error } => ProblemKind::VerificationFailing.problem(
+            Some(id),
+            format!("member {id} cannot verify its files: {error}"),
+            "make its data directory readable, and run `raftkv verify`",
+        ),
+        Symptom::OpenFinding(Finding { member, kind, detail, .. }) => ProblemKind::CorruptionUnrepaired.problem(
+            Some(member),
+            format!("the integrity check of member {member} failed: {detail}"),
+            finding_action(kind),
+        ),
+        Symptom::ForeignMember(url) => ProblemKind::OtherCluster.problem(
+            Some(id),
+            format!("member {id} and {url} belong to different clusters, but one lists the other"),
+            "check which cluster has your data, and restart the members of the other one with new data directories. \
+             If you need both clusters, correct the wrong URL",
+        ),
+        Symptom::LearnerTooSmall { learner } => ProblemKind::MemoryTooSmall.problem(
+            Some(learner),
+            format!("member {learner} has too little memory for the data, and stays a learner"),
+            format!("restart it with more memory, or run `raftkv member remove {learner}`"),
+        ),
+        Symptom::PromotionBlocked { learner, member, health } => ProblemKind::PromotionWaiting.problem(
+            Some(member),
+            format!("the promotion of member {learner} waits, because member {member} {health}"),
+            format!("repair member {member}, or run `raftkv member remove {member}`"),
+        ),
+    }
+}
+
+fn finding_action(kind: FindingKind) -> &'static str {
+    match kind {
+        FindingKind::Log => {
+            "keep its data directory, which may have the only copy of some writes, and read it with \
+             `raftkv export --from DIR`"
+        }
+        FindingKind::State | FindingKind::Memory | FindingKind::File => {
+            "if this lasts more than a minute, read the member's log, and run `raftkv verify`"
+        }
+    }
+}

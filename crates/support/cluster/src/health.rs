@@ -1,0 +1,98 @@
+//! What a member knows about its health.
+//!
+//! The node observes [`Symptom`]s. The service describes each one as a [`Problem`], because only it
+//! knows the commands and flags that its operators have. The node then sends the problems to other
+//! members in a [`HealthReport`], which is JSON in the peer protocol.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::PeerUrl;
+use crate::status::{Finding, Lags, MemberHealth, Role};
+
+/// The report of each member that has responded, by ID.
+pub type HealthReports = BTreeMap<u64, HealthReport>;
+
+/// What one member knows about its own health. The leader adds that of the others.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct HealthReport {
+    /// The version of raftkv that it runs.
+    pub version: String,
+    /// Its role.
+    pub role: Role,
+    /// Its current term.
+    pub term: u64,
+    /// The ID of its leader, or 0 if it knows none.
+    pub leader: u64,
+    /// Index of the last entry that it has applied.
+    pub applied: u64,
+    /// Whether its disk works. Only the leader can tell that a member is unreachable or stuck.
+    pub health: MemberHealth,
+    /// Whether its clients' writes fail for another reason, which `problems` names.
+    pub writes_fail: bool,
+    /// The health of all members, if this one leads.
+    pub lags: Option<Lags>,
+    /// Why it receives no messages from a peer, by the peer's ID.
+    pub connection_errors: BTreeMap<u64, ConnectionError>,
+    /// The problems that it has found, other than unhealthy members.
+    pub problems: Vec<Problem>,
+}
+
+/// Why the last attempt to connect to a peer has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionError {
+    /// The error, as the log has it.
+    pub message: String,
+    /// Whether a process has responded, but one side has rejected the other.
+    pub is_rejection: bool,
+}
+
+/// A lasting fault that the node has observed. Unless it names a member, it is this member's.
+#[derive(Debug, Clone, PartialEq)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum Symptom {
+    /// This leader's entries have waited for their commit for a whole request timeout.
+    CommitsOverdue { waiting_bytes: u64 },
+    /// The last write has timed out, although there is a leader.
+    WriteTimedOut,
+    /// The last snapshot has failed.
+    SnapshotFailed { error: String },
+    /// The last verification could not read the files.
+    VerificationFailed { error: String },
+    /// A member has failed an integrity check, and is not repaired yet.
+    OpenFinding(Finding),
+    /// This member lists the member of another cluster at this URL, or is listed by it.
+    ForeignMember(PeerUrl),
+    /// A learner's memory cannot hold the state.
+    LearnerTooSmall { learner: u64 },
+    /// A learner is not promoted, because `member` is unhealthy.
+    PromotionBlocked { learner: u64, member: u64, health: MemberHealth },
+}
+
+/// Something that needs an operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// A stable name. A newer member may report one that this version lacks.
+    pub name: String,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The ID of the member at fault, or `None` if the problem is the whole cluster's.
+    pub member: Option<u64>,
+    /// What was observed, as a sentence without its period.
+    pub cause: String,
+    /// What to do next, as a sentence without its period.
+    pub action: String,
+    /// The section of the documentation about it, relative to the repository.
+    pub link: String,
+}
+
+/// How urgent a problem is. The more urgent one sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Clients or data are at risk now.
+    Critical,
+    /// It can wait for working hours.
+    Warning,
+}
