@@ -72,9 +72,7 @@ impl<A: Send + 'static> Node<A> {
             // Without a leader, the verdict has a better explanation.
             symptoms.push(Symptom::WriteTimedOut);
         }
-        if let Some(error) = self.snapshotter.taker.status().error {
-            symptoms.push(Symptom::SnapshotFailed { error });
-        }
+        symptoms.extend(self.snapshotter.taker.error.clone().map(Symptom::SnapshotFailed));
         if let Some(error) = self.integrity.verifier.error.clone() {
             symptoms.push(Symptom::VerificationFailed { error });
         }

@@ -13,6 +13,7 @@ use std::future::ready;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::WriteSnapshot;
+use raftkv_cluster::health::SnapshotFailure;
 use raftkv_cluster::status::SnapshotStatus;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_wal as wal;
@@ -58,7 +59,7 @@ pub struct Taker {
     /// The tick at which a failed attempt is retried, even if no snapshot is due otherwise.
     pub(super) retry_at: Option<u64>,
     /// Why the last attempt failed.
-    error: Option<String>,
+    pub error: Option<SnapshotFailure>,
     /// Whether the state may have shrunk since the last attempt.
     may_free_space: bool,
     pub repair: Repair,
@@ -107,7 +108,8 @@ impl Taker {
     pub fn status(&self) -> SnapshotStatus {
         let has_snapshot = self.newest.index > BOOTSTRAP.index;
         let index = if has_snapshot { self.newest.index } else { 0 };
-        SnapshotStatus { index, log_from: self.log_base + 1, error: self.error.clone() }
+        let error = self.error.as_ref().map(|error| error.message.clone());
+        SnapshotStatus { index, log_from: self.log_base + 1, error }
     }
 
     /// Returns the snapshot that a restart would load, or `None` while a repair replaces it.
@@ -236,7 +238,8 @@ impl Taker {
         if self.error.is_none() {
             warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
         }
-        self.error = Some(error.to_string());
+        let state_error = if let wal::Error::SnapshotData(source) = error { Some(source.kind()) } else { None };
+        self.error = Some(SnapshotFailure { message: error.to_string(), state_error });
 
         let pause_ticks = attempt.pause_ticks(now);
         let is_full = wal.is_full() || error.is_disk_full();

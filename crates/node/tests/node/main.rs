@@ -54,6 +54,9 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(120);
 /// While [`Counter`] retains this write, its state fails each check.
 const CORRUPTION: Bytes = Bytes::from_static(b"keep a flipped bit");
 
+/// While [`Counter`] retains this write, it aborts each snapshot.
+const ABORT: Bytes = Bytes::from_static(b"keep too much");
+
 /// The test service. It counts writes, and retains those that begin with `keep` until a `free`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Counter {
@@ -94,6 +97,9 @@ impl StateMachine for Counter {
     fn snapshot(&self) -> WriteSnapshot {
         if self.kept.contains(&CORRUPTION) {
             return Box::new(|_| Err(io::Error::new(io::ErrorKind::InvalidData, "a bit has flipped")));
+        }
+        if self.kept.contains(&ABORT) {
+            return Box::new(|_| Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let state = serde_json::to_vec(self).unwrap();
         Box::new(move |out| out.write_all(&state))

@@ -204,6 +204,23 @@ async fn installed_snapshot_clears_the_last_failure() {
     assert_eq!((snapshot.index, snapshot.error), (100, None));
 }
 
+#[tokio::test(start_paused = true)]
+async fn failed_snapshot_tells_disk_from_state() {
+    for state_error in [None, Some(io::ErrorKind::ConnectionAborted)] {
+        let node = TestNode::start(&MemoryDisk::new(), 1, policy(10));
+        node.lead().await;
+        if state_error.is_some() {
+            node.handle.write(ABORT).await.unwrap();
+        } else {
+            node.disk.set_capacity(Some(node.disk.used_bytes()));
+        }
+        node.write_up_to(11).await;
+        let symptoms = node.symptoms().await;
+        let [Symptom::SnapshotFailed(failure)] = &symptoms[..] else { panic!("{symptoms:?}") };
+        assert_eq!(failure.state_error, state_error);
+    }
+}
+
 /// The log recovered at startup counts too.
 #[tokio::test(start_paused = true)]
 async fn restart_does_not_delay_snapshot_by_bytes() {

@@ -1,6 +1,8 @@
 //! Turns the node's symptoms into problems, each with the action that clears it.
 
-use raftkv_log::health::{Problem, Symptom};
+use std::io::ErrorKind;
+
+use raftkv_log::health::{Problem, SnapshotFailure, Symptom};
 use raftkv_log::status::{Finding, FindingKind};
 
 use super::problem::ProblemKind;
@@ -22,10 +24,10 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
             format!("the last write at member {id} has timed out"),
             "check the disks, and the bandwidth and the MTU of the links between the members",
         ),
-        Symptom::SnapshotFailed { error } => ProblemKind::SnapshotsFailing.problem(
+        Symptom::SnapshotFailed(SnapshotFailure { message, state_error }) => ProblemKind::SnapshotsFailing.problem(
             Some(id),
-            format!("member {id} cannot take snapshots, so its log keeps growing: {error}"),
-            "run `df` on its machine, and check the space and the permissions of its data directory",
+            format!("member {id} cannot take snapshots, so its log keeps growing: {message}"),
+            snapshot_action(state_error),
         ),
         Symptom::VerificationFailed { error } => ProblemKind::VerificationFailing.problem(
             Some(id),
@@ -53,6 +55,15 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
             format!("the promotion of member {learner} waits, because member {member} {health}"),
             format!("repair member {member}, or run `raftkv member remove {member}`"),
         ),
+    }
+}
+
+fn snapshot_action(state_error: Option<ErrorKind>) -> &'static str {
+    match state_error {
+        None => "run `df` on its machine, and check the space and the permissions of its data directory",
+        // The store aborts a snapshot when it needs the memory of its copy.
+        Some(ErrorKind::ConnectionAborted) => "give it more memory or a faster disk, or slow down the writes",
+        Some(_) => "read its log, and run `raftkv verify`",
     }
 }
 

@@ -1,5 +1,7 @@
+use std::io::ErrorKind;
+
 use raftkv_log::Profile;
-use raftkv_log::health::ConnectionError;
+use raftkv_log::health::{ConnectionError, SnapshotFailure, Symptom};
 use raftkv_log::status::MemberHealth::*;
 
 use super::*;
@@ -159,4 +161,15 @@ fn stuck_member_is_believed_only_about_itself() {
     let verdict = Verdict::new(1, &members(3), &reports);
     assert_eq!(names(&verdict), "StoreFull 0, MemberStuck 3, MemoryHigh 3");
     assert!(!verdict.accepts_writes);
+}
+
+#[test]
+fn advice_for_a_failed_snapshot_fits_its_cause() {
+    for (state_error, expected) in
+        [(None, "`df`"), (Some(ErrorKind::ConnectionAborted), "more memory"), (Some(ErrorKind::InvalidData), "verify")]
+    {
+        let failure = SnapshotFailure { message: "the cause".to_owned(), state_error };
+        let action = advise(1, Symptom::SnapshotFailed(failure)).action;
+        assert!(action.contains(expected), "{state_error:?}: {action}");
+    }
 }

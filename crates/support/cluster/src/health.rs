@@ -5,6 +5,7 @@
 //! members in a [`HealthReport`], which is JSON in the peer protocol.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +58,7 @@ pub enum Symptom {
     /// The last write has timed out, although there is a leader.
     WriteTimedOut,
     /// The last snapshot has failed.
-    SnapshotFailed { error: String },
+    SnapshotFailed(SnapshotFailure),
     /// The last verification could not read the files.
     VerificationFailed { error: String },
     /// A member has failed an integrity check, and is not repaired yet.
@@ -68,6 +69,15 @@ pub enum Symptom {
     LearnerTooSmall { learner: u64 },
     /// A learner is not promoted, because `member` is unhealthy.
     PromotionBlocked { learner: u64, member: u64, health: MemberHealth },
+}
+
+/// Why a snapshot has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotFailure {
+    /// The error, as the log has it.
+    pub message: String,
+    /// The kind of error that the state machine has returned, or `None` if the disk has failed.
+    pub state_error: Option<io::ErrorKind>,
 }
 
 /// Something that needs an operator's attention.
