@@ -13,10 +13,6 @@ tests:
         values: 1 0 0 1x30
       - series: 'up{job="raftkv", instance="b"}'
         values: 1x3 0 0 1x27
-      - series: 'raftkv_peer_up{job="raftkv", instance="a", peer="2"}'
-        values: 1x3 0 0 1x27
-      - series: 'raftkv_peer_up{job="raftkv", instance="b", peer="1"}'
-        values: 1 0 0 1x30
       - series: 'raftkv_problem{job="raftkv", instance="a", name="MemberUnreachable", member="2"}'
         values: _x3 1x4 stale
       - series: 'raftkv_problem{job="raftkv", instance="a", name="NoLeader", member="1"}'
@@ -117,22 +113,6 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvNoQuorum", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvNoLeader", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvWritesStopped", job="raftkv"}'}
-
-  - name: a link between followers breaks
-    interval: 1m
-    input_series:
-      - series: 'raftkv_peer_up{job="raftkv", instance="a", peer="3"}'
-        values: 1x2 0x9
-      - series: 'raftkv_peer_up{job="raftkv-other", instance="c", peer="3"}'
-        values: 1x12
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 8m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 10m
-        exp_samples:
-          - {value: 1, labels: '{alertname="RaftkvMemberUnreachable", job="raftkv"}'}
 
   - name: a link stalls and recovers again and again
     interval: 15s

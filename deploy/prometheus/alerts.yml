@@ -75,11 +75,8 @@ groups:
           summary: "{{ $labels.instance }} does not respond."
           runbook_url: docs/troubleshooting.md#memberdown
 
-      # The second line covers the links between followers.
       - alert: RaftkvMemberUnreachable
-        expr: |
-          max by (namespace, job, member) (max_over_time(raftkv_problem{name="MemberUnreachable"}[1m]))
-          or min by (namespace, job, member) (label_replace(raftkv_peer_up, "member", "$1", "peer", "(.*)")) == 0
+        expr: max by (namespace, job, member) (max_over_time(raftkv_problem{name="MemberUnreachable"}[1m]))
         for: 6m
         labels:
           severity: warning

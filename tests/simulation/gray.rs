@@ -4,8 +4,7 @@
 //!
 //! 1. A healthy, connected majority accepts writes.
 //! 2. If a member's writes fail, its verdict says so.
-//! 3. If a verdict tolerates *n* failures and the followers reach each other, writes continue after
-//!    any *n* voters are killed.
+//! 3. If a verdict tolerates *n* failures, writes continue after any *n* voters are killed.
 //!
 //! Before the faults, no verdict may have a problem, even under full load.
 
@@ -270,20 +269,35 @@ impl Scenario<'_> {
         }
     }
 
+    fn faults_between_followers(&self) -> Vec<(Link, LinkFault)> {
+        let leader = self.leader();
+        let faults = lock(self.world).net.faulty.clone();
+        faults.into_iter().filter(|(link, _)| Some(link.from) != leader && Some(link.to) != leader).collect()
+    }
+
     /// Kills as many voters as the most confident verdict allows, and healthy ones first.
     async fn check_tolerance(&self, rng: &mut Rng) {
+        let link_faults = self.faults_between_followers();
+        // The transport closes streams whose keepalives are lost, but the simulated network has none.
+        for (Link { from, to }, _) in link_faults.iter().filter(|(_, fault)| *fault == LinkFault::LosesAll) {
+            lock(self.world).close_stalled(Link { from: *from, to: *to });
+            lock(self.world).close_stalled(Link { from: *to, to: *from });
+        }
         let mut tolerated = 0;
         for &id in &self.voters {
             tolerated = tolerated.max(self.verdict(id).await.map_or(0, |verdict| verdict.tolerated_failures));
         }
-        let followers = Vec::from_iter(self.voters.iter().copied().filter(|id| Some(*id) != self.leader()));
-        if tolerated == 0 || !self.are_connected(&followers) {
+        if tolerated == 0 {
             return;
+        }
+        if link_faults.iter().any(|(_, fault)| *fault == LinkFault::LosesLarge) {
+            return count_exempt("exempt: followers send each other no large packets, so their loss is unknown");
         }
 
         let mut victims = self.voters.clone();
         rng.shuffle(&mut victims);
-        victims.sort_by_key(|id| self.faulty.contains(id));
+        let has_faulty_link = |id: u64| link_faults.iter().any(|(link, _)| link.from == id || link.to == id);
+        victims.sort_by_key(|id| (self.faulty.contains(id), has_faulty_link(*id)));
         let (victims, survivors) = victims.split_at(tolerated);
         victims.iter().for_each(|id| lock(self.world).kill(*id));
         run_for(self.world, STEADY_MILLIS).await;

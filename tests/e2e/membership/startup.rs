@@ -378,6 +378,30 @@ fn wrong_advertised_url_does_no_lasting_harm() {
     must_have_data(&cluster);
 }
 
+/// Both followers listen at ports that no member dials, as if they were behind firewalls.
+#[test]
+fn followers_that_cannot_connect_are_reported() {
+    let mut cluster = Cluster::start(3);
+    let restart = |node: &mut Node, flags: &[&str]| {
+        node.kill();
+        node.set_flags(flags);
+        node.start();
+        node.wait_ready();
+    };
+    let leader = cluster.leader();
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    for follower in followers {
+        restart(&mut cluster.nodes[follower], &[&format!("--listen-peer=127.0.0.1:{}", free_port())]);
+    }
+    for node in &cluster.nodes {
+        assert_eq!(node.wait_reported("responds to the leader, but not to member"), Some(1));
+    }
+    cluster.nodes[leader].wait_reported("It accepts writes, but tolerates no failure");
+
+    restart(&mut cluster.nodes[followers[0]], &[]);
+    assert_eq!(cluster.nodes[leader].wait_reported("is healthy. It accepts writes, and tolerates 1 failure"), Some(0));
+}
+
 /// Containers keep their names and volumes. They first get new addresses, and then each other's.
 #[test]
 fn members_follow_their_addresses() {

@@ -556,7 +556,7 @@ impl World {
         is_stalled
     }
 
-    fn close_stalled(&mut self, link: Link) {
+    pub fn close_stalled(&mut self, link: Link) {
         self.net.stalled.remove(&link);
         self.net.streams.remove(&link);
         if let (Some(sender), Some(receiver)) = (self.process_id(link.from), self.process_id(link.to)) {

@@ -28,8 +28,7 @@ pub struct Verdict {
     pub summary: String,
     /// Whether writes succeed at the members that are not impaired.
     pub accepts_writes: bool,
-    /// How many more voters may fail, provided that the followers reach each other. It is 0 unless
-    /// the cluster accepts writes.
+    /// How many more voters may fail. It is 0 unless the cluster accepts writes.
     pub tolerated_failures: usize,
     /// The most urgent problem comes first. A healthy cluster has none.
     pub problems: Vec<Problem>,
@@ -50,6 +49,9 @@ pub struct MemberVerdict {
     pub health: MemberHealth,
     /// Whether it is unhealthy, or its clients' writes fail for a reason of its own.
     pub is_impaired: bool,
+    /// The healthy followers to which this healthy follower has no connection.
+    #[serde(default)]
+    pub unreachable_followers: Vec<u64>,
     /// Its role.
     pub role: Option<Role>,
     /// Its current term.
@@ -108,11 +110,27 @@ impl Verdict {
 }
 
 /// Returns how many more voters may fail before these members lose their quorum.
+///
+/// Any voter may have to lead, so only voters that all reach each other count. Of the two ends of a
+/// broken link, the one whose loss costs less is left out.
 pub fn tolerated_failures(members: &[MemberVerdict]) -> usize {
-    spare_voters(members, |voter| !voter.is_impaired).unwrap_or(0)
+    tolerated_without(members, &[])
 }
 
-/// Returns by how many the voters that `count` exceed a quorum, or `None` if they are no quorum.
+fn tolerated_without(members: &[MemberVerdict], left_out: &[u64]) -> usize {
+    let counts = |member: &MemberVerdict| member.votes && !member.is_impaired && !left_out.contains(&member.id);
+    let Some(spare @ 1..) = spare_voters(members, counts) else { return 0 };
+    let voters = Vec::from_iter(members.iter().filter(|member| counts(member)));
+    for one in &voters {
+        if let Some(other) = voters.iter().find(|other| one.unreachable_followers.contains(&other.id)) {
+            let without = |id| tolerated_without(members, &[left_out, &[id]].concat());
+            return without(one.id).max(without(other.id));
+        }
+    }
+    spare
+}
+
+/// Returns the number of matching voters beyond a quorum, or `None` if they are no quorum.
 fn spare_voters(members: &[MemberVerdict], counts: impl Fn(&MemberVerdict) -> bool) -> Option<usize> {
     let voters = members.iter().filter(|member| member.votes);
     let quorum = voters.clone().count() / 2 + 1;
@@ -154,15 +172,19 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    fn judge(&self, id: u64, name: String, votes: bool) -> MemberVerdict {
-        let report = self.reports.get(&id);
-        let health = match (report.map(|report| report.health), self.lag(id)) {
+    fn health(&self, id: u64) -> MemberHealth {
+        match (self.reports.get(&id).map(|report| report.health), self.lag(id)) {
             // A member with a hung disk ignores heartbeats, so only its own report has the cause.
             (Some(own), _) if own != MemberHealth::Healthy => own,
             (_, Some(lag)) => lag.health,
             (Some(own), None) => own,
             (None, None) => MemberHealth::Unreachable,
-        };
+        }
+    }
+
+    fn judge(&self, id: u64, name: String, votes: bool) -> MemberVerdict {
+        let report = self.reports.get(&id);
+        let health = self.health(id);
         MemberVerdict {
             id,
             name,
@@ -171,10 +193,22 @@ impl<'a> Evidence<'a> {
             is_impaired: health != MemberHealth::Healthy
                 || report.is_some_and(|report| report.writes_fail)
                 || (self.leader.is_some() && self.lacks_leader(id)),
+            unreachable_followers: self.unreachable_followers(id),
             role: report.map(|report| report.role),
             term: report.map(|report| report.term),
             applied: report.map(|report| report.applied),
             version: report.map(|report| report.version.clone()),
+        }
+    }
+
+    /// Returns the broken links of a follower that the leader's view does not explain.
+    fn unreachable_followers(&self, id: u64) -> Vec<u64> {
+        let is_healthy_follower = |id: &u64| Some(*id) != self.leader_id() && self.health(*id) == MemberHealth::Healthy;
+        match self.reports.get(&id) {
+            Some(report) if self.leader.is_some() && is_healthy_follower(&id) => {
+                report.connection_errors.keys().copied().filter(is_healthy_follower).collect()
+            }
+            _ => Vec::new(),
         }
     }
 
@@ -188,6 +222,9 @@ impl<'a> Evidence<'a> {
         let mut problems = self.leadership_problems(members);
         let may_remove = self.leader.is_some() && !ProblemKind::NoQuorum.is_in(&problems);
         problems.extend(members.iter().filter_map(|member| self.health_problem(member, may_remove)));
+        for member in members {
+            problems.extend(member.unreachable_followers.iter().map(|peer| self.link_problem(member.id, *peer)));
+        }
         for (&id, report) in self.reports {
             // What an unhealthy member knows about the others may be long out of date.
             let is_current = members.iter().any(|member| member.id == id && member.health == MemberHealth::Healthy);
@@ -228,6 +265,18 @@ impl<'a> Evidence<'a> {
         };
         let action = "if this lasts longer than an election, check the members' disks and the links between them";
         ProblemKind::NoLeader.problem(Some(id), cause, action)
+    }
+
+    fn link_problem(&self, id: u64, peer: u64) -> Problem {
+        let error = &self.reports[&id].connection_errors[&peer];
+        let cause = format!("member {peer} responds to the leader, but not to member {id}: {}", error.message);
+        let remedy = if error.is_rejection {
+            "correct the secret, the certificate or the flag that the error names"
+        } else {
+            "check the firewalls, the routes and DNS between the two"
+        };
+        let action = format!("{remedy}. Until then, do not restart the leader");
+        ProblemKind::MemberUnreachable.problem(Some(peer), cause, action)
     }
 
     fn health_problem(&self, member: &MemberVerdict, may_remove: bool) -> Option<Problem> {

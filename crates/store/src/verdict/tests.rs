@@ -71,6 +71,29 @@ fn only_healthy_voters_count() {
 }
 
 #[test]
+fn broken_links_between_followers_lower_tolerance() {
+    for (health, links, tolerated, expected) in [
+        (&[Healthy; 3][..], &[(2, 3)][..], 0, "MemberUnreachable 3"),
+        (&[Healthy; 5], &[(2, 3), (3, 2)], 1, "MemberUnreachable 3, MemberUnreachable 2"),
+        (&[Healthy; 5], &[(2, 3), (2, 4)], 1, "MemberUnreachable 3, MemberUnreachable 4"),
+        (&[Healthy; 5], &[(2, 5), (3, 5), (4, 5)], 1, "MemberUnreachable 5"),
+        (&[Healthy; 5], &[(2, 3), (4, 5)], 0, "MemberUnreachable 3, MemberUnreachable 5"),
+        (&[Healthy, Healthy, Healthy, Healthy, Stuck], &[(2, 5), (5, 2)], 1, "MemberStuck 5"),
+        // Member 2 has not yet learned that member 4 was removed.
+        (&[Healthy; 3], &[(2, 4)], 1, ""),
+    ] {
+        let mut reports = reports(health);
+        for (id, peer) in links {
+            let error = ConnectionError { message: "the cause".to_owned(), is_rejection: false };
+            reports.get_mut(id).unwrap().connection_errors.insert(*peer, error);
+        }
+        let verdict = Verdict::new(1, &members(health.len() as u64), &reports);
+        let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
+        assert_eq!(actual, (true, tolerated, expected.to_owned()), "{links:?}");
+    }
+}
+
+#[test]
 fn learner_adds_no_tolerance() {
     let mut reports = reports(&[Healthy; 3]);
     // Member 2 has not yet learned that member 3 is a learner.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_log::{Handle, internal};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::service::limits::quota;
 use crate::service::{Error, Hasher, Result, Service, Session};
@@ -20,6 +20,9 @@ const FILLING_PERCENT: u64 = 90;
 
 /// The users that one problem names.
 const NAMED_USERS_MAX: usize = 20;
+
+/// The time that two followers get to connect, before their link counts as broken.
+const CONNECT_GRACE: Duration = Duration::from_millis(500);
 
 /// The pause between two verdicts for the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
@@ -58,6 +61,18 @@ impl Session<'_> {
 impl Service {
     /// Like [`Session::verdict`], without a permission check.
     pub async fn verdict(&self) -> std::result::Result<Verdict, Error> {
+        let grace_end = Instant::now() + CONNECT_GRACE;
+        let verdict = self.current_verdict().await?;
+        let has_broken_link = verdict.members.iter().any(|member| !member.unreachable_followers.is_empty());
+        // A member that has just started may reach the leader a moment before the other followers.
+        if has_broken_link && Instant::now() < grace_end {
+            sleep_until(grace_end).await;
+            return self.current_verdict().await;
+        }
+        Ok(verdict)
+    }
+
+    async fn current_verdict(&self) -> std::result::Result<Verdict, Error> {
         let log = self.log.clone();
         let reports = self.peer_reports.health.run(async move { internal::health_reports(&log).await }).await;
         let mut reports = reports.map_err(Error::NotApplied)?;

@@ -26,8 +26,8 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 
 /// Check the cluster's health, and list its problems and members
 ///
-/// The verdict says whether the cluster accepts writes, and how many more failures it tolerates,
-/// provided that the followers reach each other. Each problem comes with its cause and the next step.
+/// The verdict says whether the cluster accepts writes, and how many more failures it tolerates.
+/// Each problem comes with its cause and the next step.
 /// One endpoint is enough, and it needs no quorum.
 ///
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
