@@ -291,6 +291,10 @@ tests:
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="OtherCluster", member="2"}'
         values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="CertificateExpiring", member="2"}'
+        values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="TlsReloadFailing", member="2"}'
+        values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="VerificationFailing", member="2"}'
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="b", name="DiskFull", member="2"}'
@@ -327,6 +331,8 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvMemoryTooSmall", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvPromotionWaiting", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvCertificateExpiring", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvTlsReloadFailing", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvVerificationFailing", job="raftkv"}'}
 
   - name: a member lags
@@ -480,10 +486,10 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvVerificationOverdue", job="raftkv", instance="b"}'}
 
-  - name: a certificate expires
+  - name: a CA expires
     interval: 1m
     input_series:
-      - series: 'raftkv_tls_certificate_expiry_timestamp_seconds{job="raftkv", instance="a", certificate="server"}'
+      - series: 'raftkv_tls_certificate_expiry_timestamp_seconds{job="raftkv", instance="a", certificate="peer-ca"}'
         values: 1210500x30
     promql_expr_test:
       - expr: *firing
@@ -497,7 +503,7 @@ tests:
       - alertname: RaftkvCertificateExpiring
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: raftkv, instance: a, certificate: server}
+          - exp_labels: {severity: warning, job: raftkv, instance: a, certificate: peer-ca}
             exp_annotations:
-              summary: The server certificate of a expires within 14 days.
+              summary: A certificate of raftkv expires within 14 days.
               runbook_url: docs/troubleshooting.md#certificateexpiring

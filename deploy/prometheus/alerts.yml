@@ -384,13 +384,16 @@ groups:
 
   - name: raftkv-security
     rules:
+      # The second line covers CAs. They are not in the verdict, because members accept expired ones.
       - alert: RaftkvCertificateExpiring
-        expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        expr: |
+          max by (namespace, job, member) (raftkv_problem{name="CertificateExpiring"})
+          or raftkv_tls_certificate_expiry_timestamp_seconds{certificate=~".*-ca"} - time() < 14 * 24 * 3600
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."
+          summary: "A certificate of {{ $labels.job }} expires within 14 days."
           runbook_url: docs/troubleshooting.md#certificateexpiring
 
       - alert: RaftkvCertificateExpired
@@ -401,6 +404,15 @@ groups:
         annotations:
           summary: "A certificate of member {{ $labels.member }} of {{ $labels.job }} has expired."
           runbook_url: docs/troubleshooting.md#certificateexpired
+
+      - alert: RaftkvTlsReloadFailing
+        expr: max by (namespace, job, member) (raftkv_problem{name="TlsReloadFailing"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot reload its secret or a certificate."
+          runbook_url: docs/troubleshooting.md#tlsreloadfailing
 
       - alert: RaftkvLoginsFailing
         expr: sum by (namespace, job) (increase(raftkv_login_failures_total[10m])) > 100

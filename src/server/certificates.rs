@@ -13,7 +13,7 @@ use raftkv_config::Config;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_net::Tls;
 use raftkv_store::Service;
-use raftkv_store::verdict::ProblemKind;
+use raftkv_store::verdict::{Problem, ProblemKind};
 use raftkv_tls::{Expiry, Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -29,6 +29,10 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Each renewal warns about a certificate that ends within this time.
 const WARNING_PERIOD: Duration = RENEWAL_INTERVAL.saturating_mul(14);
+
+/// A short-lived certificate is a problem only in the last sixth of its lifetime. Tools such as
+/// cert-manager renew it when a third is left.
+const LIFETIME_DIVISOR: u64 = 6;
 
 /// The source of a server's [`Tls`]. Clones share the state.
 #[derive(Clone)]
@@ -55,7 +59,8 @@ impl Reloader {
         let allows_plain = config.tls.allow_plain;
         let plain = metrics.plain_connections.clone();
         let hosts = advertise::hosts(config);
-        let mut publisher = Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH };
+        let mut publisher =
+            Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH, failures: Vec::new() };
         publisher.publish()?;
         publisher.warn_about_expiry();
 
@@ -85,6 +90,16 @@ impl Reloader {
         }
     }
 
+    /// Keeps the verdict informed. Open connections outlast a certificate and its file, so nothing
+    /// else would show a fault before the next restart.
+    pub async fn report_problems(self, service: Service) {
+        let id = service.id();
+        loop {
+            service.report_problems("certificates", self.with(move |publisher| publisher.problems(id)).await);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Reads the files now.
     pub async fn reload(self) {
         self.with(|publisher| publisher.refresh(Trigger::Signal)).await;
@@ -97,25 +112,21 @@ impl Reloader {
     }
 }
 
-/// Reports this member's expired certificates in the verdict. Open connections outlast a certificate,
-/// so nothing else would show the fault before the next one breaks.
-pub async fn report_expired(tls: Tls, service: Service) {
-    let id = service.id();
-    let problem = |expiry: &Expiry| {
-        // An expired CA still verifies, and may be left over in a bundle.
-        if expiry.certificate.ends_with("-ca") || SystemTime::now() < end_of(expiry) {
-            return None;
-        }
-        let end = humantime::format_rfc3339_seconds(end_of(expiry));
-        let cause = format!("the {} certificate of member {id} expired at {end}", expiry.certificate);
-        let action = "replace its file before a connection breaks. The member needs no restart";
-        Some(ProblemKind::CertificateExpired.problem(Some(id), cause, action))
-    };
-    loop {
-        let problems = tls.credentials.borrow().expiries.iter().filter_map(problem).collect();
-        service.report_problems("certificates", problems);
-        tokio::time::sleep(POLL_INTERVAL).await;
+/// Returns the problem of a certificate of member `id` that has expired, or is about to.
+fn expiry_problem(id: u64, expiry: &Expiry, now: SystemTime) -> Option<Problem> {
+    // An expired CA still verifies, and may be left over in a bundle.
+    if expiry.certificate.ends_with("-ca") {
+        return None;
     }
+    let period = WARNING_PERIOD.min(Duration::from_secs(expiry.lifetime_seconds / LIFETIME_DIVISOR));
+    let (kind, verb) = match end_of(expiry).duration_since(now) {
+        Ok(left) if left > period => return None,
+        Ok(_) => (ProblemKind::CertificateExpiring, "expires"),
+        Err(_) => (ProblemKind::CertificateExpired, "expired"),
+    };
+    let end = humantime::format_rfc3339_seconds(end_of(expiry));
+    let cause = format!("the {} certificate of member {id} {verb} at {end}", expiry.certificate);
+    Some(kind.problem(Some(id), cause, "replace its file now. The member needs no restart"))
 }
 
 fn end_of(expiry: &Expiry) -> SystemTime {
@@ -130,6 +141,8 @@ struct Publisher {
     sender: watch::Sender<Arc<MemberCredentials>>,
     metrics: Arc<Metrics>,
     published_at: SystemTime,
+    /// The errors of the last refresh.
+    failures: Vec<String>,
 }
 
 impl Publisher {
@@ -137,6 +150,7 @@ impl Publisher {
     /// due.
     fn refresh(&mut self, trigger: Trigger) {
         let reload = self.keyring.reload(trigger);
+        self.failures = reload.failures;
         for error in reload.new_errors {
             warn!("{error}; the previous content stays in use");
         }
@@ -153,7 +167,12 @@ impl Publisher {
                 info!(secrets = ?self.sender.borrow().fingerprints, "reloaded the secret and the certificates");
             }
             Ok(()) => info!("refreshed the certificates"),
-            Err(error) => error!(%error, "cannot renew the certificates; the previous ones stay in use"),
+            Err(error) => {
+                error!(%error, "cannot renew the certificates; the previous ones stay in use");
+                self.failures.push(error.to_string());
+                // The renewal stays due until it succeeds.
+                self.published_at = UNIX_EPOCH;
+            }
         }
         self.warn_about_expiry();
     }
@@ -166,6 +185,18 @@ impl Publisher {
         self.sender.send_replace(Arc::new(credentials));
         self.published_at = SystemTime::now();
         Ok(())
+    }
+
+    fn problems(&self, id: u64) -> Vec<Problem> {
+        let expiries = &self.sender.borrow().expiries;
+        let mut problems =
+            Vec::from_iter(expiries.iter().filter_map(|expiry| expiry_problem(id, expiry, SystemTime::now())));
+        if !self.failures.is_empty() {
+            let cause = format!("member {id} cannot reload its secret or certificates: {}", self.failures.join("; "));
+            let action = "correct the file's content, owner or mode. Until then, do not restart the member";
+            problems.push(ProblemKind::TlsReloadFailing.problem(Some(id), cause, action));
+        }
+        problems
     }
 
     fn warn_about_expiry(&self) {
@@ -189,6 +220,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn expiry_is_a_problem_once_renewal_is_overdue() {
+        const DAY: u64 = 24 * 3600;
+        for (certificate, lifetime_days, day, expected) in [
+            ("peer", 365, 350, None),
+            ("peer", 365, 352, Some("CertificateExpiring")),
+            ("peer", 365, 366, Some("CertificateExpired")),
+            ("peer", 12, 9, None),
+            ("peer", 12, 11, Some("CertificateExpiring")),
+            ("peer-ca", 365, 366, None),
+        ] {
+            let lifetime_seconds = lifetime_days * DAY;
+            let expiry = Expiry { certificate, unix_seconds: lifetime_seconds as i64, lifetime_seconds };
+            let problem = expiry_problem(1, &expiry, UNIX_EPOCH + Duration::from_secs(day * DAY));
+            assert_eq!(problem.map(|problem| problem.name).as_deref(), expected, "day {day} of {lifetime_days}");
+        }
+    }
+
+    #[test]
     fn certificate_is_renewed_when_its_day_is_over() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, Secret::generate().unwrap().to_string()).unwrap();
@@ -196,8 +245,14 @@ mod tests {
         let keyring = Keyring::load(sources, Arc::default()).unwrap();
         let (sender, mut credentials) = watch::channel(Arc::default());
         let now = SystemTime::now();
-        let mut publisher =
-            Publisher { keyring, hosts: BTreeSet::new(), sender, metrics: Arc::default(), published_at: now };
+        let mut publisher = Publisher {
+            keyring,
+            hosts: BTreeSet::new(),
+            sender,
+            metrics: Arc::default(),
+            published_at: now,
+            failures: Vec::new(),
+        };
         for (published_at, is_renewed) in
             [(now - RENEWAL_INTERVAL / 2, false), (now - RENEWAL_INTERVAL, true), (now + RENEWAL_INTERVAL, true)]
         {

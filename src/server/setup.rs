@@ -20,7 +20,7 @@ use tokio::runtime;
 use tracing::{debug, info};
 
 use super::advertise::Advertised;
-use super::certificates::{Reloader, report_expired};
+use super::certificates::Reloader;
 use super::error::Error;
 use super::etcd_directory::{self, Permit};
 use super::listen::{Clients, Ports, StartingPorts};
@@ -131,7 +131,9 @@ impl Setup {
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
-        tokio::spawn(report_expired(self.tls.clone(), service.clone()));
+        if self.tls.secures(Port::Client) || self.tls.secures(Port::Peer) {
+            tokio::spawn(self.certificates.clone().report_problems(service.clone()));
+        }
         let metrics = self.metrics.clone();
         tokio::spawn(service.clone().follow_verdict(move |verdict| *metrics.verdict.lock() = verdict));
         service

@@ -58,11 +58,15 @@ pub enum ProblemKind {
     BackupsFillingDisk,
     /// A member's own certificate has expired.
     CertificateExpired,
+    /// A member's own certificate is about to expire.
+    CertificateExpiring,
+    /// A member cannot reload its secret or a certificate.
+    TlsReloadFailing,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 26] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::OtherCluster,
@@ -87,6 +91,8 @@ impl ProblemKind {
         Self::BackupTargetShared,
         Self::BackupsFillingDisk,
         Self::CertificateExpired,
+        Self::CertificateExpiring,
+        Self::TlsReloadFailing,
     ];
 
     /// Describes a problem of this kind.
@@ -133,6 +139,8 @@ impl ProblemKind {
             | Self::MemoryHigh
             | Self::MemoryTooSmall
             | Self::VerificationFailing
+            | Self::TlsReloadFailing
+            | Self::CertificateExpiring
             | Self::BackupFailing
             | Self::BackupDamaged
             | Self::BackupMisconfigured

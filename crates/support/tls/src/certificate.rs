@@ -105,11 +105,6 @@ pub fn validity(certificate: &CertificateDer<'_>) -> Option<RangeInclusive<u64>>
     Some(start.timestamp().try_into().unwrap_or(0)..=end.timestamp().try_into().unwrap_or(0))
 }
 
-/// Returns the end of the validity period, in seconds since 1970.
-pub fn not_after(certificate: &CertificateDer<'_>) -> Option<i64> {
-    Some(parse(certificate)?.validity().not_after.timestamp())
-}
-
 /// Returns the DNS names and IP addresses among the subject alternative names.
 pub fn host_names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Some(parsed) = parse(certificate) else { return Vec::new() };

@@ -11,7 +11,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
 
-use crate::certificate::{Certificates, host_names, not_after, verifier};
+use crate::certificate::{Certificates, host_names, validity, verifier};
 use crate::error::Error;
 use crate::peer::{PeerNames, PeerVerifier};
 use crate::policy::ClientPolicy;
@@ -53,6 +53,8 @@ pub struct Expiry {
     pub certificate: &'static str,
     /// Seconds since 1970. For a chain or a bundle, this is the earliest expiry.
     pub unix_seconds: i64,
+    /// The length of that certificate's validity period.
+    pub lifetime_seconds: u64,
 }
 
 /// What a member presents and whom it trusts. The default has no TLS.
@@ -131,8 +133,9 @@ impl MemberCredentials {
     }
 
     fn record_expiry(&mut self, certificate: &'static str, all: &Certificates) {
-        if let Some(unix_seconds) = all.iter().filter_map(not_after).min() {
-            self.expiries.push(Expiry { certificate, unix_seconds });
+        if let Some(valid) = all.iter().filter_map(validity).min_by_key(|valid| *valid.end()) {
+            let lifetime_seconds = valid.end().saturating_sub(*valid.start());
+            self.expiries.push(Expiry { certificate, unix_seconds: valid.end().cast_signed(), lifetime_seconds });
         }
     }
 

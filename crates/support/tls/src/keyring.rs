@@ -92,6 +92,8 @@ pub struct Reload {
     pub has_changed: bool,
     /// The failures that the previous reload did not have. Their sources keep the old content.
     pub new_errors: Vec<Error>,
+    /// The messages of all failures, new or not.
+    pub failures: Vec<String>,
 }
 
 impl Keyring {
@@ -246,6 +248,7 @@ impl Reload {
             }
             Ok(content) => loaded.unconfirmed = Some(content),
             Err(error) => {
+                self.failures.push(error.to_string());
                 loaded.failure = Some(error.to_string());
                 if loaded.failure != failure {
                     self.new_errors.push(error);

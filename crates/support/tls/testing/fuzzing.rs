@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::Acceptor;
 
 use crate::authority::{CaKind, ROOT};
-use crate::certificate::{common_name, host_names, not_after, verifier};
+use crate::certificate::{common_name, host_names, validity, verifier};
 use crate::client::{ClientSettings, server_name};
 use crate::credentials::{MemberCredentials, Port};
 use crate::explain::explain;
@@ -56,7 +56,7 @@ pub fn certificate(bytes: &[u8]) {
     static AUTHORITY: LazyLock<CertificateDer<'_>> =
         LazyLock::new(|| secrets().signer(CaKind::Client).certificate().expect("a CA signs itself").into());
     let certificate = CertificateDer::from(bytes);
-    let (name, ..) = (common_name(&certificate), host_names(&certificate), not_after(&certificate));
+    let (name, ..) = (common_name(&certificate), host_names(&certificate), validity(&certificate));
     let verifier = verifier(&vec![AUTHORITY.clone()], true).expect("the CA is valid");
     match verifier.verify_client_cert(&certificate, &[], UnixTime::now()) {
         Ok(_) => assert_eq!(name.as_deref(), Some(ROOT)),

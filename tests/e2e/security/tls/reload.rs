@@ -43,7 +43,7 @@ fn new_secret_shuts_out_holders_of_the_old() {
 }
 
 #[test]
-fn bad_file_keeps_old_secret_and_logs_once() {
+fn bad_file_keeps_old_secret_and_is_reported() {
     let TlsCluster { cluster, secret, root } = TlsCluster::start(1, &[]);
     let node = &cluster.nodes[0];
     write_private(&secret_file(node), "half a secr");
@@ -51,7 +51,10 @@ fn bad_file_keeps_old_secret_and_logs_once() {
     node.signal(Signal::HUP);
     node.wait_logged("received SIGHUP", 1);
     root.put(node, "key", "value");
+    let wait_verdict = |text| wait_for(text, || root.get(node, "v1/verdict").contains(text).then_some(()));
+    wait_verdict("TlsReloadFailing");
     set_secrets(node, &[&secret, &Secret::generate().unwrap()]);
+    wait_verdict("The cluster is healthy");
     assert_eq!(node.log().matches("the previous content stays in use").count(), 1);
 
     let end = root.metric(node, r#"raftkv_tls_certificate_expiry_timestamp_seconds{certificate="server"}"#).unwrap();
