@@ -234,6 +234,15 @@ groups:
           summary: "The disk of member {{ $labels.member }} of {{ $labels.job }} is full."
           runbook_url: docs/troubleshooting.md#diskfull
 
+      - alert: RaftkvDiskFilling
+        expr: max by (namespace, job, member) (raftkv_problem{name="DiskFilling"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} is running out of disk space."
+          runbook_url: docs/troubleshooting.md#diskfilling
+
       - alert: RaftkvDiskHung
         expr: max by (namespace, job, member) (raftkv_problem{name="DiskHung"})
         for: 1m

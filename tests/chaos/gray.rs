@@ -11,7 +11,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use raftkv_store::verdict::Verdict;
+use raftkv_store::verdict::{Problem, ProblemKind, Verdict};
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::network::{Link, LinkFault, LinkFaults};
@@ -79,9 +79,11 @@ fn wait_until_healthy(cluster: &mut Cluster<'_>) -> anyhow::Result<()> {
     cluster.wait_ready()?;
     let ports = Vec::from_iter(cluster.members.iter().map(|member| member.port));
     let mut last = None;
+    // The members' own disks are small on purpose, so that they fill quickly.
+    let is_expected = |problem: &Problem| problem.name == ProblemKind::DiskFilling.name();
     let mut is_healthy = |port: &u16| {
         last = verdict(*port);
-        last.as_ref().is_some_and(|verdict| verdict.problems.is_empty() && verdict.accepts_writes)
+        last.as_ref().is_some_and(|verdict| verdict.problems.iter().all(is_expected) && verdict.accepts_writes)
     };
     let healthy = poll("a cluster without faults has no problem", TIMEOUT, || {
         ports.iter().cycle().take(10 * ports.len()).all(&mut is_healthy).then_some(())

@@ -3,6 +3,8 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::Mutex;
+use raftkv_cluster::health::DiskSpace;
 use raftkv_cluster::settings::{Requirements, SharedSettings};
 
 /// The latest figures of this member. The node reports them in its status.
@@ -14,6 +16,8 @@ pub struct Usage {
     pub history_bytes: AtomicU64,
     /// The memory usage of the log entries at the last tick.
     pub log_bytes: AtomicU64,
+    /// The disk space at the last measurement.
+    pub disk: Mutex<DiskSpace>,
 }
 
 impl Usage {

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
+use raftkv_channels::usage::Usage;
+use raftkv_cluster::health::DiskSpace;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
@@ -242,13 +244,19 @@ impl DataDir {
     }
 
     /// Waits until another store has taken the place of the opened files. Meanwhile, it tells the
-    /// node whether they were moved or deleted, and which files were set aside.
+    /// node whether they were moved or deleted, which files were set aside, and the free space.
     pub fn watch_files<S: StateMachine>(self, opened: &Opened<S>) -> impl Future<Output = wal::Error> + use<S> {
         let identity = opened.identity.clone();
         let scrubber = Scrubber::new(&opened.wal, identity.clone());
         let checks = opened.applier.view().checks.clone();
-        let check = move |DataDir { disk, path, .. }: &DataDir| {
-            // After an error, the last list is the best one until the next attempt.
+        let usage = opened.applier.view().usage.clone();
+        let check = move |dir: &DataDir| {
+            let DataDir { disk, path, metrics, .. } = dir;
+            // After an error, the last result is the best one until the next attempt.
+            if let Ok(free_bytes) = disk.free_bytes(path) {
+                metrics.disk_free_bytes.set(free_bytes.try_into().unwrap_or(i64::MAX));
+                *usage.disk.lock() = DiskSpace { free_bytes, needed_bytes: dir.needed_bytes(&usage) };
+            }
             if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
                 *checks.set_aside.lock() = dirs;
             }
@@ -259,6 +267,15 @@ impl DataDir {
             Ok(())
         };
         self.watch(check)
+    }
+
+    /// Estimates the space for the next snapshot, and for the log until then. When space is scarce,
+    /// the log grows by about the size of a snapshot, in whole segments and with a spare.
+    fn needed_bytes(&self, usage: &Usage) -> u64 {
+        let state_bytes = usage.state_bytes.load(Relaxed) + usage.history_bytes.load(Relaxed);
+        // The snapshots of a temporary member omit the state.
+        let snapshot_bytes = if self.disk.is_temporary() { 0 } else { state_bytes };
+        2 * (snapshot_bytes + self.segment_bytes)
     }
 
     pub fn marked(&self) -> Result<Option<Marked>, wal::Error> {

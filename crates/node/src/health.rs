@@ -73,6 +73,11 @@ impl<A: Send + 'static> Node<A> {
             symptoms.push(Symptom::WriteTimedOut);
         }
         symptoms.extend(self.snapshotter.taker.error.clone().map(Symptom::SnapshotFailed));
+        symptoms.extend(self.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
+        let disk = *self.usage.disk.lock();
+        if disk.free_bytes < disk.needed_bytes && !self.wal.is_full() {
+            symptoms.push(Symptom::DiskLow(disk));
+        }
         if let Some(error) = self.integrity.verifier.error.clone() {
             symptoms.push(Symptom::VerificationFailed { error });
         }

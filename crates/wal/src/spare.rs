@@ -40,6 +40,8 @@ pub struct Spare {
     ready: AtomicBool,
     /// The last attempt to prepare a spare found the disk full.
     full: AtomicBool,
+    /// Why the last attempt failed, unless the disk was full.
+    error: Mutex<Option<String>>,
     /// The free disk space, measured when the last spare became ready.
     free_bytes: AtomicU64,
     metrics: Arc<Metrics>,
@@ -70,7 +72,17 @@ impl Spare {
         let ready = AtomicBool::new(state == SpareState::Ready);
         let full = AtomicBool::new(false);
         let free_bytes = disk.free_bytes(&dir)?.into();
-        Ok(Spare { disk, dir, segment_bytes, state: Mutex::new(state), ready, full, free_bytes, metrics })
+        Ok(Spare {
+            disk,
+            dir,
+            segment_bytes,
+            state: Mutex::new(state),
+            ready,
+            full,
+            error: Mutex::default(),
+            free_bytes,
+            metrics,
+        })
     }
 
     /// Takes the spare, if it is ready, and renames it to the *draft* name, which a segment has
@@ -131,6 +143,8 @@ impl Spare {
                 self.set_state(&mut state, SpareState::Absent);
                 if error.is_disk_full() {
                     self.set_full(true);
+                } else {
+                    *self.error.lock() = Some(error.to_string());
                 }
                 self.remove_unfinished();
             }
@@ -163,7 +177,14 @@ impl Spare {
         }
     }
 
+    /// Returns why the last attempt to prepare a spare failed, unless the disk was full.
+    pub fn error(&self) -> Option<String> {
+        self.error.lock().clone()
+    }
+
+    /// Records whether there was space for a spare. Either outcome replaces an earlier error.
     fn set_full(&self, full: bool) {
+        *self.error.lock() = None;
         self.full.store(full, Ordering::Relaxed);
         self.metrics.wal_disk_full.set(full.into());
     }
@@ -248,6 +269,17 @@ mod tests {
         assert_eq!((spare.free_space(), spare.available_bytes()), (FreeSpace::Ok, sector::capacity(SEGMENT_BYTES)));
         spare.prepare().unwrap();
         assert_eq!(disk.used_bytes(), SEGMENT_BYTES, "there is a spare already");
+    }
+
+    #[test]
+    fn disk_error_is_reported_until_a_spare_is_ready() {
+        let disk = MemoryDisk::new();
+        let spare = open(&disk, SEGMENT_BYTES);
+        disk.fail_at(disk.operations());
+        let error = spare.prepare().unwrap_err();
+        assert_eq!(spare.error(), Some(error.to_string()));
+        spare.prepare().unwrap();
+        assert_eq!(spare.error(), None);
     }
 
     #[test]

@@ -18,6 +18,31 @@ fn start_on_small_disk(dir: &Path, size: &str, port: u16) -> Option<Node> {
 }
 
 #[test]
+fn filling_disk_is_reported_before_writes_fail() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("disk");
+    fs::create_dir(&dir).unwrap();
+    let Some(node) = start_on_small_disk(&dir, "80m", free_port()) else { return };
+    wait_ready(node.port);
+    // Two segments and the filler leave 36 MiB, which is enough for an empty store.
+    let filler = node.path(&dir).join("filler");
+    fs::write(&filler, vec![7; 12 << 20]).unwrap();
+    wait_for("the metric", || {
+        let metrics = request("GET", node.port, "/metrics", b"").unwrap().text();
+        let free_bytes = metrics.lines().find_map(|line| line.strip_prefix("raftkv_disk_free_bytes "))?;
+        (free_bytes.parse::<u64>().unwrap() >> 20 == 35).then_some(())
+    });
+    assert_eq!(node.wait_reported("The cluster is healthy"), Some(0));
+
+    for key in ["/a", "/b", "/c"] {
+        assert_eq!(request("PUT", node.port, key, &vec![7; 1 << 20]).unwrap().status, 204);
+    }
+    assert_eq!(node.wait_reported("DiskFilling: the disk of member 1 has 35 MiB free"), Some(1));
+    fs::remove_file(filler).unwrap();
+    assert_eq!(node.wait_reported("The cluster is healthy"), Some(0));
+}
+
+#[test]
 fn full_disk_rejects_writes_and_serves_reads() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");

@@ -249,6 +249,10 @@ impl DurableLog {
         self.writer.free_bytes()
     }
 
+    pub fn spare_error(&self) -> Option<String> {
+        self.writer.spare_error()
+    }
+
     pub fn is_full(&self) -> bool {
         self.free_space == FreeSpace::Full
     }

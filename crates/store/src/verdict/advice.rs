@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use raftkv_log::health::{Problem, SnapshotFailure, Symptom};
+use raftkv_log::health::{DiskSpace, Problem, SnapshotFailure, Symptom};
 use raftkv_log::status::{Finding, FindingKind};
 
 use super::problem::ProblemKind;
@@ -28,6 +28,20 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
             Some(id),
             format!("member {id} cannot take snapshots, so its log keeps growing: {message}"),
             snapshot_action(state_error),
+        ),
+        Symptom::DiskLow(DiskSpace { free_bytes, needed_bytes }) => ProblemKind::DiskFilling.problem(
+            Some(id),
+            format!(
+                "the disk of member {id} has {} MiB free, but its next snapshot and its log may need {} MiB",
+                free_bytes >> 20,
+                needed_bytes.div_ceil(1 << 20)
+            ),
+            "run `df` on its machine, and enlarge the volume or move other files away",
+        ),
+        Symptom::SegmentFailed { error } => ProblemKind::DiskFilling.problem(
+            Some(id),
+            format!("the log of member {id} will run out of space, because it cannot create a segment: {error}"),
+            "check the permissions of its data directory, and read `dmesg` on its machine",
         ),
         Symptom::VerificationFailed { error } => ProblemKind::VerificationFailing.problem(
             Some(id),

@@ -28,6 +28,8 @@ pub enum ProblemKind {
     PromotionWaiting,
     /// A member has no space for its log.
     DiskFull,
+    /// A member is about to lack the space for its next snapshot or log segment.
+    DiskFilling,
     /// A member's disk does not respond.
     DiskHung,
     /// A member's last snapshot has failed.
@@ -76,6 +78,7 @@ impl ProblemKind {
         Self::MemberStuck,
         Self::PromotionWaiting,
         Self::DiskFull,
+        Self::DiskFilling,
         Self::DiskHung,
         Self::SnapshotsFailing,
         Self::StoreFull,
@@ -141,6 +144,7 @@ impl ProblemKind {
             | Self::VerificationFailing
             | Self::TlsReloadFailing
             | Self::CertificateExpiring
+            | Self::DiskFilling
             | Self::BackupFailing
             | Self::BackupDamaged
             | Self::BackupMisconfigured

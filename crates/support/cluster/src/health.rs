@@ -59,6 +59,10 @@ pub enum Symptom {
     WriteTimedOut,
     /// The last snapshot has failed.
     SnapshotFailed(SnapshotFailure),
+    /// The disk is about to be too small for the next snapshot.
+    DiskLow(DiskSpace),
+    /// The next log segment cannot be created, although the disk is not full.
+    SegmentFailed { error: String },
     /// The last verification could not read the files.
     VerificationFailed { error: String },
     /// A member has failed an integrity check, and is not repaired yet.
@@ -69,6 +73,15 @@ pub enum Symptom {
     LearnerTooSmall { learner: u64 },
     /// A learner is not promoted, because `member` is unhealthy.
     PromotionBlocked { learner: u64, member: u64, health: MemberHealth },
+}
+
+/// The space on the disk of a data directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The space that is free.
+    pub free_bytes: u64,
+    /// The space that should be free for the next snapshot, and for the log until then.
+    pub needed_bytes: u64,
 }
 
 /// Why a snapshot has failed.

@@ -61,6 +61,7 @@ pub struct Metrics {
     pub wal_queued_bytes: Gauge,
     pub wal_segments: Gauge,
     pub wal_disk_full: Gauge,
+    pub disk_free_bytes: Gauge,
     pub wal_disk_hung: Gauge,
 
     pub peer_up: Family<Peer, Gauge>,
@@ -107,6 +108,7 @@ impl Metrics {
             wal_queued_bytes: add(to, "wal_queued_bytes", "Bytes waiting for the log"),
             wal_segments: add(to, "wal_segments", "Log segments on disk"),
             wal_disk_full: add(to, "wal_disk_full", "1 while there is no space for a spare segment"),
+            disk_free_bytes: add(to, "disk_free_bytes", "Free space on the disk of the data directory"),
             wal_disk_hung: add(to, "wal_disk_hung", "1 while the disk hangs and writes are rejected"),
             peer_up: add(to, "peer_up", "1 while this member is connected to a peer"),
             peer_sent_bytes: add(to, "peer_sent_bytes", "Bytes sent to a peer"),

@@ -144,6 +144,11 @@ impl Writer {
         self.spare.free_bytes()
     }
 
+    /// Returns why the next segment cannot be prepared, unless the disk is full.
+    pub fn spare_error(&self) -> Option<String> {
+        self.spare.error()
+    }
+
     pub fn status(&self) -> WalStatus {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         WalStatus {
