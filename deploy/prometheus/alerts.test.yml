@@ -291,6 +291,8 @@ tests:
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="OtherCluster", member="2"}'
         values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="ClockSkewed", member="2"}'
+        values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="DiskFilling", member="2"}'
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="CertificateExpiring", member="2"}'
@@ -333,6 +335,7 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvMemoryTooSmall", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvPromotionWaiting", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvClockSkewed", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFilling", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvCertificateExpiring", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvTlsReloadFailing", job="raftkv"}'}

@@ -111,6 +111,15 @@ groups:
           summary: "{{ $labels.job }} overlaps with another cluster, so clients may see different data."
           runbook_url: docs/troubleshooting.md#othercluster
 
+      - alert: RaftkvClockSkewed
+        expr: max by (namespace, job, member) (raftkv_problem{name="ClockSkewed"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of member {{ $labels.member }} of {{ $labels.job }} is off."
+          runbook_url: docs/troubleshooting.md#clockskewed
+
       - alert: RaftkvMemberRestarting
         expr: |
           changes(process_start_time_seconds[30m]) > 3

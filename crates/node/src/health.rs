@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftkv_cluster::format_urls;
 use raftkv_cluster::health::{ConnectionError, HealthReport, HealthReports, Symptom};
-use raftkv_cluster::status::MemberHealth;
+use raftkv_cluster::status::{CLOCK_DRIFT_SECONDS_MAX, MemberHealth, PeerStatus};
 use tokio::sync::oneshot;
 
 use crate::Node;
@@ -78,6 +79,14 @@ impl<A: Send + 'static> Node<A> {
         if disk.free_bytes < disk.needed_bytes && !self.wal.is_full() {
             symptoms.push(Symptom::DiskLow(disk));
         }
+        symptoms.extend(clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
+        // A move begins at startup, and needs a leader.
+        if let Some(own) = self.members.pending_move()
+            && self.now > self.request_ticks
+            && self.election.leader() != 0
+        {
+            symptoms.push(Symptom::MoveOverdue { urls: format_urls(&own.urls) });
+        }
         if let Some(error) = self.integrity.verifier.error.clone() {
             symptoms.push(Symptom::VerificationFailed { error });
         }
@@ -100,5 +109,47 @@ impl<A: Send + 'static> Node<A> {
         }
         let (member, health) = promotion_obstacle(learner, &self.core.conf_state().voters, &self.peer_table, self.now)?;
         Some(Symptom::PromotionBlocked { learner, member, health })
+    }
+}
+
+/// Returns by how many seconds this member's clock differs from those of most connected peers, if
+/// that is too much.
+fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
+    // The peer may have read its clock at any moment of the round trip.
+    let proven_drift = |peer: &PeerStatus| Some(peer.clock_drift_seconds?.abs() - peer.round_trip_seconds? / 2.0);
+    let mut drifts = Vec::from_iter(peers.iter().filter(|peer| peer.stream_in).filter_map(proven_drift));
+    drifts.sort_by(|one, other| other.total_cmp(one));
+    drifts.get(drifts.len() / 2).copied().filter(|seconds| *seconds > CLOCK_DRIFT_SECONDS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_is_skewed_if_most_peers_disagree() {
+        for (drifts, round_trip, expected) in [
+            (&[][..], 0.0, None),
+            (&[0.0, 5.0], 0.0, None),
+            (&[-5.0, -6.0], 0.0, Some(5.0)),
+            (&[0.0, 5.0, 5.0, 5.0], 0.0, Some(5.0)),
+            (&[2.0, 2.0], 4.0, None),
+        ] {
+            let peer = |drift: &f64| PeerStatus {
+                id: 2,
+                urls: Vec::new(),
+                stream_in: true,
+                stream_out: true,
+                round_trip_seconds: Some(round_trip),
+                clock_drift_seconds: Some(*drift),
+                queued_messages: 0,
+                queued_bytes: 0,
+                snapshot: None,
+                last_error: None,
+                is_rejected: false,
+                secrets: Vec::new(),
+            };
+            assert_eq!(clock_skew(&Vec::from_iter(drifts.iter().map(peer))), expected, "{drifts:?}");
+        }
     }
 }

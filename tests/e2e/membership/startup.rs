@@ -370,6 +370,7 @@ fn wrong_advertised_url_does_no_lasting_harm() {
     node.start();
     node.wait_logged("cannot move this member", 1);
     node.put_with_retries("through", "reverse connections");
+    assert_eq!(node.wait_reported("MemberUnreachable: member 3 advertises"), Some(1));
     assert_eq!(urls(node), before);
 
     node.kill();

@@ -288,9 +288,9 @@ pub struct BackupStatus {
 impl BackupStatus {
     /// Returns the problems for the verdict. `id` is the member that has this status.
     pub(crate) fn problems(&self, id: u64) -> Vec<Problem> {
-        let Record { error, gaps, other_histories, .. } = &self.record;
+        let Record { error, verify_error, gaps, other_histories, .. } = &self.record;
         let mut problems = Vec::new();
-        if let Some(FailedAttempt { member, message, .. }) = error {
+        if let Some(FailedAttempt { member, message, .. }) = error.as_ref().or(verify_error.as_ref()) {
             let cause = format!("backups are failing on member {member}: {message}");
             let action = "check that member's backup flags, and its access to the target with `raftkv inspect`";
             problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
@@ -310,5 +310,27 @@ impl BackupStatus {
             problems.push(ProblemKind::BackupsFillingDisk.problem(Some(id), cause, action));
         }
         problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_verification_is_a_problem() {
+        let failure = FailedAttempt { time: Time(0), member: 2, message: "access denied".to_owned() };
+        let status = BackupStatus {
+            to: "/backups".to_owned(),
+            history: None,
+            interval_seconds: 1,
+            retention_seconds: 1,
+            encrypted: false,
+            unarchived_bytes: 0,
+            log_lacks_space: false,
+            spans: Vec::new(),
+            record: Record { verify_error: Some(failure), ..Record::default() },
+        };
+        assert!(ProblemKind::BackupFailing.is_in(&status.problems(1)));
     }
 }

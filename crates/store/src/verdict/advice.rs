@@ -43,6 +43,16 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
             format!("the log of member {id} will run out of space, because it cannot create a segment: {error}"),
             "check the permissions of its data directory, and read `dmesg` on its machine",
         ),
+        Symptom::ClockSkewed { seconds } => ProblemKind::ClockSkewed.problem(
+            Some(id),
+            format!("the clock of member {id} differs from those of most of its peers by {seconds:.1} s"),
+            "synchronize the members' clocks with NTP",
+        ),
+        Symptom::MoveOverdue { urls } => ProblemKind::MemberUnreachable.problem(
+            Some(id),
+            format!("member {id} advertises {urls}, but the cluster still lists it at its old address"),
+            "read its log, and correct its peer URL or open that port to the other members",
+        ),
         Symptom::VerificationFailed { error } => ProblemKind::VerificationFailing.problem(
             Some(id),
             format!("member {id} cannot verify its files: {error}"),

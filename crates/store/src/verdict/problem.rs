@@ -26,6 +26,8 @@ pub enum ProblemKind {
     MemberStuck,
     /// A learner stays one until an unhealthy member is repaired or removed.
     PromotionWaiting,
+    /// A member's system clock differs from those of most of its peers.
+    ClockSkewed,
     /// A member has no space for its log.
     DiskFull,
     /// A member is about to lack the space for its next snapshot or log segment.
@@ -68,7 +70,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 28] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::OtherCluster,
@@ -77,6 +79,7 @@ impl ProblemKind {
         Self::MemberUnreachable,
         Self::MemberStuck,
         Self::PromotionWaiting,
+        Self::ClockSkewed,
         Self::DiskFull,
         Self::DiskFilling,
         Self::DiskHung,
@@ -145,6 +148,7 @@ impl ProblemKind {
             | Self::TlsReloadFailing
             | Self::CertificateExpiring
             | Self::DiskFilling
+            | Self::ClockSkewed
             | Self::BackupFailing
             | Self::BackupDamaged
             | Self::BackupMisconfigured

@@ -63,6 +63,10 @@ pub enum Symptom {
     DiskLow(DiskSpace),
     /// The next log segment cannot be created, although the disk is not full.
     SegmentFailed { error: String },
+    /// The system clock differs from those of most connected peers by at least this much.
+    ClockSkewed { seconds: f64 },
+    /// The cluster does not accept the new peer URLs that this member advertises.
+    MoveOverdue { urls: String },
     /// The last verification could not read the files.
     VerificationFailed { error: String },
     /// A member has failed an integrity check, and is not repaired yet.

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{LogPosition, PeerUrl, Profile};
 
+/// A larger difference between two system clocks is reported. Replication does not depend on them.
+pub const CLOCK_DRIFT_SECONDS_MAX: f64 = 1.0;
+
 /// The status of a node, and what it knows about the other members.
 #[derive(Debug, Clone, Serialize)]
 pub struct NodeStatus {

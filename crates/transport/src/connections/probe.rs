@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use raftkv_cluster::metrics;
+use raftkv_cluster::status::CLOCK_DRIFT_SECONDS_MAX;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -22,8 +23,6 @@ use crate::state::shared::Shared;
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.
 const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// A larger clock drift is logged as a warning. Replication does not depend on system clocks.
-const DRIFT_SECONDS_MAX: f64 = 1.0;
 
 /// The response to `GET /raft/probing`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -81,7 +80,7 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
             shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
         }
 
-        let is_drifting = drift.abs() > DRIFT_SECONDS_MAX;
+        let is_drifting = drift.abs() > CLOCK_DRIFT_SECONDS_MAX;
         if is_drifting && !was_drifting {
             tracing::warn!(peer = peer.id, drift_seconds = drift, "the peer's clock differs from this member's");
         } else if was_drifting && !is_drifting {

@@ -129,9 +129,6 @@ fn backups(record: &Record) -> Vec<String> {
             "encrypted files without a checksum: {files}; only `raftkv inspect --identity` verifies them"
         ));
     }
-    if let Some(error) = &record.verify_error {
-        notes.push(format!("the leader could not verify a backup: {}", error.message));
-    }
     notes.extend(record.other_histories.iter().filter(|other| !other.is_live).map(ToString::to_string));
     notes
 }
