@@ -13,6 +13,10 @@ const FAULT: u8 = 1;
 /// The exit code for settings that the operator must correct.
 const USAGE: u8 = 2;
 
+const RECOVER: &str = ". To recover a cluster, see `raftkv recover --help`";
+const UNMARK: &str = ". If the directory is current and intact after all, see `raftkv unmark --help`";
+const SAVE_WRITES: &str = ". To save the writes, use `raftkv export` or `raftkv revert --from`";
+
 /// Why a server failed to start or to keep running.
 ///
 /// The messages name flags. Each is the field of [`Config`](crate::Config) with the same name.
@@ -25,7 +29,7 @@ pub enum Error {
     Bind { flag: &'static str, address: String, source: io::Error },
     #[error("{0}")]
     Usage(String),
-    #[error(transparent)]
+    #[error("{0}{hint}", hint = tls_hint(.0))]
     Tls(#[from] raftkv_tls::Error),
     /// Reading or writing the file `secured` failed. It records which TLS protections the member
     /// has had.
@@ -33,7 +37,7 @@ pub enum Error {
     Secured { path: PathBuf, source: io::Error },
     #[error("cannot keep etcd out of the data directory: {0}")]
     LockOutEtcd(io::Error),
-    #[error(transparent)]
+    #[error("{0}{hint}", hint = stop_hint(.0))]
     Stopped(#[from] Arc<Stopped>),
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
@@ -54,7 +58,7 @@ fn bind_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// Returns advice to append to an error from the log library, which knows no flags.
+/// Returns advice to append to an error from the log library, which knows no flags or commands.
 fn hint(error: &StartError) -> String {
     match error {
         StartError::NotTheOwner { owner, .. } => format!("; use --id {owner} or another --data-dir"),
@@ -101,20 +105,14 @@ fn hint(error: &StartError) -> String {
         }
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
-            Mark::UnfinishedRestore
-            | Mark::UnfinishedSetAside
-            | Mark::Removed
-            | Mark::MemberReplaced
-            | Mark::Diverged => String::new(),
-            Mark::ClusterReplaced
-            | Mark::Displaced
-            | Mark::Superseded
-            | Mark::OtherDirectory
-            | Mark::DataLost
-            | Mark::Corrupt => {
-                ". If the directory is current and intact after all, see `raftkv unmark --help`".to_owned()
+            Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::MemberReplaced => String::new(),
+            Mark::Diverged => SAVE_WRITES.to_owned(),
+            Mark::Corrupt => format!("{RECOVER}{UNMARK}"),
+            Mark::ClusterReplaced | Mark::Displaced | Mark::Superseded | Mark::OtherDirectory | Mark::DataLost => {
+                UNMARK.to_owned()
             }
         },
+        StartError::Wal(error) if error.mark() == Some(Mark::Corrupt) => RECOVER.to_owned(),
         StartError::InvalidOptions(_)
         | StartError::NotEmpty { .. }
         | StartError::Copy { .. }
@@ -133,6 +131,18 @@ fn hint(error: &StartError) -> String {
 fn unused_data_dir() -> String {
     let mut names = (1..).map(|number| format!("raftkv-new-{number}"));
     names.find(|name| !Path::new(name).exists()).expect("the names never end")
+}
+
+fn stop_hint(stopped: &Stopped) -> &'static str {
+    match stopped {
+        Stopped::Node(node) if node.mark() == Some(Mark::Diverged) => SAVE_WRITES,
+        Stopped::Node(node) if node.mark() == Some(Mark::Corrupt) => RECOVER,
+        _ => "",
+    }
+}
+
+fn tls_hint(error: &raftkv_tls::Error) -> &'static str {
+    if matches!(error, raftkv_tls::Error::Secret { .. }) { "; create one with `raftkv secret new`" } else { "" }
 }
 
 impl Error {

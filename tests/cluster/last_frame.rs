@@ -56,7 +56,10 @@ fn recover_continues_without_the_damaged_write() {
         for node in &mut cluster.nodes {
             flip_in_last_frame(&node.dir);
             let reason = must_refuse_to_start(node);
-            assert!(reason.contains("run `raftkv recover` to continue without the damaged writes"), "{reason}");
+            assert!(
+                reason.contains("without the damaged writes") && reason.contains("`raftkv recover --help`"),
+                "{reason}"
+            );
         }
 
         let (first, others) = cluster.nodes.split_first_mut().unwrap();

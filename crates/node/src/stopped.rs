@@ -41,8 +41,7 @@ pub enum Stopped {
     #[error(
         "this member's log contradicts that of member {peer} and the cluster, probably because members were restored \
          from old copies, or it is thousands of terms behind. It may hold acknowledged writes that the cluster has \
-         lost. Save them with `raftkv export` or `raftkv revert --from`, then move the data directory aside and start \
-         again"
+         lost. Save them, then move the data directory aside and start again"
     )]
     Diverged { peer: u64 },
     #[error(

@@ -11,7 +11,7 @@ use crate::mark::{Mark, Marked};
 
 /// What an operator can do about lost or corrupt files.
 const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, the next start sets the files \
-                                  aside and rejoins; otherwise restore a backup, or run `raftkv recover` to \
+                                  aside and rejoins; otherwise restore a backup, or recover the cluster to \
                                   continue without the damaged writes";
 
 /// An error in a member's data directory: its log, its snapshots or its identity file.

@@ -110,13 +110,13 @@ fn without_auto_rejoin_an_operator_admits_a_member() {
     start_with_data(&mut cluster);
     cluster.nodes[2].wipe();
     cluster.nodes[2].start();
-    must_wait(&cluster.nodes[2], "`raftkv member remove 3`");
+    must_wait(&cluster.nodes[2], "remove member 3");
     remove(&cluster.nodes[0], "3");
     must_have_data(&cluster);
 
     corrupt(&mut cluster.nodes[2]);
     cluster.nodes[2].start();
-    cluster.nodes[2].wait_logged("`raftkv member remove 4`", 1);
+    cluster.nodes[2].wait_logged("remove member 4", 1);
     assert!(!has_set_aside(&cluster.nodes[2]));
     cluster.nodes[2].kill();
     remove(&cluster.nodes[0], "4");

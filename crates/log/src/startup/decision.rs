@@ -218,7 +218,7 @@ impl Startup {
         if survey.responses.is_empty() && survey.has_listened {
             return Err(StartError::Wal(wal::Error::Marked(marked.clone())).into());
         }
-        let recover = "If a majority of the disks is lost, run `raftkv recover` on the newest data directory";
+        let recover = "If a majority of the disks is lost, recover the cluster from the newest data directory";
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
             return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
         };
@@ -255,8 +255,9 @@ impl Startup {
             && !own.is_at(urls)
         {
             let urls = format_urls(urls);
-            let why =
-                format!("{marked}. The cluster lists it at {urls}; to admit it here, run `raftkv member remove {id}`");
+            let why = format!(
+                "{marked}. The cluster lists it at {urls}; to admit it here, remove member {id} from the cluster"
+            );
             return wait(Operator, why);
         }
         Ok(())
@@ -449,7 +450,7 @@ impl Startup {
             let why = format!(
                 "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, \
                  mount it and start again. To replace member {id} and keep its role and settings, start once with \
-                 --auto-rejoin true. After `raftkv member remove {id}`, this machine would join as a new voter instead"
+                 --auto-rejoin true. If you remove member {id}, this machine would join as a new voter instead"
             );
             return wait(Operator, why);
         }
@@ -462,7 +463,7 @@ impl Startup {
             return Ok(());
         }
         let id = replaced.member.id;
-        let advice = format!("To admit this machine under a new ID, run `raftkv member remove {id}` at another member");
+        let advice = format!("To admit this machine under a new ID, remove member {id} from the cluster");
         wait(Operator, format!("member {id} was replaced, and automatic rejoining is off. {advice}"))
     }
 

@@ -483,7 +483,7 @@ impl Changes {
                 if self.catch_up.report_wait(id) {
                     warn!(
                         "the learner's promotion waits, because member {member} {health}; repair or remove that \
-                         member, or run `raftkv member promote {id}`"
+                         member, or promote member {id} manually"
                     );
                 }
                 continue;

@@ -10,7 +10,7 @@ pub enum Error {
     Read { path: PathBuf, cause: io::Error },
     #[error("{} {why}", path.display())]
     File { path: PathBuf, why: String },
-    #[error("{origin} is not a secret of 64 hex digits; create one with `raftkv secret new`")]
+    #[error("{origin} is not a secret of 64 hex digits")]
     Secret { origin: String },
     #[error("the name of the secret file is itself a secret; pass the file's path, or put the secret in RAFTKV_SECRET")]
     SecretAsPath,

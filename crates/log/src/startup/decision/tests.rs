@@ -444,7 +444,7 @@ fn list_must_name_a_majority_of_the_cluster() {
 #[test]
 fn manual_rejoin_waits_for_the_removal() {
     let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
-    check(manual().running(view(2, 2)).decide(), Waits("`raftkv member remove 1`"));
+    check(manual().running(view(2, 2)).decide(), Waits("remove member 1"));
     check(manual().running(without_member_1(2)).decide(), joins("kv2", 1));
 }
 
@@ -511,7 +511,7 @@ fn only_removal_while_it_waits_admits_corrupt_member() {
     let removed = || manual().running(without_member_1(2)).running(without_member_1(3));
     let listed = || manual().running(view(2, 2)).running(view(3, 2));
     check(removed().check_healing(&removed().after_waiting()), Waits("does not list this member"));
-    check(listed().check_healing(&corrupt()), Waits("member remove 1"));
+    check(listed().check_healing(&corrupt()), Waits("remove member 1"));
     check(removed().check_healing(&listed().after_waiting()), Is(()));
 }
 
