@@ -320,7 +320,8 @@ fn restart(world: &mut World, id: u64) {
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_verdict_is_true_under_gray_faults() {
-    for seed in 0..3 {
+    // Seed 3 breaks a link between two followers.
+    for seed in 0..4 {
         let result = run(seed, 0, true);
         assert!(result.failure.is_none(), "{}", result.report(seed, 0));
     }
