@@ -61,10 +61,10 @@ pub async fn exchange(
         };
 
         let start = Instant::now();
-        let Ok(attempt) = timeout(IO_TIMEOUT, send(&mut sender, request)).await else {
+        let Ok(attempt) = timeout(IO_TIMEOUT, peer.unless_restarted(send(&mut sender, request))).await else {
             return Err(ForwardError::Unknown("timed out".to_owned()));
         };
-        match attempt.map_err(ForwardError::Unknown)? {
+        match attempt.flatten().map_err(ForwardError::Unknown)? {
             Attempt::Response(response) => {
                 let round_trip = start.elapsed();
                 keep_idle(peer, sender);

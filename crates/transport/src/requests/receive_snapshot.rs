@@ -39,9 +39,13 @@ pub async fn receive_snapshot(
     peer: &Peer,
     request: Request<Incoming>,
 ) -> Result<(), RequestError> {
-    let received = peer.stop.run_until_cancelled(receive_file(shared, peer, request)).await;
-    // `None` means that the peer was removed. It learns the reason at its next attempt.
-    let received = received.unwrap_or(Err(RequestError::Busy));
+    let receiving = peer.unless_restarted(receive_file(shared, peer, request));
+    let received = match peer.stop.run_until_cancelled(receiving).await {
+        Some(Ok(received)) => received,
+        Some(Err(_)) => Err(RequestError::Malformed("the sender has restarted")),
+        // The peer was removed. It learns the reason at its next attempt.
+        None => Err(RequestError::Busy),
+    };
     if let Err(error) = &received
         && peer.log_throttles.snapshot_rejected.is_due()
     {

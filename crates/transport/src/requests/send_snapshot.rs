@@ -120,7 +120,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     });
     let response = tokio::select! {
         biased;
-        exchanged = exchanged => exchanged?,
+        exchanged = peer.unless_restarted(exchanged) => exchanged??,
         () = meter.stalled() => return Err("the transfer stalled".to_owned()),
     };
 

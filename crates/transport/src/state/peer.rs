@@ -4,6 +4,7 @@
 //! connection on which its raft messages arrive. An *incarnation* is one run of its process. A peer
 //! is *listed* if this member's log has it as a member; a lagging log may lack a new one.
 
+use std::mem;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,6 +39,8 @@ const CALLS_MAX: usize = 8;
 /// After a failed connection attempt, requests fail fast for this long. The stream has its own
 /// backoff. Together they dial a dead peer at most 10 times per second.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// The incarnation before the first handshake. No directory has the ID 0.
+const NO_INCARNATION: Incarnation = Incarnation { directory_id: 0, boot: 0 };
 
 /// One peer. The supervisor starts its tasks.
 pub struct Peer {
@@ -63,6 +66,8 @@ pub struct Peer {
     pub stop: CancellationToken,
     address: Mutex<Address>,
     received: Mutex<ReceivedFrames>,
+    /// Cancelled and replaced when a handshake shows that the peer has restarted.
+    restarted: Mutex<CancellationToken>,
     /// The cluster ID that the peer last reported.
     cluster_id: Mutex<Option<ClusterId>>,
     health: Mutex<Health>,
@@ -165,8 +170,8 @@ impl Peer {
                 connections: stop.child_token(),
             }),
             stop,
-            // No directory has the ID 0, so the first handshake replaces this incarnation.
-            received: Mutex::new(ReceivedFrames::new(Incarnation { directory_id: 0, boot: 0 })),
+            received: Mutex::new(ReceivedFrames::new(NO_INCARNATION)),
+            restarted: Mutex::default(),
             cluster_id: Mutex::default(),
             health: Mutex::default(),
             up: metrics.peer_up.get_or_create(&label).clone(),
@@ -338,9 +343,28 @@ impl Peer {
             return Err(PeerRejection::Superseded);
         }
         if received.incarnation != incarnation {
-            *received = ReceivedFrames::new(incarnation);
+            let previous = mem::replace(&mut *received, ReceivedFrames::new(incarnation));
+            if previous.incarnation != NO_INCARNATION {
+                self.on_restart();
+            }
         }
         Ok(())
+    }
+
+    /// Closes the unused connections to the peer's previous process, and ends all waits for it.
+    fn on_restart(&self) {
+        self.idle.lock().clear();
+        drop(self.reverse_slot.take());
+        mem::take(&mut *self.restarted.lock()).cancel();
+    }
+
+    /// Waits for the peer's current process. Fails as soon as a newer one has made a handshake.
+    ///
+    /// A machine that reboots forgets its connections without closing them, so only a timeout would
+    /// end the wait otherwise.
+    pub async fn unless_restarted<T>(&self, wait: impl Future<Output = T>) -> Result<T, String> {
+        let restarted = self.restarted.lock().clone();
+        restarted.run_until_cancelled(wait).await.ok_or_else(|| "the peer has restarted".to_owned())
     }
 
     /// Records a frame as received. Returns `true` if it is new, `false` if it is a duplicate.

@@ -70,3 +70,14 @@ async fn call_behind_too_many_others_is_not_sent() {
     let outcome = one.transport.call(2, Bytes::new()).await;
     assert!(matches!(&outcome, Err(ForwardError::NotSent(why)) if why.contains("too many")), "{outcome:?}");
 }
+
+#[tokio::test]
+async fn restart_of_the_peer_ends_call_and_stream() {
+    let (mut one, mut two) = pair().await;
+    let asked = tokio::spawn(one.transport.call(2, Bytes::new()));
+    let wanted = |event| if let Event::Call { reply, .. } = event { Some(reply) } else { None };
+    let _reply = two.event("a call", wanted).await;
+    announce_restart(2, &one);
+    assert_eq!(asked.await.unwrap(), Err(ForwardError::Unknown("the peer has restarted".to_owned())));
+    one.unreachable(2).await;
+}

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::protocol::frame::{Decoder, encode};
-use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM};
+use crate::protocol::handshake::{CALL, DISCOVERY, Incarnation, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM};
 use crate::requests::call::CALL_BYTES_MAX;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
@@ -316,4 +316,11 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         metrics: Arc::default(),
         snapshots,
     }
+}
+
+/// Tells `node` of the next process of member `id`, as a handshake does. The connections of the
+/// previous process stay open, as they seem to after a reboot.
+fn announce_restart(id: u64, node: &Node) {
+    let peer = node.transport.supervisor.peer(id).unwrap();
+    peer.check_incarnation(Incarnation { directory_id: directory_id(id), boot: 2 }).unwrap();
 }

@@ -450,6 +450,22 @@ async fn removal_of_the_receiver_ends_the_transfer() {
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
 }
 
+/// The receiver is verifying the file, for which the sender would wait a minute.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_of_either_side_ends_the_transfer() {
+    for restarted in [1, 2] {
+        let files = Files::new(1000);
+        let (mut one, two, _) = pair(&files).await;
+        files.finishing.close();
+        one.transport.send_snapshot(snapshot(1, 2), content(&files));
+        two.until("the whole file", |_| files.finished_sinks.load(Ordering::SeqCst) == 1).await;
+        announce_restart(restarted, if restarted == 1 { &two } else { &one });
+        assert_eq!(sent(&mut one).await, (2, false));
+        assert_eq!(files.open_sinks.load(Ordering::SeqCst), 1, "the verification still runs");
+        files.finishing.open();
+    }
+}
+
 /// A large transfer can outlast the deduplication window.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_overtaken_by_messages_is_delivered() {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::{Fuse, FutureExt};
+use futures_util::future::{Fuse, FutureExt, TryFutureExt};
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::{Method, StatusCode};
@@ -128,10 +128,10 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     // wake two tasks.
     let mut connection = pin!(connection.fuse());
     let request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
-    let opening = drive(&mut connection, sender.send_request(request));
-    let response = match timeout(IO_TIMEOUT, opening).await {
+    let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
+    let response = match timeout(IO_TIMEOUT, peer.unless_restarted(opening)).await.map(Result::flatten) {
         Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {}", describe_error(&error))),
+        Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {error}")),
         Err(_) => return Ended::NotOpened("open the stream: timed out".to_owned()),
     };
 
@@ -159,6 +159,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
 
     let reading = read_frames(shared, peer, response.into_body(), connection);
+    let reading = peer.unless_restarted(reading).map(|(Ok(why) | Err(why))| why);
     // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
     Ended::Broken(match route {
         Route::Direct(address) => tokio::select! {
