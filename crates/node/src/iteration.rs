@@ -8,14 +8,16 @@ use std::sync::atomic::Ordering;
 
 use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
-use raftkv_channels::{Change, JoinRequest};
+use raftkv_channels::{Change, Failure, JoinRequest, Rejection};
 use raftkv_cluster::ClusterId;
 use raftkv_wal::Append;
 use tracing::{debug, info, warn};
 
+use crate::commits::deadlines::with_deadline;
 use crate::core::Effects;
 use crate::core::memory_log::entry_writes;
 use crate::formats::logged_change::LoggedChange;
+use crate::timer::duration;
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {
@@ -119,9 +121,13 @@ impl<A: Send + 'static> Node<A> {
             // A diverged state would give wrong results. Dropping the reply channel instead tells
             // the client that the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
+            let is_loading = self.commits.is_loading();
             let reply_to = |request| {
-                let reply = self.proposals.committed(request);
-                if has_diverged { None } else { reply }
+                let (mut reply, deadline) = self.proposals.committed(request)?;
+                if is_loading {
+                    reply = with_deadline(reply, duration(deadline - self.now, self.settings.tick), Failure::Unknown);
+                }
+                if has_diverged { None } else { Some(reply) }
             };
             self.commits.add(entry, &mut self.members, reply_to)?;
         }
@@ -185,7 +191,15 @@ impl<A: Send + 'static> Node<A> {
             // that after a restart.
             self.integrity.checks.is_unconfirmed.store(false, Ordering::Relaxed);
         }
-        self.commits.release_reads(released);
+        let is_loading = self.commits.is_loading();
+        let mut replies = Vec::with_capacity(released.len());
+        for (mut reply, deadline) in released {
+            if is_loading {
+                reply = with_deadline(reply, duration(deadline - self.now, self.settings.tick), Rejection::Behind);
+            }
+            replies.push(reply);
+        }
+        self.commits.release_reads(replies);
         has_responses && self.reads.need_request(self.now)
     }
 

@@ -126,10 +126,10 @@ impl Reads {
         self.timer.expired().await;
     }
 
-    /// Handles the leader's responses, and returns the reads that may be served now.
+    /// Handles the leader's responses, and returns the reads to serve now, with their deadlines.
     ///
     /// `published` is the index of the last entry published to the service.
-    pub fn release(&mut self, responses: Vec<ReadState>, published: u64) -> Vec<ReadReply> {
+    pub fn release(&mut self, responses: Vec<ReadState>, published: u64) -> Vec<(ReadReply, u64)> {
         for response in responses {
             self.on_response(&response.request_ctx, response.index);
         }
@@ -185,10 +185,10 @@ impl Reads {
     }
 
     /// Removes and returns the reads whose index is at most `published`.
-    fn ready(&mut self, published: u64) -> Vec<ReadReply> {
+    fn ready(&mut self, published: u64) -> Vec<(ReadReply, u64)> {
         let mut ready = Vec::new();
         while let Some(confirmed) = self.confirmed.pop_front_if(|confirmed| confirmed.index <= published) {
-            ready.extend(confirmed.reads.into_iter().map(|waiting| waiting.reply));
+            ready.extend(confirmed.reads.into_iter().map(|waiting| (waiting.reply, waiting.deadline)));
         }
         ready
     }
@@ -387,7 +387,7 @@ mod tests {
                     }
                     _ => {}
                 }
-                reads.ready(published).into_iter().for_each(|reply| reply.send(Ok(())).unwrap());
+                reads.ready(published).into_iter().for_each(|(reply, _)| reply.send(Ok(())).unwrap());
                 for (mut client, arrived) in std::mem::take(&mut clients) {
                     match client.try_recv() {
                         Err(TryRecvError::Empty) => clients.push((client, arrived)),

@@ -11,6 +11,11 @@ pub fn ticks(time: Duration, tick: Duration) -> u64 {
     time.as_micros().div_ceil(tick.as_micros().max(1)) as u64
 }
 
+/// Converts ticks to a duration.
+pub fn duration(ticks: u64, tick: Duration) -> Duration {
+    tick.saturating_mul(ticks.try_into().unwrap_or(u32::MAX))
+}
+
 /// A timer that waits forever while it is not set.
 #[derive(Default)]
 pub struct Timer(Option<Pin<Box<Sleep>>>);

@@ -5,6 +5,7 @@
 //! snapshot requests take the same channel, so they see every entry that was published before them.
 
 mod commit_notifier;
+pub mod deadlines;
 
 use raft::eraftpb::{Entry, EntryType};
 use raftkv_channels as channel;
@@ -27,6 +28,8 @@ pub struct Commits<A> {
     published: u64,
     /// Index of the last entry that the service had applied at the start.
     recovered: u64,
+    /// Index of the last snapshot published to the service, or 0.
+    restored: u64,
     pub notifier: CommitNotifier,
 }
 
@@ -34,7 +37,7 @@ impl<A> Commits<A> {
     /// `applied` is the index of the last entry that the service has applied.
     pub fn new(channel: CommitSender<A>, applied: u64) -> Self {
         let notifier = CommitNotifier::default();
-        Commits { channel, batch: Vec::new(), published: applied, recovered: applied, notifier }
+        Commits { channel, batch: Vec::new(), published: applied, recovered: applied, restored: 0, notifier }
     }
 
     /// Returns the index of the last entry for the service, including the batch that is not sent
@@ -46,6 +49,11 @@ impl<A> Commits<A> {
     /// Returns the index of the last entry that the service has applied.
     pub fn applied(&self) -> u64 {
         self.channel.applied().max(self.recovered)
+    }
+
+    /// Whether the service has yet to finish loading a published snapshot.
+    pub fn is_loading(&self) -> bool {
+        self.applied() < self.restored
     }
 
     /// Sends the commit index to the followers if it cannot wait for the next batch.
@@ -74,6 +82,7 @@ impl<A> Commits<A> {
     /// Adds a received snapshot, which replaces the service's state.
     pub fn restore(&mut self, index: u64, cluster_id: Option<ClusterId>, data: Box<dyn std::io::Read + Send>) {
         self.published = index;
+        self.restored = index;
         self.batch.push(Commit::Restore { index, cluster_id, data });
     }
 

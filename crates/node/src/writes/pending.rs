@@ -197,14 +197,14 @@ impl<A> Pending<A> {
         }
     }
 
-    /// Removes a committed write, and returns the reply channel of its client.
+    /// Removes a committed write, and returns the reply channel of its client and its deadline.
     ///
     /// Returns `None` if another process accepted the write, or if it has already completed.
-    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
+    pub fn committed(&mut self, request: RequestId) -> Option<(Responder<A>, u64)> {
         if request.node != self.node || request.boot != self.boot {
             return None;
         }
-        self.remove(request.counter).map(|write| write.reply)
+        self.remove(request.counter).map(|write| (write.reply, write.deadline))
     }
 
     /// Fails the writes whose deadline has passed.
@@ -466,7 +466,7 @@ mod tests {
                         let in_log =
                             clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
                         if let Some(counter) = in_log {
-                            let reply =
+                            let (reply, _) =
                                 pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
                             reply.send(Ok(Applied { index: 2, term: 1, output: () })).unwrap();
                         }

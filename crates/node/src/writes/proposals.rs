@@ -204,11 +204,11 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Removes a committed write, and returns the reply channel of its client if that still waits here.
-    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
-        let reply = self.pending.committed(request)?;
+    /// Removes a committed write, and returns its reply channel and deadline if its client waits here.
+    pub fn committed(&mut self, request: RequestId) -> Option<(Responder<A>, u64)> {
+        let client = self.pending.committed(request)?;
         self.timed_out_at = None;
-        Some(reply)
+        Some(client)
     }
 
     /// Tells group commit how far the log is committed.

@@ -16,6 +16,7 @@ mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +57,10 @@ const CORRUPTION: Bytes = Bytes::from_static(b"keep a flipped bit");
 
 /// While [`Counter`] retains this write, it aborts each snapshot.
 const ABORT: Bytes = Bytes::from_static(b"keep too much");
+
+/// While [`Counter`] retains this write, replacing it by a snapshot takes [`SLOW_LOAD`].
+const LARGE_STATE: Bytes = Bytes::from_static(b"keep a large state");
+const SLOW_LOAD: Duration = Duration::from_secs(8);
 
 /// The test service. It counts writes, and retains those that begin with `keep` until a `free`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -103,6 +108,10 @@ impl StateMachine for Counter {
         }
         let state = serde_json::to_vec(self).unwrap();
         Box::new(move |out| out.write_all(&state))
+    }
+
+    fn unload(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        if self.kept.contains(&LARGE_STATE) { Box::pin(sleep(SLOW_LOAD)) } else { Box::pin(async {}) }
     }
 
     fn restore(_: u64, data: &mut dyn Read) -> Result<Self, Error> {

@@ -398,3 +398,45 @@ async fn overtaken_snapshot_is_removed() {
     let files = Snapshots::open(Arc::new(node.disk.clone()), "/data".as_ref()).unwrap().list().unwrap();
     assert_eq!(Vec::from_iter(files.iter().map(|file| file.index)), [leader.last()]);
 }
+
+/// The first requests time out during the load. The next ones wait for its end, and succeed.
+#[tokio::test(start_paused = true)]
+async fn requests_keep_their_deadline_during_a_load() {
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut leader = Leader::of(&node);
+    leader.write(&[(RequestId { node: 2, boot: 1, counter: 1 }, LARGE_STATE)]);
+    leader.commit();
+    sleep(TICK).await;
+    leader.append(Bytes::new(), Bytes::new());
+    leader.send_snapshot(&node.disk, &Counter::default());
+    sleep(TICK).await;
+
+    let lead = async {
+        loop {
+            // The node repeats its read-index request on each tick.
+            sleep(TICK / 3).await;
+            let sent = node.others.state().last_sent.take();
+            if let Some(Message { msg_type: MessageType::MsgReadIndex, entries, .. }) = sent {
+                let response = leader.message(MessageType::MsgReadIndexResp);
+                node.others.deliver(Message { index: leader.last(), entries, ..response });
+            }
+            if let Ok(Forwarded::Writes(writes, reply)) = node.forwarded.try_recv() {
+                leader.write(&writes);
+                reply.send(Ok(()));
+            }
+            leader.commit();
+        }
+    };
+    let write = async || node.handle.write(Bytes::from_static(b"x")).await.map(|applied| applied.output);
+    let clients = async {
+        let start = Instant::now();
+        assert_eq!(tokio::join!(write(), node.handle.barrier()), (Err(Failure::Unknown), Err(Rejection::Behind)));
+        assert!((REQUEST_TIMEOUT..=REQUEST_TIMEOUT + 2 * TICK).contains(&start.elapsed()));
+        assert_eq!(tokio::join!(write(), node.handle.barrier()), (Ok(2), Ok(())));
+    };
+    tokio::select! {
+        biased;
+        () = clients => {}
+        _ = lead => {}
+    }
+}
