@@ -52,6 +52,7 @@ pub struct Handle<S: StateMachine> {
     /// Shared with the node. See [`Handle::report_watchers`].
     pub(crate) has_watchers: Arc<AtomicBool>,
     pub(crate) in_flight_bytes_max: u64,
+    pub(crate) request_timeout: Duration,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -68,6 +69,7 @@ impl<S: StateMachine> Clone for Handle<S> {
             tls: self.tls.clone(),
             has_watchers: self.has_watchers.clone(),
             in_flight_bytes_max: self.in_flight_bytes_max,
+            request_timeout: self.request_timeout,
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use raftkv_channels::advisor::Advise;
 use raftkv_channels::{Rejection, Request};
@@ -51,6 +52,11 @@ impl<S: StateMachine> Memory<'_, S> {
     pub fn in_flight_bytes_max(&self) -> u64 {
         self.0.in_flight_bytes_max
     }
+}
+
+/// Returns how long the member's reads and writes wait for their outcome.
+pub fn request_timeout<S: StateMachine>(handle: &Handle<S>) -> Duration {
+    handle.request_timeout
 }
 
 /// Returns how far each member is behind the leader, or `None` if no leader responds.

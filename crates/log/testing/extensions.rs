@@ -1,6 +1,7 @@
 //! Constructors and methods of the log's types that only tests need.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftkv_channels::{Leadership, ProposeSender, Writes};
 use raftkv_cluster::settings::{Setting, SharedSettings};
@@ -40,6 +41,7 @@ impl<S: StateMachine> Handle<S> {
             tls: Tls::default(),
             has_watchers: Arc::default(),
             in_flight_bytes_max,
+            request_timeout: Duration::from_secs(5),
         }
     }
 

@@ -32,9 +32,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_log::internal::Memory;
+use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
-use raftkv_log::{COMMAND_BYTES_MAX, Handle};
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
     Timestamp, URLS_MAX,
@@ -52,6 +51,7 @@ pub use self::auth::policy::{Hasher, LoginPolicy, TokenTtl};
 pub use self::auth::users::AuthStatus;
 pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
+use self::limits::large_writes::LargeWrites;
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR, MemoryStatus};
 use self::limits::quota::{self, Quota};
 pub use self::operations::backup::{Backup, Encoder};
@@ -88,10 +88,6 @@ const LONG_READS_MAX: usize = 2;
 
 /// Concurrent long commands. Every other write waits behind them on all members.
 const LONG_WRITES_MAX: usize = 1;
-
-/// This member's large writes may fill a quarter of the log's limit on bytes in flight. Further
-/// ones wait. The rest is for small writes, and for the writes of other members.
-const LARGE_WRITES_DIVISOR: usize = 4;
 
 /// Concurrent backups. Each holds a copy of the state.
 const BACKUPS_MAX: usize = 1;
@@ -172,8 +168,7 @@ pub struct Service {
     server_problems: Arc<ServerProblems>,
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
-    /// One permit for each byte of the large writes in flight.
-    large_write_bytes: Arc<Semaphore>,
+    large_writes: Arc<LargeWrites>,
     backups: Arc<Semaphore>,
     scheduler: Arc<operations::script::Scheduler>,
 }
@@ -189,9 +184,7 @@ impl Service {
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
-        // The largest command must fit, or it would wait forever.
-        let large_write_bytes =
-            COMMAND_BYTES_MAX.max(Memory(&log).in_flight_bytes_max() as usize / LARGE_WRITES_DIVISOR);
+        let large_writes = Arc::new(LargeWrites::new(log.clone()));
         Service {
             id,
             server_problems: ServerProblems::attach(id, &log),
@@ -208,7 +201,7 @@ impl Service {
             peer_reports: Arc::default(),
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
-            large_write_bytes: Arc::new(Semaphore::new(large_write_bytes)),
+            large_writes,
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             scheduler: Arc::default(),
         }

@@ -1,9 +1,10 @@
 //! Keeps the service within its memory.
 //!
 //! `quota` rejects writes to a full store, and `results` charges the results of commands. `memory`
-//! and `deletions` are for a server that measures its memory.
+//! and `deletions` are for a server that measures its memory. `large_writes` paces a bulk load.
 
 mod deletions;
+pub mod large_writes;
 pub mod memory;
 pub mod quota;
 pub mod results;

@@ -7,7 +7,7 @@
 //! - An envelope that may return many values reserves memory for its results.
 //! - A large envelope waits until few enough bytes are in flight.
 //!
-//! Long and audited envelopes are replicated by a separate task, which outlives a canceled request.
+//! A separate task replicates long, large and audited envelopes, and outlives a canceled request.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -201,8 +201,8 @@ impl Session<'_> {
         }
 
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
-        if encoded.len() >= LARGE_WRITE_BYTES.get() {
-            return Box::pin(self.service.write_throttled(encoded)).await;
+        if is_large(&encoded) {
+            return Box::pin(self.service.large_writes.clone().write(encoded, None)).await;
         }
         // The common route: a small write with a small result.
         Ok(self.service.log.write(encoded).await?)
@@ -220,10 +220,7 @@ impl Session<'_> {
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;
         }
-        // If the client leaves, the log drops the results as soon as they are built.
-        let mut applied = self.service.write_throttled(encoded).await?;
-        results::attach(reservation, &mut applied.output);
-        Ok(applied)
+        self.service.write_reserved(encoded, reservation).await
     }
 
     /// Waits until this member's earlier long envelopes are applied.
@@ -251,14 +248,12 @@ impl Session<'_> {
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {
-            let proposed = service.write_throttled(encoded.clone()).await;
+            let proposed = service.write_reserved(encoded.clone(), reservation).await;
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
             let envelope = Envelope::decode(&encoded).expect("it was encoded above");
             service.session(&caller).record_commands(&envelope, &callers, &proposed);
-            let mut applied = proposed?;
-            results::attach(reservation, &mut applied.output);
-            Ok(applied)
+            proposed
         });
         task.await.unwrap_or(Err(Error::Unknown))
     }
@@ -268,16 +263,15 @@ impl Session<'_> {
 type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
-    /// Writes an envelope to the log. A large one waits for others, because the log rejects writes
-    /// when too many bytes are in flight.
-    async fn write_throttled(&self, encoded: Bytes) -> Proposed {
-        let _permit = if encoded.len() >= LARGE_WRITE_BYTES.get() {
-            let acquired = self.large_write_bytes.acquire_many(encoded.len() as u32).await;
-            Some(acquired.expect("the semaphore is never closed"))
-        } else {
-            None
-        };
-        Ok(self.log.write(encoded).await?)
+    /// Writes an envelope to the log, and attaches the reservation to its results.
+    async fn write_reserved(&self, encoded: Bytes, reservation: Charge) -> Proposed {
+        if is_large(&encoded) {
+            return self.large_writes.clone().write(encoded, Some(reservation)).await;
+        }
+        // If this future is dropped, the log drops the results as soon as they are built.
+        let mut applied = self.log.write(encoded).await?;
+        results::attach(reservation, &mut applied.output);
+        Ok(applied)
     }
 
     /// Reserves the space for an envelope's only command, and checks that its result can be stored.
@@ -390,6 +384,11 @@ pub(crate) fn txn_result(output: Output) -> TxnResult {
 /// Panics, because the store has returned the result of another kind of command.
 pub(crate) fn unexpected(output: &Output) -> ! {
     unreachable!("the result belongs to another command: {output:?}")
+}
+
+#[inline]
+fn is_large(encoded: &[u8]) -> bool {
+    encoded.len() >= LARGE_WRITE_BYTES.get()
 }
 
 fn is_batch_of_scripts(envelope: &Envelope<'_>) -> bool {

@@ -1,0 +1,120 @@
+//! Limits this member's large writes in flight, so that small ones never queue long behind them.
+//!
+//! The log is one queue: a lease renewal commits only after all writes before it. So a member has
+//! at most as many bytes in flight as it has completed in the last second. This *window* drains in
+//! about a second, whether a link or a disk is the bottleneck. Further large writes wait here.
+//!
+//! For example, the cluster commits 6 MB/s, and 64 clients write values of 1 MB. Six writes are in
+//! flight, and a renewal takes 1 s instead of 10 s. If commits are fast, the window doubles with
+//! each round of them, up to its share of the log's memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raftkv_log::internal::{Memory, request_timeout};
+use raftkv_log::{COMMAND_BYTES_MAX, Handle, Rejection};
+use raftkv_memory_budget::Charge;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use super::results;
+use crate::service::error::Error;
+use crate::service::retry::Proposed;
+use crate::state_machine::Store;
+
+/// The window may fill a quarter of the log's limit on bytes in flight, and take a quarter of the
+/// request timeout to drain. The rest is for small writes, and for the writes of other members.
+const SHARE_DIVISOR: u32 = 4;
+
+/// A longer request timeout does not lengthen the queue, because leases expire regardless of it.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The window of a member without recent large writes.
+const WINDOW_BYTES_MIN: usize = 256 << 10;
+
+/// The way into the log for large writes.
+pub struct LargeWrites {
+    log: Handle<Store>,
+    /// Keeps the waiting writes in arrival order. The clients' memory budget bounds their number.
+    turn: tokio::sync::Mutex<()>,
+    window: Mutex<Window>,
+    /// Wakes the write whose turn it is.
+    finished: Notify,
+}
+
+impl LargeWrites {
+    pub fn new(log: Handle<Store>) -> Self {
+        let window = Window {
+            bytes_max: COMMAND_BYTES_MAX.max(Memory(&log).in_flight_bytes_max() as usize / SHARE_DIVISOR as usize),
+            drain_time: DRAIN_TIME_MAX.min(request_timeout(&log) / SHARE_DIVISOR),
+            ..Window::default()
+        };
+        LargeWrites { log, turn: Default::default(), window: Mutex::new(window), finished: Notify::new() }
+    }
+
+    /// Writes an envelope to the log once it fits into the window. Rejects it if that takes longer
+    /// than the request timeout. `reservation` is the memory for its results, if they need any.
+    pub async fn write(self: Arc<Self>, encoded: Bytes, reservation: Option<Charge>) -> Proposed {
+        let bytes = encoded.len();
+        if timeout(request_timeout(&self.log), self.admit(bytes)).await.is_err() {
+            let has_leader = self.log.leadership().leader != 0;
+            return Err(Error::NotApplied(if has_leader { Rejection::Busy } else { Rejection::NoLeader }));
+        }
+        // If the client leaves, the write stays in the log, so it must stay in the window, too.
+        let task = tokio::spawn(async move {
+            let written = self.log.write(encoded).await;
+            self.window.lock().finish(bytes, written.is_ok(), Instant::now());
+            self.finished.notify_one();
+            let mut applied = written?;
+            if let Some(reservation) = reservation {
+                results::attach(reservation, &mut applied.output);
+            }
+            Ok(applied)
+        });
+        task.await.unwrap_or(Err(Error::Unknown))
+    }
+
+    async fn admit(&self, bytes: usize) {
+        let _turn = self.turn.lock().await;
+        while !self.window.lock().try_admit(bytes, Instant::now()) {
+            self.finished.notified().await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Window {
+    bytes_max: usize,
+    drain_time: Duration,
+    in_flight_bytes: usize,
+    /// The time and the size of each write that was applied within `drain_time`, oldest first.
+    applied: VecDeque<(Instant, usize)>,
+    /// The sum of those sizes.
+    applied_bytes: usize,
+}
+
+impl Window {
+    /// Counts a write as in flight if it fits. A single write always fits.
+    fn try_admit(&mut self, bytes: usize, now: Instant) -> bool {
+        while let Some((_, old_bytes)) = self.applied.pop_front_if(|(at, _)| now - *at > self.drain_time) {
+            self.applied_bytes -= old_bytes;
+        }
+        let window_bytes = self.applied_bytes.max(WINDOW_BYTES_MIN).min(self.bytes_max);
+        let fits = self.in_flight_bytes == 0 || self.in_flight_bytes + bytes <= window_bytes;
+        if fits {
+            self.in_flight_bytes += bytes;
+        }
+        fits
+    }
+
+    fn finish(&mut self, bytes: usize, is_applied: bool, now: Instant) {
+        self.in_flight_bytes -= bytes;
+        if is_applied {
+            self.applied.push_back((now, bytes));
+            self.applied_bytes += bytes;
+        }
+    }
+}
