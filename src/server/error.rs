@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_log::{Conflict, Mark, Marked, StartError, Stopped, WalError};
+use raftkv_log::{Conflict, DiskError, Mark, Marked, StartError, Stopped, WalError};
 
 /// The exit code of a removed member. A service manager must not restart it.
 const REMOVED: u8 = 0;
@@ -33,8 +33,8 @@ pub enum Error {
     Tls(#[from] raftkv_tls::Error),
     /// Reading or writing the file `secured` failed. It records which TLS protections the member
     /// has had.
-    #[error("cannot use {}: {source}", path.display())]
-    Secured { path: PathBuf, source: io::Error },
+    #[error("cannot use {}: {}{}", .0.path.display(), .0.source, disk_hint(.0))]
+    Secured(DiskError),
     #[error("cannot keep etcd out of the data directory: {0}")]
     LockOutEtcd(io::Error),
     #[error("{0}{hint}", hint = stop_hint(.0))]
@@ -103,6 +103,7 @@ fn hint(error: &StartError) -> String {
              --data-dir, --port and --cluster"
                 .to_owned()
         }
+        StartError::Wal(WalError::Disk(error)) => disk_hint(error).to_owned(),
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
             Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::MemberReplaced => String::new(),
@@ -145,6 +146,16 @@ fn tls_hint(error: &raftkv_tls::Error) -> &'static str {
     if matches!(error, raftkv_tls::Error::Secret { .. }) { "; create one with `raftkv secret new`" } else { "" }
 }
 
+/// Returns advice for a failing disk. The cause may be a loose cable, so the operator decides
+/// whether the data is lost.
+fn disk_hint(error: &DiskError) -> &'static str {
+    if !error.is_medium_error() {
+        return "";
+    }
+    "; check the disk, and start again. If the error persists and the other members have a quorum, start with an empty \
+     data directory to rejoin; without a quorum, restore a backup"
+}
+
 impl Error {
     /// Returns 2 for a usage error, 0 for a removed member, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
@@ -152,7 +163,7 @@ impl Error {
             Error::Start(error) => start_exit_code(error),
             Error::Usage(_) | Error::Tls(_) => USAGE,
             Error::Bind { .. }
-            | Error::Secured { .. }
+            | Error::Secured(_)
             | Error::LockOutEtcd(_)
             | Error::Stopped(_)
             | Error::Runtime(_)

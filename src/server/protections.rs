@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use raftkv_base::blocking;
 use raftkv_config::Config;
-use raftkv_log::{PeerUrl, Prepared};
+use raftkv_log::{DiskError, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls};
 use raftkv_store::{Service, Store};
 use tokio::time::interval;
@@ -41,7 +41,7 @@ impl Protections {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 String::new()
             }
-            read => read.map_err(|source| Error::Secured { path, source })?,
+            read => read.map_err(|source| Error::Secured(DiskError { operation: "read", path, source }))?,
         };
         let mut next = String::new();
         for (token, name, is_on) in [
@@ -71,7 +71,7 @@ impl Protections {
             return Ok(());
         }
         let written = log.write_file(FILE, self.next.clone().into_bytes()).await;
-        written.map_err(|error| Error::Secured { path: error.path, source: error.source })?;
+        written.map_err(Error::Secured)?;
         info!(protections = ?Vec::from_iter(self.next.lines()), "recorded the protections that later starts must have");
         Ok(())
     }

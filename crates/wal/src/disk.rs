@@ -127,8 +127,12 @@ impl DiskError {
     /// Returns true if the file is missing, too short or unreadable on its medium. Other errors,
     /// such as a lack of file descriptors, say nothing about its content.
     pub fn has_lost_data(&self) -> bool {
-        matches!(self.source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-            || Errno::from_io_error(&self.source).is_some_and(|errno| MEDIUM_ERRORS.contains(&errno))
+        matches!(self.source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) || self.is_medium_error()
+    }
+
+    /// Returns true if the device or the file system has failed, as with a bad sector.
+    pub fn is_medium_error(&self) -> bool {
+        Errno::from_io_error(&self.source).is_some_and(|errno| MEDIUM_ERRORS.contains(&errno))
     }
 }
 

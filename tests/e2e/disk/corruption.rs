@@ -11,6 +11,7 @@ use raftkv_wal::frame_ranges;
 
 use crate::disk::data_directory::{Content, Directory};
 use crate::harness::{Cluster, Node, free_port, run, wait_for};
+use crate::requirements::{require, succeeds};
 
 const FLAGS: &[&str] = &["--tick=10ms", "--max-value-bytes=4MiB", "--snapshot-count=12", "--snapshot-log-bytes=256MiB"];
 const FIRST_SEGMENT: &str = "wal/0000000000000001.wal";
@@ -199,4 +200,35 @@ fn directory_of_waiting_member_has_nothing_to_export() {
     node.kill();
     let (code, _, stderr) = run(&["export", "--from", node.dir.to_str().unwrap()]);
     assert!(code == Some(3) && stderr.contains("has no readable entries"), "{code:?}: {stderr}");
+}
+
+/// A loose cable causes the same error as a bad sector, so the member must keep its files.
+#[test]
+fn read_error_names_the_file_and_starts_no_repair() {
+    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+        return;
+    }
+    let mut cluster = Cluster::with_flags(1, &["--snapshot-count=2"]);
+    cluster.start_all();
+    let node = &mut cluster.nodes[0];
+    node.must_put("key", "value");
+    wait_for("a snapshot", || (node.status()?["snapshot"]["index"].as_u64()? > 0).then_some(()));
+    node.stop();
+    let snapshot = Directory::read(&node.dir).files.into_keys().rfind(|name| name.ends_with(".snap")).unwrap();
+
+    for (file, failing_reads) in [("identity", "1+"), (FIRST_SEGMENT, "1+"), (FIRST_SEGMENT, "2+"), (&snapshot, "2+")] {
+        let strace = format!("strace -f -qq -o /dev/null -e inject=pread64:error=EIO:when={failing_reads} -P");
+        node.launcher = strace.split(' ').chain(node.dir.join(file).to_str()).map(str::to_owned).collect();
+        node.start();
+        let (code, log) = (node.wait().code(), node.log());
+        let error = log.lines().last().unwrap();
+        assert_eq!(code, Some(1), "{log}");
+        for expected in [file, "check the disk", "empty data directory to rejoin"] {
+            assert!(error.contains(expected), "{expected}: {error}");
+        }
+    }
+    node.launcher.clear();
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("key"), b"value");
 }
