@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_log::{Handle, internal};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::limits::quota;
 use crate::service::{Error, Hasher, Result, Service, Session};
@@ -21,8 +21,10 @@ const FILLING_PERCENT: u64 = 90;
 /// The users that one problem names.
 const NAMED_USERS_MAX: usize = 20;
 
-/// The time that two followers get to connect, before their link counts as broken.
-const CONNECT_GRACE: Duration = Duration::from_millis(500);
+/// The time that two followers get to connect, before their link counts as broken. An attempt from
+/// before a reboot can take 1 s to fail.
+const CONNECT_GRACE: Duration = Duration::from_millis(1500);
+const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The pause between two verdicts for the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,14 +64,15 @@ impl Service {
     /// Like [`Session::verdict`], without a permission check.
     pub async fn verdict(&self) -> std::result::Result<Verdict, Error> {
         let grace_end = Instant::now() + CONNECT_GRACE;
-        let verdict = self.current_verdict().await?;
-        let has_broken_link = verdict.members.iter().any(|member| !member.unreachable_followers.is_empty());
-        // A member that has just started may reach the leader a moment before the other followers.
-        if has_broken_link && Instant::now() < grace_end {
-            sleep_until(grace_end).await;
-            return self.current_verdict().await;
+        loop {
+            let verdict = self.current_verdict().await?;
+            let has_broken_link = verdict.members.iter().any(|member| !member.unreachable_followers.is_empty());
+            if !has_broken_link || Instant::now() >= grace_end {
+                return Ok(verdict);
+            }
+            // A member that has just started may reach the leader before the other followers.
+            sleep(CONNECT_CHECK_INTERVAL).await;
         }
-        Ok(verdict)
     }
 
     async fn current_verdict(&self) -> std::result::Result<Verdict, Error> {
