@@ -290,9 +290,14 @@ impl BackupStatus {
     pub(crate) fn problems(&self, id: u64) -> Vec<Problem> {
         let Record { error, verify_error, gaps, other_histories, .. } = &self.record;
         let mut problems = Vec::new();
-        if let Some(FailedAttempt { member, message, .. }) = error.as_ref().or(verify_error.as_ref()) {
+        if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
             let action = "check that member's backup flags, and its access to the target with `raftkv inspect`";
+            problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
+        } else if let Some(FailedAttempt { member, message, .. }) = verify_error {
+            let cause = format!("member {member} cannot read the backups to verify them: {message}");
+            let action = "check its access to the target with `raftkv inspect`, and then wait for its next attempt, or \
+                          start one with `raftkv leader transfer ID`";
             problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
         }
         if let Some(gap) = gaps.last().filter(|gap| gap.is_open()) {
