@@ -4,6 +4,7 @@
 //! renewed daily. To *publish* credentials is to pass them to the ports of this member.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -150,7 +151,7 @@ impl Publisher {
     /// due.
     fn refresh(&mut self, trigger: Trigger) {
         let reload = self.keyring.reload(trigger);
-        self.failures = reload.failures;
+        let known_failures = mem::replace(&mut self.failures, reload.failures);
         for error in reload.new_errors {
             warn!("{error}; the previous content stays in use");
         }
@@ -168,10 +169,13 @@ impl Publisher {
             }
             Ok(()) => info!("refreshed the certificates"),
             Err(error) => {
-                error!(%error, "cannot renew the certificates; the previous ones stay in use");
+                if !known_failures.contains(&error.to_string()) {
+                    error!(%error, "cannot renew the certificates; the previous ones stay in use");
+                }
                 self.failures.push(error.to_string());
                 // The renewal stays due until it succeeds.
                 self.published_at = UNIX_EPOCH;
+                return;
             }
         }
         self.warn_about_expiry();
