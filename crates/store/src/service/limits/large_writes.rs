@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_log::internal::{Memory, request_timeout};
-use raftkv_log::{COMMAND_BYTES_MAX, Handle, Rejection};
+use raftkv_log::{COMMAND_BYTES_MAX, Handle, Rejection, Space};
 use raftkv_memory_budget::Charge;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -56,10 +56,11 @@ impl LargeWrites {
     }
 
     /// Writes an envelope to the log once it fits into the window. Rejects it if that takes longer
-    /// than the request timeout. `reservation` is the memory for its results, if they need any.
-    pub async fn write(self: Arc<Self>, encoded: Bytes, reservation: Option<Charge>) -> Proposed {
+    /// than the request timeout, unless it frees space. `reservation` is the memory for its results.
+    pub async fn write(self: Arc<Self>, encoded: Bytes, space: Space, reservation: Option<Charge>) -> Proposed {
         let bytes = encoded.len();
-        if timeout(request_timeout(&self.log), self.admit(bytes)).await.is_err() {
+        let wait_max = if space == Space::Frees { Duration::MAX } else { request_timeout(&self.log) };
+        if timeout(wait_max, self.admit(bytes)).await.is_err() {
             let has_leader = self.log.leadership().leader != 0;
             return Err(Error::NotApplied(if has_leader { Rejection::Busy } else { Rejection::NoLeader }));
         }

@@ -202,7 +202,7 @@ impl Session<'_> {
 
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if is_large(&encoded) {
-            return Box::pin(self.service.large_writes.clone().write(encoded, None)).await;
+            return Box::pin(self.service.large_writes.clone().write(encoded, envelope.space(), None)).await;
         }
         // The common route: a small write with a small result.
         Ok(self.service.log.write(encoded).await?)
@@ -218,9 +218,9 @@ impl Session<'_> {
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
 
         if runs_alone || is_audited(envelope) {
-            return self.propose_detached(encoded, callers, reservation, permit).await;
+            return self.propose_detached(encoded, envelope.space(), callers, reservation, permit).await;
         }
-        self.service.write_reserved(encoded, reservation).await
+        self.service.write_reserved(encoded, envelope.space(), reservation).await
     }
 
     /// Waits until this member's earlier long envelopes are applied.
@@ -239,6 +239,7 @@ impl Session<'_> {
     async fn propose_detached(
         &self,
         encoded: Bytes,
+        space: Space,
         callers: &[&Caller],
         reservation: Charge,
         permit: Option<OwnedSemaphorePermit>,
@@ -248,7 +249,7 @@ impl Session<'_> {
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {
-            let proposed = service.write_reserved(encoded.clone(), reservation).await;
+            let proposed = service.write_reserved(encoded.clone(), space, reservation).await;
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
             let envelope = Envelope::decode(&encoded).expect("it was encoded above");
@@ -264,9 +265,9 @@ type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Writes an envelope to the log, and attaches the reservation to its results.
-    async fn write_reserved(&self, encoded: Bytes, reservation: Charge) -> Proposed {
+    async fn write_reserved(&self, encoded: Bytes, space: Space, reservation: Charge) -> Proposed {
         if is_large(&encoded) {
-            return self.large_writes.clone().write(encoded, Some(reservation)).await;
+            return self.large_writes.clone().write(encoded, space, Some(reservation)).await;
         }
         // If this future is dropped, the log drops the results as soon as they are built.
         let mut applied = self.log.write(encoded).await?;
