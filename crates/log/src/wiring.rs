@@ -111,7 +111,6 @@ impl<S: StateMachine> Prepared<S> {
         };
         let node = tokio::spawn(node);
         let applier = tokio::spawn(applier.run(commit_channel));
-        let handle = Handle { batcher: batcher::spawn(handle.propose_channel.clone()), ..handle };
         Ok(Replica::new(handle, node, applier, replaced, stop))
     }
 }
@@ -135,7 +134,8 @@ pub struct Wired<S: StateMachine> {
 /// Handle ──propose channel──▶         Node          ──commit channel──▶ Applier
 /// ```
 ///
-/// The server starts threads and sockets in the two functions. The simulations start models.
+/// The server starts threads and sockets in the two functions. The simulations start models. The
+/// batcher starts on the current runtime.
 pub fn wire<S: StateMachine>(
     opened: Opened<S>,
     options: WireOptions,
@@ -161,8 +161,7 @@ pub fn wire<S: StateMachine>(
     let handle = Handle {
         id,
         propose_channel: propose_sender.clone(),
-        // The simulations have only one thread, so they need no batcher.
-        batcher: propose_sender,
+        batcher: batcher::spawn(propose_sender),
         in_flight: TaskTracker::new(),
         leadership: leadership_out,
         settings: replay.watch_settings(),
