@@ -509,10 +509,11 @@ impl<A: Send + 'static> Node<A> {
                     self.on_request(request);
                 }
             }
-            // Allowed on a full disk, because it may add members with free space.
+            // A change may be the remedy for a full disk or an overload, so neither rejects it. The
+            // same holds for a change that a follower forwards.
             Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
+                None | Some(Rejection::Busy) => self.changes.accept(change, reply, deadline),
                 Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
-                None => self.changes.accept(change, reply, deadline),
             },
             Request::Status { reply } => channel::respond(reply, self.status()),
             Request::Describe { reply } => channel::respond(reply, self.view()),

@@ -82,3 +82,15 @@ async fn leader_rejects_writes_behind_an_overdue_entry() {
     sleep(5 * TICK).await;
     assert!(!is_reported().await && write().await.is_ok());
 }
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_leader_accepts_a_transfer() {
+    let node = TestNode::leader().await;
+    let write = || node.handle.write(Bytes::from_static(b"x"));
+    node.others.state().slow.extend([(2, 0), (3, 0)]);
+    assert_eq!(write().await, Err(Failure::Unknown));
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::Busy)));
+
+    // The transfer begins, but a fake peer never campaigns.
+    assert_eq!(node.handle.reconfigure(Change::Lead(2)).await, Err(ChangeFailure::Unknown));
+}
