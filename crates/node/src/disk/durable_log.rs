@@ -56,6 +56,8 @@ pub struct DurableLog {
     reserve_bytes: u64,
     /// Size of the entries passed to raft in this iteration but not appended yet.
     staged_bytes: u64,
+    /// The largest reservation that has failed, until the log has a segment for it.
+    refused_bytes: u64,
     pub latency: LatencySampler,
 }
 
@@ -118,8 +120,25 @@ impl DurableLog {
             needed_full_follower: None,
             reserve_bytes,
             staged_bytes: 0,
+            refused_bytes: 0,
             latency: LatencySampler::default(),
         }
+    }
+
+    pub fn tick(&mut self) {
+        self.latency.tick();
+        if !self.awaits_segment() {
+            self.refused_bytes = 0;
+        } else if self.current_write() == 0 {
+            // Other appends may have taken the requested spare since the last tick, so this requests
+            // the next one. Behind a hung write, the requests would pile up.
+            self.writer.has_space_for(self.refused_bytes);
+        }
+    }
+
+    /// Whether the log has refused entries for lack of a new segment, although the disk is not full.
+    pub fn awaits_segment(&self) -> bool {
+        !self.is_full() && self.writer.lacks_spare_for(self.refused_bytes)
     }
 
     pub async fn next_event(&mut self) -> Option<Event> {
@@ -224,6 +243,8 @@ impl DurableLog {
         let fits = self.writer.has_space_for(staged_bytes + kept_bytes);
         if fits {
             self.staged_bytes = staged_bytes;
+        } else {
+            self.refused_bytes = self.refused_bytes.max(staged_bytes + kept_bytes);
         }
         fits
     }

@@ -8,7 +8,11 @@
 //! - The write exceeds the request timeout.
 //!
 //! A write's time counts from when the WAL thread begins it, not from when the node queues it.
+//!
+//! A disk can also complete all appends, but fail to create the next segment. Whatever the error is,
+//! such a disk counts as hung once the log has been out of space for a request timeout.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::count_reached;
@@ -25,11 +29,10 @@ pub struct HungDisk {
     timeout: u64,
     request_timeout: u64,
     metrics: Arc<Metrics>,
-    /// The entry whose commit is being timed.
-    timed_index: u64,
-    /// A tick before that entry was appended.
-    timed_since: u64,
+    commits: CommitTimer,
     write: Write,
+    /// For how long the log has waited for its next segment.
+    segment_wait: u64,
 }
 
 /// The write in progress.
@@ -47,7 +50,14 @@ struct Write {
 
 impl HungDisk {
     pub fn new(timeout: u64, request_timeout: u64, metrics: Arc<Metrics>) -> Self {
-        HungDisk { timeout, request_timeout, metrics, timed_index: 0, timed_since: 0, write: Write::default() }
+        HungDisk {
+            timeout,
+            request_timeout,
+            metrics,
+            commits: CommitTimer::default(),
+            write: Write::default(),
+            segment_wait: 0,
+        }
     }
 
     /// Whether a write has exceeded an election timeout, so this member cannot vote in time.
@@ -62,7 +72,12 @@ impl HungDisk {
 
     /// Whether the disk is hung, so this member must reject writes.
     pub fn hangs(&self) -> bool {
-        self.write.hangs
+        self.write.hangs || self.lacks_segment()
+    }
+
+    /// Whether the disk is hung, and not just as slow as the others, so another member should lead.
+    pub fn is_unfit(&self) -> bool {
+        self.is_left_behind() || self.lacks_segment()
     }
 
     /// Checks the write in progress.
@@ -75,9 +90,14 @@ impl HungDisk {
             }
             self.write = Write { number, began: now, ..Write::default() };
         }
-        self.time_others(core, now);
+        self.commits.tick(core, now);
+        self.check_segment(wal);
 
         let write = &mut self.write;
+        if core.durable_index() < core.commit_index() {
+            let took = self.commits.took;
+            write.others_took = Some(write.others_took.map_or(took, |least| least.min(took)));
+        }
         let ticks = now - write.began;
         if number != 0 && ticks >= self.timeout {
             if !write.is_late {
@@ -91,30 +111,67 @@ impl HungDisk {
             write.is_left_behind = write.others_took.is_some_and(|took| ticks >= took + self.timeout);
             write.hangs = write.is_left_behind || ticks >= self.request_timeout;
         }
-        self.metrics.wal_disk_hung.set(write.hangs.into());
+        self.metrics.wal_disk_hung.set(self.hangs().into());
 
         // Client writes are rejected, so only a no-op entry can show whether the other disks work.
         // If the log has an entry that is not durable here, that entry already serves the purpose.
-        if write.hangs && core.is_leader() && core.log_is_durable() {
+        if self.write.hangs && core.is_leader() && core.log_is_durable() {
             // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
         }
     }
 
-    /// Measures how long the others take to commit an entry that is not durable here.
-    fn time_others(&mut self, core: &Core, now: u64) {
+    /// Checks how long the log has waited for its next segment.
+    fn check_segment(&mut self, wal: &DurableLog) {
+        self.segment_wait = if wal.awaits_segment() { self.segment_wait + 1 } else { 0 };
+        if self.segment_wait == self.request_timeout {
+            warn!(
+                directory = %wal.directory().display(),
+                "the log cannot create its next segment, so this member rejects writes and leadership; check the \
+                 disk and the permissions of the directory"
+            );
+        }
+    }
+
+    fn lacks_segment(&self) -> bool {
+        self.segment_wait >= self.request_timeout
+    }
+}
+
+/// Times the commit of every entry, because any entry may be the last one in a quiet cluster.
+#[derive(Default)]
+struct CommitTimer {
+    /// The first new entry of each tick, oldest first. The uncommitted entries bound its length.
+    appended: VecDeque<Appended>,
+    /// The last index and the commit index at the previous tick.
+    last: u64,
+    commit: u64,
+    /// The time from the append of the last committed entry to its commit, rounded up.
+    took: u64,
+}
+
+struct Appended {
+    index: u64,
+    /// The tick before the append.
+    tick: u64,
+}
+
+impl CommitTimer {
+    fn tick(&mut self, core: &Core, now: u64) {
         let CoreStatus { commit, last, .. } = core.status();
-        let index = self.timed_index;
-        if index <= commit && core.durable_index() < index {
-            let took = now - self.timed_since;
-            self.write.others_took = Some(self.write.others_took.map_or(took, |least| least.min(took)));
+        // A new leader may have truncated the log.
+        self.appended.retain(|appended| appended.index <= last);
+        if last > self.last {
+            self.appended.push_back(Appended { index: self.last + 1, tick: now.saturating_sub(1) });
         }
-        // Time the next entry once this one is committed. If it does not exist yet, restart the
-        // clock.
-        if index <= commit || last < index {
-            self.timed_index = last + 1;
-            self.timed_since = now;
+        if commit > self.commit {
+            while self.appended.get(1).is_some_and(|next| next.index <= commit) {
+                self.appended.pop_front();
+            }
+            self.took = now - self.appended[0].tick;
         }
+        self.last = last;
+        self.commit = commit;
     }
 }
 

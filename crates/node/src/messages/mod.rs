@@ -62,7 +62,7 @@ impl<A: Send + 'static> Node<A> {
 
     pub(crate) fn health(&self) -> Health {
         Health {
-            is_hung: self.hung_disk.is_left_behind(),
+            is_hung: self.hung_disk.is_unfit(),
             is_full: self.wal.is_full(),
             is_congested: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
             is_corrupt: self.integrity.is_corrupt(),

@@ -139,6 +139,11 @@ impl Writer {
         fits
     }
 
+    /// Whether `bytes` more bytes need a spare segment that is not ready. The queue does not count.
+    pub fn lacks_spare_for(&self, bytes: u64) -> bool {
+        self.spare.available_bytes() == 0 && self.stats.active_available_bytes.load(Ordering::Relaxed) < bytes
+    }
+
     /// Returns the free disk space, measured when the last spare became ready.
     pub fn free_bytes(&self) -> u64 {
         self.spare.free_bytes()
