@@ -11,7 +11,7 @@ use crate::world::Millis;
 
 /// Which seeds to run, and when to stop.
 pub struct Batch {
-    /// The simulation, with the parameters of [`crate::run::run`].
+    /// The simulation, with the parameters of [`crate::run::run_busy`].
     pub run: fn(u64, Millis, bool) -> RunResult,
     /// The situations that the batch must reach, each with a count of 0.
     pub required: Counts,

@@ -19,6 +19,7 @@
 //! | Module | Content |
 //! |---|---|
 //! | [`batch`] | Many seeds in parallel |
+//! | [`quiet`] | Seeds with few requests or none |
 //! | [`startup`] | Seeds that also run the shipped startup and the integrity repairs |
 //! | [`backups`] | Seeds that also run the shipped backups |
 //! | [`gray`] | Seeds that check the verdict under steady gray faults |
@@ -39,6 +40,7 @@ mod lab;
 #[cfg(test)]
 mod latency;
 mod models;
+mod quiet;
 mod reached;
 mod run;
 mod script_runner;
@@ -54,7 +56,7 @@ use std::time::{Duration, Instant};
 use batch::{Batch, run_batch};
 use raftkv_history as history;
 use reached::Counts;
-use run::{RunResult, run};
+use run::{RunResult, run_busy};
 use startup::coverage::{integrity_rows, table_rows};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -107,7 +109,8 @@ fn same_startup_seed_reproduces_all_events() {
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_same_seed_reproduces_all_events() {
-    check_reproduction(&[("SIMULATE_SEED", "6054250"), ("SIMULATE_INTEGRITY", "0")]);
+    check_reproduction(&[("SIMULATE_SEED", "6054250"), ("SIMULATE_BUSY", "1")]);
+    check_reproduction(&[("SIMULATE_SEED", "7"), ("SIMULATE_QUIET", "1")]);
     check_reproduction(&[("SIMULATE_SEED", "7")]);
     check_reproduction(&[("SIMULATE_SEED", "0"), ("SIMULATE_INTEGRITY", "1")]);
     check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_STARTUP", "1")]);
@@ -127,7 +130,8 @@ fn check_listed_seeds(range: std::ops::Range<usize>) {
     let seeds = lines.take(range.end).skip(range.start).map(|line| {
         let mut numbers = line.split_whitespace().map(|word| word.parse::<u64>());
         let mut next = || numbers.next().and_then(Result::ok).expect("a line starts with a seed and its seconds");
-        (next(), next() * 1000)
+        let run = if line.contains("  quiet: ") { quiet::run } else { run_busy };
+        (run, next(), next() * 1000)
     });
     let seeds = std::sync::Mutex::new(seeds);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -136,7 +140,7 @@ fn check_listed_seeds(range: std::ops::Range<usize>) {
             scope.spawn(|| {
                 loop {
                     let next = seeds.lock().expect("no thread panics with the lock").next();
-                    let Some((seed, fault_millis)) = next else { return };
+                    let Some((run, seed, fault_millis)) = next else { return };
                     let outcome = run(seed, fault_millis, true);
                     assert!(outcome.failure.is_none(), "{}", outcome.report(seed, fault_millis));
                 }
@@ -184,6 +188,12 @@ fn scripts_l_to_z_print_recorded_output() {
     script_runner::check_all("scripts", None, |name| name >= "l");
 }
 
+/// Lets the seed choose its load.
+fn run_any_load(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
+    let run = if seed % 3 == 1 { quiet::run } else { run_busy };
+    run(seed, fault_millis, keep_events)
+}
+
 /// Runs an integrity scenario for every fifth seed, and a backup, a startup and a gray scenario for
 /// every tenth, for `scripts/mutants` and `scripts/coverage`.
 fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
@@ -197,7 +207,7 @@ fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     if seed % 10 == 3 {
         return gray::run(seed, fault_millis, keep_events);
     }
-    let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run };
+    let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run_busy };
     run(seed, fault_millis, keep_events)
 }
 
@@ -216,12 +226,16 @@ fn simulate() {
     let is_startup = std::env::var_os("SIMULATE_STARTUP").is_some();
     let is_backups = std::env::var_os("SIMULATE_BACKUPS").is_some();
     let is_gray = std::env::var_os("SIMULATE_GRAY").is_some();
+    let is_quiet = std::env::var_os("SIMULATE_QUIET").is_some();
+    let is_busy = std::env::var_os("SIMULATE_BUSY").is_some();
     let run = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => startup::run,
         _ if is_gray => gray::run,
         #[cfg(feature = "backups")]
         _ if is_backups => backups::run,
-        Some(0) => run,
+        _ if is_quiet => quiet::run,
+        _ if is_busy => run_busy,
+        Some(0) => run_any_load,
         Some(_) => startup::integrity::run,
         None => run_mixed,
     };
@@ -236,6 +250,7 @@ fn simulate() {
     let required = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => table_rows(),
         _ if is_backups || is_gray => Counts::new(),
+        _ if is_quiet => checkers::stalls::required(),
         Some(0) => reached::counted_branches(),
         Some(_) => integrity_rows(),
         // A mixed batch has too few startup scenarios to reach all of their rows.

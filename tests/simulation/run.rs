@@ -60,16 +60,16 @@ impl RunResult {
     }
 }
 
-/// Runs one seed on this thread. Faults are injected for `fault_millis`, then the cluster must
-/// recover. `keep_events` keeps the text of all events for the report.
-pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
+/// Runs one seed with many clients on this thread. Faults are injected for `fault_millis`, then the
+/// cluster must recover. `keep_events` keeps the text of all events for the report.
+pub fn run_busy(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let mut rng = Rng::with_seed(seed);
     // With random parameters, hundreds of seeds may miss the races of logins.
     let parameters = if seed % 30 == 29 { Parameters::for_races(&mut rng) } else { Parameters::random(&mut rng) };
     run_with(rng, &parameters, fault_millis, keep_events)
 }
 
-/// Like [`run`], with these parameters.
+/// Like [`run_busy`], with these parameters.
 pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, keep_events: bool) -> RunResult {
     set_threshold_seed(parameters.threshold_seed);
     users::HAS_USERS.set(parameters.users > 0);
@@ -171,7 +171,7 @@ fn outcome(world: &Shared) -> RunResult {
     let hosts = std::mem::take(&mut world.hosts);
     let outcome = RunResult {
         failure: world.oracle.failure().map(str::to_owned),
-        command: if world.is_supervised { "scripts/simulate --startup" } else { "scripts/simulate" },
+        command: if world.is_supervised { "scripts/simulate --startup" } else { "scripts/simulate --busy" },
         events: world.events.take().unwrap_or_default(),
         digest: world.digest(),
         simulated_millis: world.now(),

@@ -69,7 +69,7 @@ struct Scenario {
     foreign: Vec<String>,
 }
 
-/// Runs one seed, like [`crate::run::run`].
+/// Runs one seed, like [`crate::run::run_busy`].
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let result =
         run_story(seed, keep_events, async |scenario, parameters| scenario.run(parameters, fault_millis).await);

@@ -33,7 +33,7 @@ pub fn start(world: &Shared, until: Millis) {
 
 /// Holds a series of leases and renews each a few times. No lease may expire early, whatever
 /// happens to the leaders.
-async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
+pub async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
     for id in 1000.. {
         sleep(Duration::from_millis(rng.u64(1..2 * PAUSE_MILLIS))).await;
         let ttl_millis = rng.u64(500..8000);
@@ -103,8 +103,8 @@ async fn put(service: &Service, key: &[u8], ttl_millis: u64) -> Result<(), Error
     Ok(())
 }
 
-/// Checks that all leases expire after the clients have left, and that new ones expire on time.
-pub async fn check_latest(world: &Shared, parameters: &Parameters) {
+/// Checks that all leases expire after the clients have left.
+pub async fn check_leases_end(world: &Shared) {
     let began = lock(world).now();
     while !lock(world).oracle.model().leases.is_empty() && !lock(world).oracle.has_failed() {
         let now = lock(world).now();
@@ -113,6 +113,11 @@ pub async fn check_latest(world: &Shared, parameters: &Parameters) {
         }
         run_until(world, now + 500).await;
     }
+}
+
+/// Checks that the old leases expire, and that new ones expire on time.
+pub async fn check_latest(world: &Shared, parameters: &Parameters) {
+    check_leases_end(world).await;
     let checked = probe(world, parameters).await;
     if let Err(why) = checked.and_then(|()| check_unix_time(&lock(world))) {
         lock(world).oracle.fail(why);

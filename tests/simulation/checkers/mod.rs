@@ -8,6 +8,7 @@
 //! | [`oracle`] | Raft's safety rules, and the responses to clients |
 //! | [`expected_state`] | The committed log, applied to the [model](crate::models::store) of the store |
 //! | [`progress`] | Liveness: a healthy majority accepts writes |
+//! | [`stalls`] | Liveness: a quiet cluster recovers without further requests |
 //! | [`recovery`] | After the faults, all members serve requests and agree |
 //! | [`expiry`] | Leases and keys expire neither early nor late |
 //! | [`deletions`] | No member deletes the only copy of a write |
@@ -24,3 +25,4 @@ pub mod findings;
 pub mod oracle;
 pub mod progress;
 pub mod recovery;
+pub mod stalls;

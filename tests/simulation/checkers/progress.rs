@@ -25,7 +25,7 @@ const LED_MILLIS: Millis = 1000;
 /// Maximum write latency under a stable leader.
 const WRITE_MILLIS_MAX: Millis = 1000;
 /// Maximum write latency, including retries, if the leader changes or the write needs a snapshot.
-const ELECTION_MILLIS_MAX: Millis = 8000;
+pub const ELECTION_MILLIS_MAX: Millis = 8000;
 /// Delay before a client retries.
 const RETRY: Duration = Duration::from_millis(50);
 /// Pause between two checks.
@@ -51,9 +51,9 @@ const FAILED_TRANSFER: &str = "exempt: a slow write may have waited for a failed
 /// Healthy, connected processes that are a majority of the voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Majority {
-    since: Millis,
+    pub since: Millis,
     /// The generation of each process.
-    processes: BTreeMap<u64, u64>,
+    pub processes: BTreeMap<u64, u64>,
 }
 
 /// Checks regularly until `until` that the majority accepts writes.
@@ -109,7 +109,7 @@ pub fn update_majority(world: &mut World) {
 
 /// Writes at a random member of the majority. The write must succeed in time if the majority stays
 /// healthy.
-fn demand_write(world: &mut World, majority: Majority) {
+pub fn demand_write(world: &mut World, majority: Majority) {
     let ids: Vec<u64> = majority.processes.keys().copied().collect();
     let (id, began, shared) = (ids[world.rng.usize(0..ids.len())], world.now(), world.shared());
     let before = leadership(world, id);
@@ -291,7 +291,7 @@ fn has_faulty_link_to_leader(world: &World, id: u64) -> bool {
 fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
     let host = &world.hosts[&id];
     let runs = world.process(id, generation).is_some_and(|process| !process.gate.is_frozen() && !process.stopping);
-    let has_space = !host.disk.has_capacity_limit() && host.snapshot_waits_until <= world.now();
+    let has_space = host.prepares_spares && !host.disk.has_capacity_limit() && host.snapshot_waits_until <= world.now();
     let disk_works = !host.disk_fault && has_space && !host.disk.has_stopped() && !*host.hung.borrow();
     let is_fast = host.sync_millis <= SYNC_MILLIS_MAX && host.syncs_until <= world.now() + SYNC_MILLIS_MAX;
     let is_fast = is_fast && !world.net.is_slow(id);
@@ -301,7 +301,7 @@ fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
 /// The cases at the limits of the check. A listed seed would not keep its case, because each new
 /// kind of fault changes all runs.
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use fastrand::Rng;
 
     use super::*;
@@ -310,7 +310,7 @@ mod tests {
     use crate::world::run_until;
 
     /// Returns three members without faults, whose links have this latency.
-    fn healthy_cluster(latency: Millis) -> Parameters {
+    pub fn healthy_cluster(latency: Millis) -> Parameters {
         Parameters {
             settings_vary: false,
             store_lag_millis: 0,

@@ -210,6 +210,7 @@ pub fn reset_faults(world: &mut World, parameters: &Parameters) {
     for id in ids {
         world.host(id).sync_millis = parameters.sync_millis;
         world.host(id).hung.send_replace(false);
+        world.host(id).prepares_spares = true;
         world.host(id).has_wrong_secret = false;
         world.host(id).dns.delay_millis = 0;
         restore_capacity(world, id);

@@ -93,6 +93,8 @@ pub struct Host {
     pub log_syncs: u64,
     /// While true, the disk is hung and log writes block.
     pub hung: watch::Sender<bool>,
+    /// While false, the log gets no new spare segment.
+    pub prepares_spares: bool,
     /// Offset of the host's wall clock from simulated time.
     pub clock_micros: i64,
     /// A disk operation was made to fail in this generation, so the process may stop.
@@ -189,6 +191,7 @@ impl World {
             syncs_until: 0,
             log_syncs: 0,
             hung: watch::Sender::new(false),
+            prepares_spares: true,
             clock_micros: 0,
             disk_fault: false,
             disk_limited: false,

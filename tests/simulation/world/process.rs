@@ -95,6 +95,8 @@ pub struct Process {
     pub snapshots_sent: u64,
     /// The process was frozen at least once.
     pub was_frozen: bool,
+    /// The log has begun a write, and has not reported its result.
+    pub is_writing: bool,
     tasks: Vec<AbortHandle>,
 }
 
@@ -302,6 +304,7 @@ impl World {
             snapshots_taken: 0,
             snapshots_sent: 0,
             was_frozen: false,
+            is_writing: false,
             tasks: Vec::new(),
         });
         self.note(format_args!("host {id} starts, generation {generation}, applied up to entry {applied}"));
@@ -542,6 +545,7 @@ async fn write_log(
     wal_events: mpsc::UnboundedSender<writer::Event>,
 ) {
     let mut hung = lock(&world).hosts[&id].hung.subscribe();
+    let prepares_spares = || lock(&world).hosts[&id].prepares_spares;
     let mut retry_at = Instant::now() + SPARE_RETRY;
     loop {
         let writes = tokio::select! {
@@ -555,7 +559,7 @@ async fn write_log(
         }
         if !writes {
             // The server has another thread for this.
-            if !*hung.borrow() {
+            if !*hung.borrow() && prepares_spares() {
                 log_thread.prepare_spare(true);
             }
             continue;
@@ -570,6 +574,7 @@ async fn write_log(
             let before = if is_steady { total } else { world.rng.u64(0..=total) };
             let now = world.now();
             world.host(id).syncs_until = now + total;
+            world.process_mut(id).is_writing = true;
             (before, total - before)
         };
         pause(before).await;
@@ -579,10 +584,13 @@ async fn write_log(
         let syncs = lock(&world).host(id).disk.syncs() - syncs_before;
         lock(&world).host(id).log_syncs += syncs;
         if is_open {
-            log_thread.prepare_spare(retry);
+            if prepares_spares() {
+                log_thread.prepare_spare(retry);
+            }
             pause(after).await;
         }
         wait_for_disk(&mut hung).await;
+        lock(&world).process_mut(id).is_writing = false;
         while let Ok(event) = completed.try_recv() {
             // The node may have ended.
             wal_events.send(event).ok();
