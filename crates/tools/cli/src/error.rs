@@ -94,7 +94,12 @@ impl CommandError {
 
 impl From<raftkv_tls::Error> for CommandError {
     fn from(error: raftkv_tls::Error) -> Self {
-        Error::from(error).into()
+        match error {
+            raftkv_tls::Error::Secret { .. } => {
+                CommandError::Usage(format!("{error}; create one with `raftkv secret new`"))
+            }
+            _ => Error::from(error).into(),
+        }
     }
 }
 

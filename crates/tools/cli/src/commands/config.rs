@@ -51,7 +51,7 @@ impl ShowConfig {
             // Print the settings anyway, because they show where the wrong value is set.
             Err(error) => {
                 succeed(lines.join("\n")).unwrap_or_else(warn);
-                Err(CommandError::usage(error))
+                Err(error.into())
             }
         }
     }

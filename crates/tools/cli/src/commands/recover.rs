@@ -94,7 +94,7 @@ impl Recover {
             let old = old.display();
             return succeed(format_args!("the interrupted recovery is now complete; the old files are in {old}"));
         }
-        let tls = self.security.load().map_err(CommandError::usage)?;
+        let tls = self.security.load()?;
         let survivor = Survivor::open(&self.data_dir).map_err(CommandError::failed)?;
         survivor.check_quorum_is_lost(&tls).map_err(CommandError::failed)?;
         explain(&survivor).map_err(|error| CommandError::Failed(format!("print what may be lost: {error}")))?;
