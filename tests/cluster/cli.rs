@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use raftkv_client::{Op, Txn};
 use serde_json::json;
 
 use crate::harness::{Cluster, KillOnDrop, block_on, must_run, raftkv, wait_for};
@@ -42,8 +43,8 @@ fn long_poll_reports_only_delivered_revisions() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     for batch in 0..12 {
-        let puts = Vec::from_iter((0..120).map(|n| json!({ "put": { "key": format!("{batch}/{n}"), "value": "v" } })));
-        block_on(node.client().txn(&json!({ "then": puts }))).unwrap();
+        let puts = Vec::from_iter((0..120).map(|n| Op::put(format!("{batch}/{n}"), "v")));
+        block_on(node.client().txn(&Txn { then: puts, ..Txn::new() })).unwrap();
     }
     let (mut revision, mut events) = (1, 0);
     while revision < 13 {

@@ -572,7 +572,7 @@ impl Node {
 
     pub fn status(&self) -> Option<serde_json::Value> {
         if self.secret.is_some() {
-            return block_on(self.client().status(0)).ok();
+            return block_on(self.client().status_at(0)).ok().map(|status| serde_json::json!(status));
         }
         request("GET", self.address(), "/status", b"")
             .ok()

@@ -162,18 +162,14 @@ pub struct Compare<'a> {
 
 /// How a key's field relates to an [`Operand`]. Values compare in byte order.
 ///
-/// JSON uses the symbols, and the log uses the positions of the variants.
+/// The log uses the positions of the variants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names describe the variants")]
 pub enum Relation {
     #[default]
-    #[serde(rename = "=")]
     Equal,
-    #[serde(rename = "!=")]
     NotEqual,
-    #[serde(rename = "<")]
     Less,
-    #[serde(rename = ">")]
     Greater,
 }
 

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raftkv_json_types::SettingStatus;
 pub use raftkv_log::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting, SharedSettings, UNLIMITED};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -33,79 +33,39 @@ const BACKUPS: &[Definition] = &[
     (BACKUP_ALLOW_PLAINTEXT, |value| (value == 0).to_string()),
 ];
 
-/// A shared setting in the status. Its values are formatted for operators.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SettingStatus {
-    /// The name of the flag, without the dashes.
-    pub name: String,
-    /// The value in effect.
-    pub value: String,
-    /// The voter that has too little memory for a higher value.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub capped_by: Option<u64>,
-    /// The value of each voter by ID, if they disagree.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub disagreement: BTreeMap<u64, String>,
-    /// The voters that have not announced their value. Until they have, the cluster postpones
-    /// irreversible steps, such as deleting old backups.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub waits_for: Vec<u64>,
+/// Describes all shared settings. It leaves out those of the backups if no voter takes any.
+pub fn statuses(settings: &SharedSettings) -> Vec<SettingStatus> {
+    let backups = if settings.value(BACKUP_TO) == Some(0) { &[] } else { BACKUPS };
+    GENERAL.iter().chain(backups).filter_map(|definition| status_of(settings, *definition)).collect()
 }
 
-impl SettingStatus {
-    /// Describes all shared settings. It leaves out those of the backups if no voter takes any.
-    pub fn list(settings: &SharedSettings) -> Vec<SettingStatus> {
-        let backups = if settings.value(BACKUP_TO) == Some(0) { &[] } else { BACKUPS };
-        GENERAL.iter().chain(backups).filter_map(|definition| SettingStatus::new(settings, *definition)).collect()
+fn status_of(settings: &SharedSettings, (name, format): Definition) -> Option<SettingStatus> {
+    let values = BTreeSet::from_iter(settings.by_voter(name).map(|(_, setting)| setting.value));
+    // Values that the members derive themselves, for example from their memory, may differ.
+    let are_all_derived = settings.by_voter(name).all(|(_, setting)| setting.is_derived);
+    let mut disagreement = BTreeMap::new();
+    if values.len() > 1 && !are_all_derived {
+        disagreement.extend(settings.by_voter(name).map(|(id, setting)| (id, format(setting.value))));
     }
 
-    fn new(settings: &SharedSettings, (name, format): Definition) -> Option<Self> {
-        let values = BTreeSet::from_iter(settings.by_voter(name).map(|(_, setting)| setting.value));
-        // Values that the members derive themselves, for example from their memory, may differ.
-        let are_all_derived = settings.by_voter(name).all(|(_, setting)| setting.is_derived);
-        let mut disagreement = BTreeMap::new();
-        if values.len() > 1 && !are_all_derived {
-            disagreement.extend(settings.by_voter(name).map(|(id, setting)| (id, format(setting.value))));
-        }
-
-        let unknown = settings.voters.iter().filter(|(_, announced)| !announced.contains_key(name));
-        Some(SettingStatus {
-            name: name.to_owned(),
-            value: format(settings.value(name)?),
-            capped_by: settings.capped_by(name),
-            disagreement,
-            waits_for: unknown.map(|(id, _)| *id).collect(),
-        })
-    }
-
-    /// Returns the flag with its value in effect, and the voter that caps it.
-    pub fn describe(&self) -> String {
-        let SettingStatus { name, value, .. } = self;
-        match self.capped_by {
-            Some(id) => format!("--{name} {value} (capped by the memory of member {id})"),
-            None => format!("--{name} {value}"),
-        }
-    }
-
-    /// Returns a sentence with each voter's value, if they disagree.
-    pub fn describe_disagreement(&self) -> Option<String> {
-        let SettingStatus { name, value, disagreement, .. } = self;
-        if disagreement.is_empty() {
-            return None;
-        }
-        let voters = Vec::from_iter(disagreement.iter().map(|(id, own)| format!("{own} on member {id}"))).join(", ");
-        Some(format!("the voters disagree on --{name}: {voters}; in effect: {value}"))
-    }
+    let unknown = settings.voters.iter().filter(|(_, announced)| !announced.contains_key(name));
+    Some(SettingStatus {
+        name: name.to_owned(),
+        value: format(settings.value(name)?),
+        capped_by: settings.capped_by(name),
+        disagreement,
+        waits_for: unknown.map(|(id, _)| *id).collect(),
+    })
 }
 
 /// Logs each change of a value in effect, and each new disagreement, until the member stops.
 pub async fn log_changes(mut settings: watch::Receiver<SharedSettings>) {
     // Start from this member's own flags, so that only values that differ from them are logged.
     let own = SharedSettings { own: settings.borrow().own.clone(), ..SharedSettings::default() };
-    let mut logged = SettingStatus::list(&own);
+    let mut logged = statuses(&own);
     settings.mark_changed();
     while settings.changed().await.is_ok() {
-        let current = SettingStatus::list(&settings.borrow_and_update());
+        let current = statuses(&settings.borrow_and_update());
         for setting in &current {
             let before = logged.iter().find(|before| before.name == setting.name);
             if before.is_none_or(|before| before.value != setting.value) {
@@ -146,7 +106,7 @@ mod tests {
 
     fn status(name: &str, voters: [Setting; 2]) -> SettingStatus {
         let voters = voters.map(|setting| MemberSettings::from([(name.to_owned(), setting)]));
-        SettingStatus::list(&SharedSettings { voters: (1..).zip(voters).collect(), ..Default::default() }).remove(0)
+        statuses(&SharedSettings { voters: (1..).zip(voters).collect(), ..Default::default() }).remove(0)
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-use raftkv_client::Client;
+use raftkv_client::{Client, Op, Txn};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -204,10 +204,10 @@ fn write_changes(client: &Client, name: &str, stop: &AtomicBool) -> BTreeMap<u64
             live.extend((!is_deleted).then(|| key.clone()));
             let value = (!is_deleted).then(|| format!("{count}"));
             let op = match &value {
-                Some(value) => json!({ "put": { "key": key, "value": value } }),
-                None => json!({ "delete": { "key": key } }),
+                Some(value) => Op::put(&key, value),
+                None => Op::delete(&key),
             };
-            let revision = client.txn(&json!({ "then": [op] })).await.unwrap()["revision"].as_u64().unwrap();
+            let revision = client.txn(&Txn::new().then(op)).await.unwrap().revision.unwrap();
             changes.insert(revision, (key, value));
             if count % 50 == 0 {
                 // The other client may have compacted a later revision.

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{ChildStdout, Stdio};
 
+use raftkv_client::{Compare, Op, Txn};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -166,9 +167,8 @@ fn paused_holder_is_fenced_by_its_token() {
     let mut next = Job::start(&cluster, "30s");
     let current = next.acquired();
     let write = |(key, token): &(String, u64)| {
-        let txn =
-            json!({ "if": [{ "key": key, "create_revision": token }], "then": [{ "add": { "key": "n", "by": 1 } }] });
-        block_on(cluster.nodes[0].client().txn(&txn)).unwrap()["succeeded"] == true
+        let txn = Txn::new().when(Compare::create_revision(key, *token)).then(Op::add("n", 1));
+        block_on(cluster.nodes[0].client().txn(&txn)).unwrap().succeeded
     };
     assert!(stale.1 < current.1 && !write(&stale) && write(&current));
     paused.signal(Signal::CONT);

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
+use raftkv_client::{Op, Txn};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, request, wait_for};
@@ -25,9 +26,10 @@ fn revision(node: &Node) -> u64 {
 
 /// Writes `count` keys with a prefix.
 fn fill(node: &Node, prefix: &str, count: usize) {
-    let puts =
-        Vec::from_iter((0..count).map(|n| json!({ "put": { "key": format!("{prefix}{n:04}"), "value": "old" } })));
-    puts.chunks(128).for_each(|puts| drop(block_on(node.client().txn(&json!({ "then": puts }))).unwrap()));
+    let puts = Vec::from_iter((0..count).map(|n| Op::put(format!("{prefix}{n:04}"), "old")));
+    for puts in puts.chunks(128) {
+        block_on(node.client().txn(&Txn { then: puts.to_vec(), ..Txn::new() })).unwrap();
+    }
 }
 
 /// Runs a command on a terminal, and calls `meanwhile` before it confirms. Returns the exit code,
@@ -206,8 +208,8 @@ fn undo_reverts_only_the_keys_of_its_revision() {
     };
     fill(node, "k/", 4);
     wait_archived(2);
-    let put = |key: &str| json!({ "put": { "key": key, "value": "wrong" } });
-    let mistake = json!({ "then": [put("k/0000"), put("k/0001"), put("new"), { "delete": { "key": "k/0003" } }] });
+    let put = |key: &str| Op::put(key, "wrong");
+    let mistake = Txn::new().then(put("k/0000")).then(put("k/0001")).then(put("new")).then(Op::delete("k/0003"));
     block_on(node.client().txn(&mistake)).unwrap();
     node.must_put("k/0001", "later");
     node.must_put("k/0002", "later");

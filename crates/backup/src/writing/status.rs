@@ -267,7 +267,8 @@ impl Record {
 }
 
 /// The field `backup` of `/status`.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BackupStatus {
     pub to: String,
     /// The value of `--history` for these backups.

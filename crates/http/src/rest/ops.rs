@@ -8,6 +8,7 @@ use raftkv_front_end::Api;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
+use raftkv_json_types::{Health, Status, Versions};
 use raftkv_store::Session;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -84,8 +85,8 @@ async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Conten
         Service::Health => {
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-            let health = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
-            return Ok(Content { status, media_type: JSON, body: format!("{health}\n") });
+            let health = Health { health: reason.is_empty().to_string(), reason: reason.to_owned() };
+            return Ok(Content { status, media_type: JSON, body: json_line(&health) });
         }
         // Any response proves liveness.
         Service::Livez => (TEXT, "ok\n".into()),
@@ -96,11 +97,14 @@ async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Conten
         Service::Version => {
             let server = api.limits.etcd_version;
             let cluster = server.without_patch().to_string();
-            let version = serde_json::json!({
-                "version": env!("CARGO_PKG_VERSION"), "api": ["raftexample", "v1", "etcd v3"],
-                "etcdserver": server.to_string(), "etcdcluster": cluster, "storage": cluster,
-            });
-            (JSON, format!("{version}\n"))
+            let versions = Versions {
+                api: ["raftexample", "v1", "etcd v3"].map(str::to_owned).into(),
+                etcdcluster: cluster.clone(),
+                etcdserver: server.to_string(),
+                storage: cluster,
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+            };
+            (JSON, json_line(&versions))
         }
         // Only the metrics port gets here. On the client port, `content` serves `/status`.
         Service::Status => return Err(not_public()),
@@ -131,24 +135,17 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
     Err(unavailable(format!("not ready: {why}")))
 }
 
-/// The body of `/status`.
-#[derive(Serialize)]
-struct StatusBody<M> {
-    #[serde(flatten)]
-    member: M,
-    backup: serde_json::Value,
-}
-
 async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
     let limit = client.api.limits.probe_timeout;
     let member = match timeout(limit, kv.status()).await {
         Ok(status) => status.map_err(ApiError::read_failed)?,
         Err(_) => return Err(unavailable(format!("this member did not respond within {limit:?}"))),
     };
-    let status = StatusBody { member, backup: (client.options.backup_status)() };
-    serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
-        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
-    })
+    Ok(json_line(&Status { backup: Some((client.options.backup_status)()), ..member }))
+}
+
+fn json_line(body: &impl Serialize) -> String {
+    serde_json::to_string(body).expect("responses serialize to JSON") + "\n"
 }
 
 fn unavailable(reason: String) -> ApiError {

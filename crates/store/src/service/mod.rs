@@ -32,6 +32,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+pub use raftkv_json_types::{Hashes, MemoryStatus, Status};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 pub use raftkv_log::{
@@ -39,7 +40,6 @@ pub use raftkv_log::{
     Timestamp, URLS_MAX,
 };
 use raftkv_memory_budget::FairSemaphore;
-use serde::Serialize;
 use tokio::sync::{RwLock, Semaphore};
 
 use self::audit::Audit;
@@ -52,7 +52,7 @@ pub use self::auth::users::AuthStatus;
 pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
 use self::limits::large_writes::LargeWrites;
-pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR, MemoryStatus};
+pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR};
 use self::limits::quota::{self, Quota};
 pub use self::operations::backup::{Backup, Encoder};
 pub use self::operations::leases::LeaseStatus;
@@ -72,7 +72,7 @@ pub use crate::command::{
     Access, AuthChange, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, LeaseOption,
     OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
-use crate::settings::{QUOTA_BYTES, SettingStatus};
+use crate::settings::{self, QUOTA_BYTES};
 use crate::state::Summary;
 pub use crate::state::{
     ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,
@@ -92,57 +92,15 @@ const LONG_WRITES_MAX: usize = 1;
 /// Concurrent backups. Each holds a copy of the state.
 const BACKUPS_MAX: usize = 1;
 
-/// The state of the node and of the store, for `/status`.
-#[derive(Debug, Serialize)]
-pub struct ServiceStatus {
-    /// The state of raft, the log and the peers.
-    #[serde(flatten)]
-    pub node: NodeStatus,
-    /// The index of the last applied entry.
-    pub applied: u64,
-    /// Only for the role `root`, because two readings would let a client guess the value written
-    /// between.
-    #[serde(flatten)]
-    pub hashes: Option<Hashes>,
-    /// The store's current revision.
-    pub revision: u64,
-    /// The oldest revision that can be read.
-    pub compacted: u64,
-    /// The number of keys.
-    pub keys: usize,
-    /// The number of leases.
-    pub leases: usize,
-    /// Whether the store has too little room for a large value, or has the `NOSPACE` alarm.
-    pub is_full: bool,
-    /// How much the store can grow before it reaches its quota.
-    pub quota_room_bytes: u64,
-    /// A breakdown of this member's memory use. An embedded member does not measure it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub memory: Option<MemoryStatus>,
-    /// The shared settings in effect.
-    pub settings: Vec<SettingStatus>,
-}
-
-/// Members with the same applied index have the same hashes. Each has 16 hexadecimal digits.
-#[derive(Debug, Serialize)]
-pub struct Hashes {
-    /// Of all keys with their values, revisions and leases.
-    pub state_hash: String,
-    /// Of all applied entries.
-    pub log_hash: String,
-}
-
-impl Hashes {
-    /// Returns the hashes of the store, or `None` if the caller lacks the role `root`.
-    fn for_caller(caller: &Caller, store: &Store) -> Option<Self> {
-        if caller.authorize_at(store, Requirement::Root).is_err() {
-            return None;
-        }
-        Some(Hashes {
-            state_hash: format!("{:016x}", store.summary().content_hash),
-            log_hash: format!("{:016x}", store.summary().log_hash),
-        })
+/// Returns the hashes of the store, or `None` if the caller lacks the role `root`.
+fn hashes_for(caller: &Caller, store: &Store) -> Option<Hashes> {
+    if caller.authorize_at(store, Requirement::Root).is_err() {
+        return None;
     }
+    Some(Hashes {
+        state_hash: format!("{:016x}", store.summary().content_hash),
+        log_hash: format!("{:016x}", store.summary().log_hash),
+    })
 }
 
 /// The key-value service of one member. [`Service::session`] returns the operations of a caller.
@@ -342,7 +300,7 @@ impl Service {
     }
 
     /// Returns the status of this member, without hashes. It needs no quorum.
-    pub async fn status(&self) -> std::result::Result<ServiceStatus, Error> {
+    pub async fn status(&self) -> std::result::Result<Status, Error> {
         self.status_for(None).await
     }
 
@@ -352,14 +310,14 @@ impl Service {
     }
 
     /// Like [`Service::status`], with the hashes if the caller may see them.
-    async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
+    async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<Status, Error> {
         let node = self.node_status().await?;
         let quota_bytes = self.quota_bytes();
         let is_full = self.is_full();
-        let settings = self.log.read_settings(SettingStatus::list);
+        let settings = self.log.read_settings(settings::statuses);
         let (summary, hashes) =
-            self.log.read_stale(|store| (store.summary(), caller.and_then(|caller| Hashes::for_caller(caller, store))));
-        Ok(ServiceStatus {
+            self.log.read_stale(|store| (store.summary(), caller.and_then(|caller| hashes_for(caller, store))));
+        Ok(Status {
             is_full,
             quota_room_bytes: quota_bytes.saturating_sub(summary.size_bytes),
             memory: self.memory(),
@@ -371,6 +329,7 @@ impl Service {
             compacted: summary.compacted,
             keys: summary.keys,
             leases: summary.leases,
+            backup: None,
         })
     }
 
@@ -394,7 +353,7 @@ impl Service {
     }
 }
 
-/// Statistics of a member's store. Unlike [`ServiceStatus`], they are available while the node is
+/// Statistics of a member's store. Unlike [`Status`], they are available while the node is
 /// busy.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreStats {

@@ -15,7 +15,7 @@ use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};
+use super::{Caller, Error, KeyEntry, Revisioned, Service, Status};
 use crate::state::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 use crate::state_machine::Store;
 
@@ -79,7 +79,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the status of this member, as the caller may see it. It needs no quorum.
-    pub async fn status(&self) -> Result<ServiceStatus, Error> {
+    pub async fn status(&self) -> Result<Status, Error> {
         self.service.status_for(Some(self.caller)).await
     }
 

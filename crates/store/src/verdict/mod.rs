@@ -11,102 +11,52 @@ mod tests;
 use std::collections::BTreeSet;
 
 use raftkv_base::counted;
+pub use raftkv_json_types::{MemberVerdict, Verdict};
 use raftkv_log::health::{HealthReport, HealthReports};
 pub use raftkv_log::health::{Problem, Severity};
-use raftkv_log::status::{Lag, MemberHealth, MemberStatus, Role};
-use serde::{Deserialize, Serialize};
+use raftkv_log::status::{Lag, MemberHealth, MemberStatus};
 
 pub(crate) use self::advice::advise;
 pub use self::problem::ProblemKind;
 
-/// The health of a cluster, as far as one member can see.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Verdict {
-    /// The ID of the member that has computed it.
-    pub seen_by: u64,
-    /// The verdict in one or two sentences.
-    pub summary: String,
-    /// Whether writes succeed at the members that are not impaired.
-    pub accepts_writes: bool,
-    /// How many more voters may fail. It is 0 unless the cluster accepts writes.
-    pub tolerated_failures: usize,
-    /// The most urgent problem comes first. A healthy cluster has none.
-    pub problems: Vec<Problem>,
-    /// All members, by ID.
-    pub members: Vec<MemberVerdict>,
+/// Returns the verdict of member `id`, which knows these `members`.
+///
+/// # Panics
+///
+/// Panics if `reports` lacks that of member `id`.
+pub fn judge(id: u64, members: &[MemberStatus], reports: &HealthReports) -> Verdict {
+    let evidence = Evidence::new(id, reports);
+    let members = evidence.members(members);
+    let problems = evidence.problems(&members);
+
+    let leader_works = members.iter().any(|member| Some(member.id) == evidence.leader_id() && !member.is_impaired);
+    let accepts_writes = leader_works
+        && spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some()
+        && !ProblemKind::StoreFull.is_in(&problems);
+    let tolerated_failures = if accepts_writes { tolerated_failures(&members) } else { 0 };
+    let verdict =
+        Verdict { seen_by: id, summary: String::new(), accepts_writes, tolerated_failures, problems, members };
+    Verdict { summary: summarize(&verdict), ..verdict }
 }
 
-/// A member in a verdict. Its optional fields are `None` if it has not sent a report.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct MemberVerdict {
-    /// The member's ID.
-    pub id: u64,
-    /// Its name, which is empty until its first start.
-    pub name: String,
-    /// False for a learner.
-    pub votes: bool,
-    /// Whether it can store new entries.
-    pub health: MemberHealth,
-    /// Whether it is unhealthy, or its clients' writes fail for a reason of its own.
-    pub is_impaired: bool,
-    /// The healthy followers to which this healthy follower has no connection.
-    #[serde(default)]
-    pub unreachable_followers: Vec<u64>,
-    /// Its role.
-    pub role: Option<Role>,
-    /// Its current term.
-    pub term: Option<u64>,
-    /// Index of the last entry that it has applied.
-    pub applied: Option<u64>,
-    /// The version of raftkv that it runs.
-    pub version: Option<String>,
-}
-
-impl Verdict {
-    /// Returns the verdict of member `id`, which knows these `members`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `reports` lacks that of member `id`.
-    pub fn new(id: u64, members: &[MemberStatus], reports: &HealthReports) -> Verdict {
-        let evidence = Evidence::new(id, reports);
-        let members = evidence.members(members);
-        let problems = evidence.problems(&members);
-
-        let leader_works = members.iter().any(|member| Some(member.id) == evidence.leader_id() && !member.is_impaired);
-        let accepts_writes = leader_works
-            && spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some()
-            && !ProblemKind::StoreFull.is_in(&problems);
-        let tolerated_failures = if accepts_writes { tolerated_failures(&members) } else { 0 };
-        let verdict =
-            Verdict { seen_by: id, summary: String::new(), accepts_writes, tolerated_failures, problems, members };
-        Verdict { summary: verdict.summarize(), ..verdict }
+fn summarize(verdict: &Verdict) -> String {
+    let id = verdict.seen_by;
+    if ProblemKind::NoQuorum.is_in(&verdict.problems) {
+        return format!("The cluster has no quorum, and does not accept writes, as far as member {id} can see.");
     }
-
-    /// Whether writes succeed at member `id`.
-    pub fn accepts_writes_at(&self, id: u64) -> bool {
-        self.accepts_writes && self.members.iter().any(|member| member.id == id && !member.is_impaired)
+    if !verdict.accepts_writes {
+        return format!("The cluster does not accept writes, as far as member {id} can see.");
     }
-
-    fn summarize(&self) -> String {
-        let id = self.seen_by;
-        if ProblemKind::NoQuorum.is_in(&self.problems) {
-            return format!("The cluster has no quorum, and does not accept writes, as far as member {id} can see.");
-        }
-        if !self.accepts_writes {
-            return format!("The cluster does not accept writes, as far as member {id} can see.");
-        }
-        let state = match self.problems.len() {
-            0 => "is healthy".to_owned(),
-            count => format!("has {}", counted(count, "problem")),
-        };
-        let exception = if self.accepts_writes_at(id) { String::new() } else { format!(" (not at member {id})") };
-        let tolerance = match self.tolerated_failures {
-            0 => "but tolerates no failure".to_owned(),
-            count => format!("and tolerates {}", counted(count, "failure")),
-        };
-        format!("The cluster {state}. It accepts writes{exception}, {tolerance}.")
-    }
+    let state = match verdict.problems.len() {
+        0 => "is healthy".to_owned(),
+        count => format!("has {}", counted(count, "problem")),
+    };
+    let exception = if verdict.accepts_writes_at(id) { String::new() } else { format!(" (not at member {id})") };
+    let tolerance = match verdict.tolerated_failures {
+        0 => "but tolerates no failure".to_owned(),
+        count => format!("and tolerates {}", counted(count, "failure")),
+    };
+    format!("The cluster {state}. It accepts writes{exception}, {tolerance}.")
 }
 
 /// Returns how many more voters may fail before these members lose their quorum.

@@ -64,7 +64,7 @@ fn only_healthy_voters_count() {
         (&[Healthy, Unreachable, Unreachable], false, 0, "NoQuorum 1, MemberUnreachable 2, MemberUnreachable 3"),
         (&[FullDisk, Healthy, Healthy, Healthy, Healthy], false, 0, "DiskFull 1"),
     ] {
-        let verdict = Verdict::new(1, &members(health.len() as u64), &reports(health));
+        let verdict = judge(1, &members(health.len() as u64), &reports(health));
         let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
         assert_eq!(actual, (accepts_writes, tolerated, expected.to_owned()), "{health:?}");
     }
@@ -87,7 +87,7 @@ fn broken_links_between_followers_lower_tolerance() {
             let error = ConnectionError { message: "the cause".to_owned(), is_rejection: false };
             reports.get_mut(id).unwrap().connection_errors.insert(*peer, error);
         }
-        let verdict = Verdict::new(1, &members(health.len() as u64), &reports);
+        let verdict = judge(1, &members(health.len() as u64), &reports);
         let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
         assert_eq!(actual, (true, tolerated, expected.to_owned()), "{links:?}");
     }
@@ -98,7 +98,7 @@ fn learner_adds_no_tolerance() {
     let mut reports = reports(&[Healthy; 3]);
     // Member 2 has not yet learned that member 3 is a learner.
     reports.get_mut(&1).unwrap().lags.as_mut().unwrap().get_mut(&3).unwrap().votes = false;
-    let summary = Verdict::new(2, &members(3), &reports).summary;
+    let summary = judge(2, &members(3), &reports).summary;
     assert_eq!(summary, "The cluster is healthy. It accepts writes, but tolerates no failure.");
 }
 
@@ -106,7 +106,7 @@ fn learner_adds_no_tolerance() {
 fn own_report_explains_a_silent_member() {
     let mut reports = reports(&[Healthy, Healthy, Unreachable]);
     reports.insert(3, HealthReport { health: HungDisk, ..follower(1) });
-    let verdict = Verdict::new(3, &members(3), &reports);
+    let verdict = judge(3, &members(3), &reports);
     assert_eq!(names(&verdict), "DiskHung 3");
     assert_eq!(
         verdict.summary,
@@ -122,7 +122,7 @@ fn removal_is_advised_only_for_a_dead_member() {
         let error = ConnectionError { message: "the cause".to_owned(), is_rejection };
         reports.get_mut(&1).unwrap().connection_errors.insert(3, error);
         reports.extend(responds.then(|| (3, follower(0))));
-        let Problem { cause, action, .. } = Verdict::new(2, &members(3), &reports).problems.remove(0);
+        let Problem { cause, action, .. } = judge(2, &members(3), &reports).problems.remove(0);
         assert_eq!(cause, "member 3 (kv3) does not respond to member 1: the cause");
         assert_eq!(action.contains("`raftkv member remove 3`"), advises_removal, "{action}");
     }
@@ -136,7 +136,7 @@ fn member_without_a_leader_judges_what_it_reaches() {
     ] {
         for leader in [0, 1] {
             let reports = responding.iter().map(|id| (*id, follower(leader))).collect();
-            let verdict = Verdict::new(2, &members(3), &reports);
+            let verdict = judge(2, &members(3), &reports);
             assert_eq!((verdict.accepts_writes, names(&verdict)), (false, expected.to_owned()));
         }
     }
@@ -146,7 +146,7 @@ fn member_without_a_leader_judges_what_it_reaches() {
 fn member_that_does_not_hear_the_leader_is_named() {
     let mut reports = reports(&[Healthy; 3]);
     reports.insert(3, follower(0));
-    let verdict = Verdict::new(2, &members(3), &reports);
+    let verdict = judge(2, &members(3), &reports);
     assert_eq!(
         (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict)),
         (true, 0, "NoLeader 3".to_owned())
@@ -157,7 +157,7 @@ fn member_that_does_not_hear_the_leader_is_named() {
 fn deposed_leader_is_not_believed() {
     let mut reports = reports(&[Healthy; 3]);
     reports.insert(2, HealthReport { term: 6, ..follower(0) });
-    let verdict = Verdict::new(1, &members(3), &reports);
+    let verdict = judge(1, &members(3), &reports);
     assert_eq!((verdict.accepts_writes, names(&verdict)), (false, "NoLeader 1".to_owned()));
 }
 
@@ -166,7 +166,7 @@ fn member_whose_writes_fail_is_not_counted_on() {
     for (id, accepts_writes) in [(1, false), (2, true)] {
         let mut reports = reports(&[Healthy; 3]);
         reports.get_mut(&id).unwrap().writes_fail = true;
-        let verdict = Verdict::new(3, &members(3), &reports);
+        let verdict = judge(3, &members(3), &reports);
         assert_eq!((verdict.accepts_writes, verdict.tolerated_failures), (accepts_writes, 0));
         assert!(!verdict.accepts_writes_at(id));
     }
@@ -181,7 +181,7 @@ fn stuck_member_is_believed_only_about_itself() {
     for id in [1, 2] {
         reports.get_mut(&id).unwrap().problems = vec![problem(ProblemKind::StoreFull, None)];
     }
-    let verdict = Verdict::new(1, &members(3), &reports);
+    let verdict = judge(1, &members(3), &reports);
     assert_eq!(names(&verdict), "StoreFull 0, MemberStuck 3, MemoryHigh 3");
     assert!(!verdict.accepts_writes);
 }

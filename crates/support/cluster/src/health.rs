@@ -99,6 +99,7 @@ pub struct SnapshotFailure {
 
 /// Something that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Problem {
     /// A stable name. A newer member may report one that this version lacks.
     pub name: String,
@@ -116,6 +117,7 @@ pub struct Problem {
 
 /// How urgent a problem is. The more urgent one sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Clients or data are at risk now.

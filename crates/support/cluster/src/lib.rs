@@ -43,6 +43,7 @@ const SHOWN_CHARS_MAX: usize = 64;
 /// A position in the log. If two logs have an entry of the same term at the same index, they are
 /// equal up to there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct LogPosition {
     /// The term of the leader that appended the entry.
     pub term: u64,

@@ -2,6 +2,8 @@
 //!
 //! The field names appear in JSON output, and members exchange some of these types. A *finding* is
 //! a failed integrity check, such as a corrupt file.
+//!
+//! Clients also read the status of older members, so a new field needs `#[serde(default)]`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +16,7 @@ use crate::{LogPosition, PeerUrl, Profile};
 pub const CLOCK_DRIFT_SECONDS_MAX: f64 = 1.0;
 
 /// The status of a node, and what it knows about the other members.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// This member's ID.
     pub id: u64,
@@ -35,7 +37,7 @@ pub struct NodeStatus {
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
     /// The members that are not known to run this version, while the cluster uses an older format.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upgrade_waits_for: Vec<u64>,
     /// The newest snapshot.
     pub snapshot: SnapshotStatus,
@@ -44,18 +46,19 @@ pub struct NodeStatus {
     /// The requests in progress.
     pub queues: Queues,
     /// The open findings of all members, and those resolved within the last day.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
     /// Why this member's last attempt to verify its files could not read them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify_error: Option<String>,
     /// The directories with files that this member has set aside, until an operator deletes them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<String>,
 }
 
 /// A failed integrity check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Finding {
     /// The ID of the member that has failed the check.
     pub member: u64,
@@ -71,6 +74,7 @@ pub struct Finding {
 
 /// What an integrity check has found to be wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "lowercase")]
 pub enum FindingKind {
     /// The log contradicts another member's.
@@ -98,8 +102,9 @@ impl FindingKind {
     }
 }
 
-/// The result of `Handle::verify`.
+/// The result of checking the memory and the files of all members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Verification {
     /// The members that have completed their checks, with or without a finding.
     pub verified: Vec<u64>,
@@ -110,7 +115,7 @@ pub struct Verification {
 }
 
 /// The newest snapshot, and the start of the log after it.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SnapshotStatus {
     /// Index of the newest snapshot, 0 before the first.
     pub index: u64,
@@ -123,6 +128,7 @@ pub struct SnapshotStatus {
 
 /// The role of a node in raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Appends and replicates entries.
@@ -136,7 +142,7 @@ pub enum Role {
 }
 
 /// A member as this node sees it.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// The member's ID.
     pub id: u64,
@@ -147,16 +153,16 @@ pub struct MemberStatus {
     pub profile: Profile,
     /// The fingerprints of its secrets, starting with the one that signs. They are up to 4 s old,
     /// and empty if it has no secret or is unreachable.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
     /// False for a learner.
     pub votes: bool,
     /// Whether the member stays a learner until an operator promotes it.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_learner: bool,
     /// Whether the member is a learner whose memory is too small for the data, so that it cannot
     /// vote.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_too_small: bool,
     /// The replication progress, which only the leader knows.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -167,7 +173,7 @@ pub struct MemberStatus {
 }
 
 /// What the leader knows of a member's log.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Progress {
     /// Up to this index, the member's log is known to equal the leader's.
     pub matched: u64,
@@ -204,6 +210,7 @@ impl Lag {
 
 /// Whether a member can store new entries, as the leader sees it, or else the reason why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "snake_case")]
 pub enum MemberHealth {
     /// It can store new entries.
@@ -250,6 +257,7 @@ pub type Positions = BTreeMap<u64, Position>;
 
 /// A member's role and its position in the log, as it reports them itself.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Position {
     /// Its role.
     pub role: Role,
@@ -270,7 +278,7 @@ pub struct Position {
 }
 
 /// How the leader sends entries to a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProgressState {
     /// One message at a time, until the leader knows where the member's log ends.
@@ -282,7 +290,7 @@ pub enum ProgressState {
 }
 
 /// The lengths of the node's queues.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Queues {
     /// The number of pending writes.
     pub proposals: usize,
@@ -297,7 +305,7 @@ pub struct Queues {
 /// The write-ahead log on disk.
 ///
 /// Appends go to the *active* segment. The *spare* is a preallocated file for the next one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalStatus {
     /// The number of segment files.
     pub segments: u64,
@@ -322,7 +330,7 @@ pub struct WalStatus {
 }
 
 /// The connection state of one peer, for operators.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// The peer's ID.
     pub id: u64,
@@ -353,7 +361,7 @@ pub struct PeerStatus {
 }
 
 /// How much of a snapshot has been transferred, for operators. The total is an estimate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 #[allow(missing_docs, reason = "the field names describe the variants")]
 pub enum SnapshotProgress {

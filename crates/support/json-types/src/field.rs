@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::{Serialize, Serializer};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Arbitrary bytes under a name: `{"key": "a"}` if they are UTF-8, and otherwise
 /// `{"key_base64": "/w=="}`.
@@ -64,3 +65,65 @@ impl Serialize for Field<'_> {
         serializer.collect_map([self.encode()])
     }
 }
+
+/// How a response holds its keys and values: as `Vec<u8>` in a client, or [`Borrowed`] in the server.
+pub trait FieldBytes {
+    /// Returns the bytes, or `None` to omit the field.
+    fn to_field(&self) -> Option<&[u8]>;
+
+    /// Takes the bytes of a field, which are `None` if it was omitted.
+    fn from_field(bytes: Option<Vec<u8>>) -> Self;
+}
+
+impl FieldBytes for Vec<u8> {
+    fn to_field(&self) -> Option<&[u8]> {
+        Some(self)
+    }
+
+    fn from_field(bytes: Option<Vec<u8>>) -> Self {
+        bytes.unwrap_or_default()
+    }
+}
+
+/// Bytes that the server sends without copying them. `None` omits the field.
+pub type Borrowed<'a> = Option<Cow<'a, [u8]>>;
+
+impl FieldBytes for Borrowed<'_> {
+    fn to_field(&self) -> Option<&[u8]> {
+        self.as_deref()
+    }
+
+    fn from_field(bytes: Option<Vec<u8>>) -> Self {
+        bytes.map(Cow::Owned)
+    }
+}
+
+/// Defines the JSON form of a [`Field`], for use as `#[serde(flatten, with = "KeyField")]`.
+macro_rules! field_format {
+    ($format:ident, $text:ident, $base64:ident) => {
+        #[derive(Deserialize)]
+        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+        pub(crate) struct $format {
+            #[doc = concat!("The ", stringify!($text), ", if it is UTF-8.")]
+            #[serde(skip_serializing_if = "Option::is_none")]
+            $text: Option<String>,
+            #[doc = concat!("The ", stringify!($text), ", if it is not UTF-8.")]
+            #[serde(skip_serializing_if = "Option::is_none")]
+            $base64: Option<String>,
+        }
+
+        impl $format {
+            pub fn serialize<S: Serializer>(bytes: &impl FieldBytes, serializer: S) -> Result<S::Ok, S::Error> {
+                bytes.to_field().map(|bytes| Field::new(stringify!($text), bytes)).serialize(serializer)
+            }
+
+            pub fn deserialize<'de, B: FieldBytes, D: Deserializer<'de>>(deserializer: D) -> Result<B, D::Error> {
+                let $format { $text, $base64 } = Deserialize::deserialize(deserializer)?;
+                Field::decode(stringify!($text), $text, $base64).map(B::from_field).map_err(D::Error::custom)
+            }
+        }
+    };
+}
+
+field_format!(KeyField, key, key_base64);
+field_format!(ValueField, value, value_base64);

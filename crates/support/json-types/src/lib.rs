@@ -1,20 +1,46 @@
-//! The JSON types of the HTTP API under `/v1`.
+//! The request and response bodies of the HTTP API, which the server, the client and the command
+//! line share.
 //!
-//! The server (`raftkv-http`) and the client (`raftkv-client`) both import this crate, so neither
-//! depends on the other.
-//!
-//! The names of serialized fields are part of the API, and must not change.
-//! `crates/http/src/rest/v1/openapi.json` records them, and a test compares the server's responses
-//! with that file.
+//! - The names of serialized fields are part of the API, and must not change.
+//! - A request rejects unknown fields, and a response ignores them. A new field of a response needs
+//!   a default, because clients also read the responses of older members.
+//! - A response with keys or values is generic over [`FieldBytes`], so that the server can borrow
+//!   them from the store.
+//! - The schemas in `crates/http/src/rest/v1/openapi.json` are derived from these types and their
+//!   comments. After a change, run `scripts/fix`.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+mod auth;
+mod cluster;
 mod field;
-mod permission;
+mod history;
+mod keys;
+mod leases;
+mod problem;
 mod range;
-mod responses;
+mod status;
+#[cfg(test)]
+mod tests;
+mod txn;
+mod watch;
 
-pub use self::field::{Field, FieldError};
-pub use self::permission::{Access, Permission, Role, User};
+pub use raftkv_cluster::health::{Problem as ClusterProblem, Severity};
+pub use raftkv_cluster::status::{
+    Finding, FindingKind, MemberHealth, NodeStatus, Position, Role as RaftRole, Verification,
+};
+
+pub use self::auth::{
+    Access, AddRoleRequest, AddUserRequest, AuthSetting, GrantPermissionRequest, LoginRequest, Permission, Role,
+    RoleList, SetAuthRequest, SetPasswordRequest, Token, User, UserList,
+};
+pub use self::cluster::{AddedMember, Member, MemberList, MemberVerdict, PositionList, Verdict};
+pub use self::field::{Borrowed, Field, FieldBytes, FieldError};
+pub use self::history::{Change, HistoryPage, KeyVersion, OldestMoment};
+pub use self::keys::{DeleteResult, Directory, DirectoryEntry, Entry, Group, Page, Preview};
+pub use self::leases::{Lease, LeaseList, LeaseTtl, LeasedKey, Lock};
+pub use self::problem::Problem;
 pub use self::range::Range;
-pub use self::responses::{Change, Entry, Event, HistoryPage, Lease, Level, Lock, Member, OldestMoment, Page};
+pub use self::status::{Hashes, Health, MemoryStatus, SettingStatus, Status, Versions};
+pub use self::txn::{Compare, Keys, Op, OpAdd, OpAppend, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};
+pub use self::watch::Event;

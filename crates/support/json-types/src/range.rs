@@ -2,12 +2,12 @@
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::Value;
 
 use crate::field::Field;
 
 /// A range of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "RangeFields"))]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Range {
     /// One key.
@@ -45,16 +45,42 @@ impl Serialize for Range {
     }
 }
 
+/// The JSON form of a range.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
+struct RangeFields {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_base64: Option<String>,
+}
+
 impl<'de> Deserialize<'de> for Range {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = Value::deserialize(deserializer)?;
-        let text = |name: &str| json[name].as_str().map(str::to_owned);
-        let bytes = |name| Field::decode(name, text(name), text(&format!("{name}_base64"))).map_err(D::Error::custom);
-        match (bytes("key")?, bytes("prefix")?, bytes("start")?) {
-            (Some(key), None, None) => Ok(Range::Key(key)),
-            (None, Some(prefix), None) => Ok(Range::Prefix(prefix)),
-            (None, None, Some(start)) => Ok(Range::Between { start, end: bytes("end")? }),
-            _ => Err(D::Error::custom("a range needs one of key, prefix and start")),
+        let fields = RangeFields::deserialize(deserializer)?;
+        let decode = |name, text, base64| Field::decode(name, text, base64).map_err(D::Error::custom);
+        let key = decode("key", fields.key, fields.key_base64)?;
+        let prefix = decode("prefix", fields.prefix, fields.prefix_base64)?;
+        let start = decode("start", fields.start, fields.start_base64)?;
+        let end = decode("end", fields.end, fields.end_base64)?;
+        match (key, prefix, start, end) {
+            (Some(key), None, None, None) => Ok(Range::Key(key)),
+            (None, Some(prefix), None, None) => Ok(Range::Prefix(prefix)),
+            (None, None, Some(start), end) => Ok(Range::Between { start, end }),
+            (None, None, None, end @ Some(_)) => Ok(Range::Between { start: Vec::new(), end }),
+            _ => Err(D::Error::custom("a range needs either key, or prefix, or start and end")),
         }
     }
 }

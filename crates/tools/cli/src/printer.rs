@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Write};
 
 use comfy_table::presets::ASCII_FULL_CONDENSED;
 use comfy_table::{ContentArrangement, Table};
-use raftkv_client::{Entry, Event, Field, Found};
+use raftkv_client::{Borrowed, Entry, Event, Field, Found};
 use serde_json::{Value, json};
 
 use crate::error::{Result, ignore_closed_pipe};
@@ -239,20 +239,13 @@ fn cell(value: &Value) -> String {
 
 /// Returns a key with its value, as a line of `raftkv export`.
 pub fn describe(entry: &Entry) -> Value {
-    let mut json = describe_key(entry);
-    set_bytes(&mut json, "value", &entry.value);
-    json
+    json!(entry)
 }
 
 fn describe_key(entry: &Entry) -> Value {
-    let mut json = json!({
-        "create_revision": entry.create_revision,
-        "mod_revision": entry.mod_revision,
-        "version": entry.version,
-        "lease": entry.lease,
-    });
-    set_bytes(&mut json, "key", &entry.key);
-    json
+    let Entry { create_revision, mod_revision, version, lease, .. } = *entry;
+    let key: Borrowed<'_> = Some(entry.key[..].into());
+    json!(Entry { key, value: None, create_revision, mod_revision, version, lease })
 }
 
 /// Returns an object that has only the name of a key.

@@ -4,8 +4,10 @@
 //! and the retry is rejected, the result is [`Error::Unknown`].
 
 use hyper::Method;
-use raftkv_json_types::{Permission, Range, Role, User};
-use serde_json::json;
+use raftkv_json_types::{
+    AddRoleRequest, AddUserRequest, AuthSetting, GrantPermissionRequest, LoginRequest, Permission, Range, Role,
+    RoleList, SetAuthRequest, SetPasswordRequest, Token, User, UserList,
+};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -18,7 +20,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn is_auth_enabled(&self) -> Result<bool, Error> {
-        self.field(Request::new(Method::GET, "/v1/auth"), "enabled").await
+        Ok(self.fetch::<AuthSetting>(Request::new(Method::GET, "/v1/auth")).await?.enabled)
     }
 
     /// Enables or disables authentication.
@@ -28,7 +30,7 @@ impl Client {
     /// - [`Error::Rejected`] if `enabled` is set, but there is no user `root` with the role `root`.
     /// - The [common errors](Error#common-errors).
     pub async fn set_auth_enabled(&self, enabled: bool) -> Result<(), Error> {
-        self.change(Request::new(Method::PUT, "/v1/auth").json(&json!({ "enabled": enabled }))).await
+        self.change(Request::new(Method::PUT, "/v1/auth").json(&SetAuthRequest { enabled })).await
     }
 
     /// Returns a token for a user. It works at every member, and expires after 1 hour without use.
@@ -40,7 +42,8 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn login(&self, user: &str, password: &str) -> Result<String, Error> {
         let request = Request::new(Method::POST, "/v1/auth/tokens").reads();
-        self.field(request.json(&json!({ "user": user, "password": password })), "token").await
+        let body = LoginRequest { user: user.to_owned(), password: password.to_owned() };
+        Ok(self.fetch::<Token>(request.json(&body)).await?.token)
     }
 
     /// Returns all users.
@@ -49,7 +52,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn users(&self) -> Result<Vec<User>, Error> {
-        self.field(Request::new(Method::GET, "/v1/users"), "users").await
+        Ok(self.fetch::<UserList>(Request::new(Method::GET, "/v1/users")).await?.users)
     }
 
     /// Returns a user with the names of its roles.
@@ -59,7 +62,7 @@ impl Client {
     /// - [`Error::NotFound`] if the user does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn user(&self, name: &str) -> Result<User, Error> {
-        self.send(user_request(Method::GET, name, "")).await?.json()
+        self.fetch(user_request(Method::GET, name, "")).await
     }
 
     /// Adds a user. Without a password, only a client certificate identifies it.
@@ -69,10 +72,7 @@ impl Client {
     /// - [`Error::Rejected`] if the user already exists.
     /// - The [common errors](Error#common-errors).
     pub async fn add_user(&self, name: &str, password: Option<&str>) -> Result<(), Error> {
-        let mut body = json!({ "name": name });
-        if let Some(password) = password {
-            body["password"] = password.into();
-        }
+        let body = AddUserRequest { name: name.to_owned(), password: password.map(str::to_owned) };
         self.change(Request::new(Method::POST, "/v1/users").json(&body)).await
     }
 
@@ -94,7 +94,8 @@ impl Client {
     /// - [`Error::NotFound`] if the user does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn set_password(&self, name: &str, password: &str) -> Result<(), Error> {
-        self.change(user_request(Method::PUT, name, "/password").json(&json!({ "password": password }))).await
+        let body = SetPasswordRequest { password: password.to_owned() };
+        self.change(user_request(Method::PUT, name, "/password").json(&body)).await
     }
 
     /// Gives a role to a user.
@@ -125,7 +126,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn roles(&self) -> Result<Vec<Role>, Error> {
-        self.field(Request::new(Method::GET, "/v1/roles"), "roles").await
+        Ok(self.fetch::<RoleList>(Request::new(Method::GET, "/v1/roles")).await?.roles)
     }
 
     /// Returns a role with its permissions.
@@ -135,7 +136,7 @@ impl Client {
     /// - [`Error::NotFound`] if the role does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn role(&self, name: &str) -> Result<Role, Error> {
-        self.send(role_request(Method::GET, name, "")).await?.json()
+        self.fetch(role_request(Method::GET, name, "")).await
     }
 
     /// Adds a role without permissions.
@@ -145,7 +146,7 @@ impl Client {
     /// - [`Error::Rejected`] if the role already exists.
     /// - The [common errors](Error#common-errors).
     pub async fn add_role(&self, name: &str) -> Result<(), Error> {
-        self.change(Request::new(Method::POST, "/v1/roles").json(&json!({ "name": name }))).await
+        self.change(Request::new(Method::POST, "/v1/roles").json(&AddRoleRequest { name: name.to_owned() })).await
     }
 
     /// Deletes a role, and takes it from its users.
@@ -167,7 +168,8 @@ impl Client {
     /// - [`Error::Rejected`] if the range is empty.
     /// - The [common errors](Error#common-errors).
     pub async fn grant_permission(&self, name: &str, permission: &Permission) -> Result<(), Error> {
-        self.change(role_request(Method::POST, name, "/permissions").json(&json!(permission))).await
+        let body = GrantPermissionRequest { access: permission.access, keys: permission.keys.clone() };
+        self.change(role_request(Method::POST, name, "/permissions").json(&body)).await
     }
 
     /// Takes the permission for exactly these keys from a role.

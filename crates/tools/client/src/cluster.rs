@@ -1,8 +1,7 @@
 //! Lists and changes the members of the cluster, and reads their status.
 
 use hyper::Method;
-use raftkv_json_types::Member;
-use serde_json::Value;
+use raftkv_json_types::{AddedMember, Member, MemberList, Status, Verdict, Verification};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -30,7 +29,7 @@ impl Client {
 
     async fn read_members(&self, consistency: &str) -> Result<Vec<Member>, Error> {
         let request = Request::new(Method::GET, "/v1/members").consistency(consistency);
-        self.field(request, "members").await
+        Ok(self.fetch::<MemberList>(request).await?.members)
     }
 
     /// Adds a member with these `+`-separated peer URLs. Returns the ID that the cluster assigns.
@@ -43,7 +42,7 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<u64, Error> {
         let request = Request::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
-        self.field(request.body(urls.to_owned().into()), "id").await
+        Ok(self.fetch::<AddedMember>(request.body(urls.to_owned().into())).await?.id)
     }
 
     /// Changes a member's peer URLs.
@@ -93,7 +92,7 @@ impl Client {
         self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
     }
 
-    /// Makes all members verify their memory and files, and returns the JSON of `POST /v1/verify`.
+    /// Makes all members verify their memory and files, and returns their findings.
     ///
     /// The request timeout covers only the search for a member. The check may take up to an hour.
     ///
@@ -101,7 +100,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors). Corruption is part of the result, not an
     /// error.
-    pub async fn verify(&self) -> Result<Value, Error> {
+    pub async fn verify(&self) -> Result<Verification, Error> {
         // A hung member looks like a long check, so a short request selects the member.
         self.members_stale().await?;
         self.send_long(Request::new(Method::POST, "/v1/verify").reads()).await?.json()
@@ -116,7 +115,7 @@ impl Client {
     /// # Panics
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
-    pub async fn status(&self, endpoint: usize) -> Result<Value, Error> {
+    pub async fn status_at(&self, endpoint: usize) -> Result<Status, Error> {
         self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
     }
 
@@ -129,7 +128,7 @@ impl Client {
     /// # Panics
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
-    pub async fn verdict_at(&self, endpoint: usize) -> Result<Value, Error> {
+    pub async fn verdict_at(&self, endpoint: usize) -> Result<Verdict, Error> {
         self.send_to(endpoint, Request::new(Method::GET, "/v1/verdict")).await?.json()
     }
 
@@ -138,8 +137,17 @@ impl Client {
     /// # Errors
     ///
     /// Only the [common errors](Error#common-errors).
-    pub async fn verdict(&self) -> Result<Value, Error> {
-        self.send(Request::new(Method::GET, "/v1/verdict")).await?.json()
+    pub async fn verdict(&self) -> Result<Verdict, Error> {
+        self.fetch(Request::new(Method::GET, "/v1/verdict")).await
+    }
+
+    /// Like [`Client::status_at`], from any member that responds.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn status(&self) -> Result<Status, Error> {
+        self.fetch(Request::new(Method::GET, "/status")).await
     }
 
     /// Returns the cluster ID, as 16 hexadecimal digits.
@@ -148,28 +156,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn cluster_id(&self) -> Result<String, Error> {
-        self.field(Request::new(Method::GET, "/status"), "cluster_id").await
-    }
-
-    /// Returns the ID that selects this cluster's backups in a target. It is the cluster ID if the
-    /// member takes no scheduled backups.
-    ///
-    /// # Errors
-    ///
-    /// Only the [common errors](Error#common-errors).
-    pub async fn backup_history(&self) -> Result<String, Error> {
-        let status: Value = self.send(Request::new(Method::GET, "/status")).await?.json()?;
-        let id = status["backup"]["history"].as_str().or(status["cluster_id"].as_str());
-        id.map(str::to_owned).ok_or_else(|| Error::unexpected("no cluster ID"))
-    }
-
-    /// Returns how many bytes the store can grow before it reaches its quota.
-    ///
-    /// # Errors
-    ///
-    /// Only the [common errors](Error#common-errors).
-    pub async fn quota_room_bytes(&self) -> Result<u64, Error> {
-        self.field(Request::new(Method::GET, "/status"), "quota_room_bytes").await
+        self.status().await?.node.cluster_id.ok_or_else(|| Error::unexpected("no cluster ID"))
     }
 
     /// Checks that one member is ready to serve requests, as `GET /readyz` does.

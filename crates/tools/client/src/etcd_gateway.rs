@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::Method;
 use hyper::header::AUTHORIZATION;
+use raftkv_json_types::Token;
 use serde_json::json;
 
 use crate::credentials::Credentials;
@@ -31,10 +32,10 @@ impl Client {
         };
         let request = Request::new(Method::POST, "/v3/auth/authenticate").reads().json(&login);
         // These errors have no status of their own. etcd's client compares the text, too.
-        match self.field(request, "token").await {
+        match self.fetch::<Token>(request).await {
             Err(Error::Rejected(why)) if why.contains("authentication failed") => Err(Error::Unauthenticated(why)),
             Err(error) if error.to_string().contains("authentication is not enabled") => Ok(None),
-            token => token,
+            response => Ok(Some(response?.token)),
         }
     }
 

@@ -19,7 +19,6 @@ use hyper_util::client::legacy::connect::capture_connection;
 use raftkv_base::hex;
 use raftkv_tls::{ClientConfig, ClientSettings, HandshakeFailure};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
@@ -169,8 +168,7 @@ impl Client {
         }
 
         let first = self.current();
-        // A hung member must not use up the whole timeout.
-        let time_per_endpoint = self.timeout / self.endpoints.len() as u32;
+        let time_per_endpoint = self.time_per_endpoint();
         let mut last = LastErrors { unknown: None, rejection: None, other: request.not_sent("request timed out") };
         let mut attempts = self.attempts();
         loop {
@@ -214,10 +212,14 @@ impl Client {
         Err(last.after_timeout())
     }
 
-    /// Sends a request, and returns one field of its JSON response.
-    pub(crate) async fn field<T: DeserializeOwned>(&self, request: Request, name: &str) -> Result<T, Error> {
-        let response: Value = self.send(request).await?.json()?;
-        T::deserialize(&response[name]).map_err(|error| Error::unexpected(&format!("{name}: {error}")))
+    /// Sends a request, and parses its JSON response.
+    pub(crate) async fn fetch<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
+        self.send(request).await?.json()
+    }
+
+    /// Returns the timeout of one attempt. A hung member must not use up the whole request timeout.
+    pub(crate) fn time_per_endpoint(&self) -> Duration {
+        self.timeout / self.endpoints.len() as u32
     }
 
     /// Sends a request once, to one member.

@@ -7,8 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{IF_MATCH, IF_NONE_MATCH};
-use raftkv_json_types::{HistoryPage, Level, Page, Range};
-use serde_json::Value;
+use raftkv_json_types::{DeleteResult, Directory, HistoryPage, Page, Range, Txn, TxnResult};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -162,7 +161,7 @@ impl Client {
     ///   instead.
     /// - The [common errors](Error#common-errors).
     pub async fn delete_range(&self, range: &Range) -> Result<u64, Error> {
-        self.field(Request::new(Method::DELETE, "/v1/kv").range(range), "deleted").await
+        Ok(self.fetch::<DeleteResult>(Request::new(Method::DELETE, "/v1/kv").range(range)).await?.deleted)
     }
 
     /// Deletes every key of the store. Returns their number.
@@ -171,7 +170,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn delete_all(&self) -> Result<u64, Error> {
-        self.field(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true"), "deleted").await
+        Ok(self.fetch::<DeleteResult>(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true")).await?.deleted)
     }
 
     /// Deletes a range, or every key if it is `None`, provided that the history or the scheduled
@@ -187,7 +186,7 @@ impl Client {
             Some(range) => request.range(range),
             None => request.parameter("all", "true"),
         };
-        self.field(request, "deleted").await
+        Ok(self.fetch::<DeleteResult>(request).await?.deleted)
     }
 
     /// Adds to a number, and returns the new one. A missing key counts as 0.
@@ -221,7 +220,7 @@ impl Client {
     ) -> Result<Page, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", &limit.to_string());
         let request = if keys_only { request.parameter("keys_only", "true") } else { request };
-        self.send(request.optional("at", at).optional("cursor", cursor)).await?.json()
+        self.fetch(request.optional("at", at).optional("cursor", cursor)).await
     }
 
     /// Returns a page of up to `limit` changes, at most 10,000. `since` is a moment as for
@@ -240,7 +239,7 @@ impl Client {
         cursor: Option<&str>,
     ) -> Result<HistoryPage, Error> {
         let request = Request::new(Method::GET, "/v1/history").range(range).parameter("limit", &limit.to_string());
-        self.send(request.optional("since", since).optional("cursor", cursor)).await?.json()
+        self.fetch(request.optional("since", since).optional("cursor", cursor)).await
     }
 
     /// Returns the number of keys in a range.
@@ -250,19 +249,19 @@ impl Client {
     /// Only the [common errors](Error#common-errors).
     pub async fn count(&self, range: &Range) -> Result<u64, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
-        self.field(request, "count").await
+        Ok(self.fetch::<Page>(request).await?.count)
     }
 
-    /// Runs a transaction, in the JSON format of `POST /v1/txn`.
+    /// Runs several operations atomically, depending on conditions.
     ///
     /// # Errors
     ///
     /// - [`Error::Rejected`] if the transaction is malformed or too large, or an `add` fails. A
-    ///   false condition is not an error: the result then has `"succeeded": false`.
+    ///   false condition is not an error: [`TxnResult::succeeded`] is then false.
     /// - [`Error::NotFound`] if a put names a lease that does not exist.
     /// - The [common errors](Error#common-errors).
-    pub async fn txn(&self, txn: &Value) -> Result<Value, Error> {
-        self.send(Request::new(Method::POST, "/v1/txn").json(txn)).await?.json()
+    pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Error> {
+        self.fetch(Request::new(Method::POST, "/v1/txn").json(txn)).await
     }
 
     /// Discards the history before a revision.
@@ -284,9 +283,9 @@ impl Client {
     ///
     /// - [`Error::Rejected`] if `limit` is out of range, or `cursor` is invalid.
     /// - The [common errors](Error#common-errors).
-    pub async fn browse(&self, prefix: &[u8], limit: usize, cursor: Option<&str>) -> Result<Level, Error> {
+    pub async fn browse(&self, prefix: &[u8], limit: usize, cursor: Option<&str>) -> Result<Directory, Error> {
         let request =
             Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", &limit.to_string());
-        self.send(request.optional("cursor", cursor)).await?.json()
+        self.fetch(request.optional("cursor", cursor)).await
     }
 }

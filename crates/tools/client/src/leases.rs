@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::Method;
-use raftkv_json_types::Lease;
+use raftkv_json_types::{Lease, LeaseList, LeaseTtl};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -17,7 +17,7 @@ impl Client {
     /// - [`Error::Rejected`] if `ttl` is below 1 ms or above 3660 days.
     /// - The [common errors](Error#common-errors).
     pub async fn grant(&self, ttl: Duration) -> Result<u64, Error> {
-        self.field(Request::new(Method::POST, "/v1/leases").ttl(ttl), "lease").await
+        Ok(self.fetch::<LeaseTtl>(Request::new(Method::POST, "/v1/leases").ttl(ttl)).await?.lease)
     }
 
     /// Renews a lease for its full TTL, and returns the TTL.
@@ -28,7 +28,7 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn renew(&self, lease: u64) -> Result<Duration, Error> {
         let request = Request::new(Method::POST, &format!("/v1/leases/{lease}"));
-        self.field(request, "ttl_ms").await.map(Duration::from_millis)
+        Ok(Duration::from_millis(self.fetch::<LeaseTtl>(request).await?.ttl_ms))
     }
 
     /// Revokes a lease and deletes its keys.
@@ -47,7 +47,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn leases(&self) -> Result<Vec<u64>, Error> {
-        self.field(Request::new(Method::GET, "/v1/leases"), "leases").await
+        Ok(self.fetch::<LeaseList>(Request::new(Method::GET, "/v1/leases")).await?.leases)
     }
 
     /// Returns a lease with its remaining TTL and its keys.
@@ -57,7 +57,7 @@ impl Client {
     /// - [`Error::NotFound`] if the lease has expired, was revoked, or never existed.
     /// - The [common errors](Error#common-errors).
     pub async fn lease(&self, lease: u64) -> Result<Lease, Error> {
-        self.send(Request::new(Method::GET, &format!("/v1/leases/{lease}"))).await?.json()
+        self.fetch(Request::new(Method::GET, &format!("/v1/leases/{lease}"))).await
     }
 
     /// Returns the time until a lease or the TTL of a key ends. It needs no permission for the
@@ -69,6 +69,6 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn time_left(&self, lease: u64) -> Result<Duration, Error> {
         let request = Request::new(Method::GET, &format!("/v1/leases/{lease}")).parameter("ttl_only", "true");
-        Ok(Duration::from_millis(self.send(request).await?.json::<Lease>()?.left_ms))
+        Ok(Duration::from_millis(self.fetch::<Lease>(request).await?.left_ms))
     }
 }

@@ -49,10 +49,8 @@ mod retry;
 mod tests;
 mod watch;
 
-pub use raftkv_json_types::{
-    Access, Change, Entry, Event, Field, FieldError, HistoryPage, Lease, Level, Lock, Member, OldestMoment, Page,
-    Permission, Range, Role, User,
-};
+#[doc(inline)]
+pub use raftkv_json_types::*;
 pub use raftkv_tls::{ClientSettings, HandshakeFailure, KeyFiles, Secrets};
 
 pub use self::backup::Backup;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use raftkv_json_types::Range;
+use raftkv_json_types::{Problem, Range};
 use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
@@ -94,8 +94,8 @@ impl Request {
         Request { body, ..self }
     }
 
-    pub fn json(self, body: &Value) -> Self {
-        self.body(body.to_string().into())
+    pub fn json(self, body: &impl Serialize) -> Self {
+        self.body(serde_json::to_vec(body).expect("requests serialize to JSON").into())
     }
 
     pub fn without_idempotency_key(self) -> Self {
@@ -129,14 +129,20 @@ pub(crate) fn error_code(headers: &HeaderMap) -> Option<&str> {
     headers.get("x-error-code")?.to_str().ok()
 }
 
+/// The JSON of an error response.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum ErrorBody {
+    Native(Problem),
+    Etcd { message: String },
+}
+
 /// Converts an error response into an [`Error`].
 pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
-    let problem: Value = serde_json::from_slice(body).unwrap_or_default();
-    // etcd names the field `message`.
-    let detail = problem["detail"].as_str().or(problem["message"].as_str());
-    let why = match detail {
-        Some(detail) => detail.to_owned(),
-        None => String::from_utf8_lossy(body).trim().to_owned(),
+    let why = match serde_json::from_slice(body) {
+        Ok(ErrorBody::Native(problem)) => problem.detail,
+        Ok(ErrorBody::Etcd { message }) => message,
+        Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
     };
 
     // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.

@@ -6,25 +6,11 @@ use percent_encoding::percent_decode_str;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
+use raftkv_json_types::{AuthSetting, LoginRequest, SetAuthRequest, Token};
 use raftkv_store::{self as store, AuthChange, Revisioned};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 
 use super::{HandlerResult, Request, Success};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct AuthSetting {
-    enabled: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Login {
-    user: String,
-    password: String,
-}
 
 pub async fn status(mut request: Request<'_>) -> HandlerResult {
     match *request.method {
@@ -32,11 +18,11 @@ pub async fn status(mut request: Request<'_>) -> HandlerResult {
             let consistency = request.parameters.consistency()?;
             request.reject_unused()?;
             let Revisioned { header, value } = request.kv.auth_status(consistency).await.map_err(ApiError::read)?;
-            Ok(Success::json(header, &json!({ "enabled": value.is_enabled })))
+            Ok(Success::json(header, &AuthSetting { enabled: value.is_enabled }))
         }
         Method::PUT => {
             request.reject_unused()?;
-            let AuthSetting { enabled } = read_json(&mut request, r#"{"enabled": true}"#).await?;
+            let SetAuthRequest { enabled } = read_json(&mut request, r#"{"enabled": true}"#).await?;
             change(&request, if enabled { AuthChange::Enable } else { AuthChange::Disable }).await
         }
         _ => Err(ApiError::method("GET, HEAD, PUT")),
@@ -51,10 +37,10 @@ pub async fn tokens(mut request: Request<'_>) -> HandlerResult {
     } else if request.method != Method::POST {
         return Err(ApiError::method("POST, DELETE"));
     }
-    let Login { user, password } = read_json(&mut request, r#"{"user": "…", "password": "…"}"#).await?;
+    let LoginRequest { user, password } = read_json(&mut request, r#"{"user": "…", "password": "…"}"#).await?;
     let issued = request.kv.issue_token(&user, &password, &request.client.last_password).await;
     let Revisioned { header, value: token } = issued.map_err(ApiError::write)?;
-    Ok(Success::json(header, &json!({ "token": token })))
+    Ok(Success::json(header, &Token { token }))
 }
 
 pub async fn change(request: &Request<'_>, change: AuthChange) -> HandlerResult {

@@ -10,11 +10,10 @@
 
 use bytes::Bytes;
 use raftkv_front_end::http::error::ApiError;
+use raftkv_json_types::{Directory, DirectoryEntry, Group, Preview};
 use raftkv_store::{Consistency, Header, KeyEntry, KeyRange, Query, Session};
-use serde::Serialize;
 
-use super::fields::{self, Field, JsonEntry};
-use super::{HandlerResult, Request, Success, cursor};
+use super::{HandlerResult, Request, Success, cursor, fields};
 use crate::rest::parameters::Parameters;
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -27,43 +26,6 @@ const BATCH_KEYS: u64 = 16;
 const BATCHES_MAX: u64 = LIMIT_MAX + 1;
 
 const PREVIEW_BYTES: usize = 256;
-
-#[derive(Serialize)]
-struct Page<'a> {
-    /// The number of keys with the prefix.
-    count: usize,
-    /// The number of those keys from the cursor on.
-    remaining: usize,
-    prefixes: Vec<Group<'a>>,
-    kvs: Vec<Listed<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cursor: Option<String>,
-}
-
-/// A common prefix, with its delimiter.
-#[derive(Serialize)]
-struct Group<'a> {
-    #[serde(flatten)]
-    key: Field<'a>,
-    count: usize,
-}
-
-#[derive(Serialize)]
-struct Listed<'a> {
-    #[serde(flatten)]
-    entry: JsonEntry<'a>,
-    #[serde(flatten)]
-    preview: Option<Preview>,
-}
-
-/// What `preview` adds to an entry, besides the start of its value.
-#[derive(Serialize, Clone, Copy)]
-struct Preview {
-    size_bytes: usize,
-    /// The remaining TTL, if the key has one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    left_ms: Option<u64>,
-}
 
 pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let options = Options::parse(&mut request.parameters)?;
@@ -78,7 +40,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             entries.push((entry, Some(preview)));
         }
     }
-    let kvs = entries.iter().map(|(entry, preview)| Listed {
+    let kvs = entries.iter().map(|(entry, preview)| DirectoryEntry {
         entry: fields::entry(&entry.key, &entry.found, options.wants_preview),
         preview: *preview,
     });
@@ -86,11 +48,11 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let count = |keys: KeyRange<'_>| kv.count_stale(&keys).map(|count| count.value.keys).map_err(ApiError::read);
     let mut prefixes = Vec::new();
     for group in &scanned.groups {
-        prefixes.push(Group { key: fields::key(group), count: count(KeyRange::Prefix(group[..].into()))? });
+        prefixes.push(Group { key: fields::borrow(group), count: count(KeyRange::Prefix(group[..].into()))? });
     }
     let total = count(KeyRange::Prefix(options.prefix[..].into()))?;
 
-    let mut page = Page { count: total, remaining: 0, prefixes, kvs: kvs.collect(), cursor: None };
+    let mut page = Directory { count: total, remaining: 0, prefixes, kvs: kvs.collect(), cursor: None };
     if let Some(next_key) = &scanned.next_key {
         page.remaining = count(options.keys_from(next_key))?;
         page.cursor = Some(cursor::encode([], next_key));

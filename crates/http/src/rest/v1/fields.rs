@@ -2,6 +2,7 @@
 
 use raftkv_front_end::http::error::ApiError;
 pub use raftkv_json_types::Field;
+use raftkv_json_types::{Borrowed, Entry};
 use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
 
@@ -9,26 +10,17 @@ pub fn key(bytes: &[u8]) -> Field<'_> {
     Field::new("key", bytes)
 }
 
-pub fn value(bytes: &[u8]) -> Field<'_> {
-    Field::new("value", bytes)
+/// Lends a key or a value to a response.
+pub fn borrow(bytes: &[u8]) -> Borrowed<'_> {
+    Some(bytes.into())
 }
 
-#[derive(Serialize)]
-pub struct JsonEntry<'a> {
-    #[serde(flatten)]
-    key: Field<'a>,
-    #[serde(flatten)]
-    value: Option<Field<'a>>,
-    create_revision: u64,
-    mod_revision: u64,
-    version: u64,
-    lease: u64,
-}
+pub type JsonEntry<'a> = Entry<Borrowed<'a>>;
 
 pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEntry<'a> {
     let Revisions { create, modify, version, lease } = found.revisions;
-    let value = with_value.then(|| value(&found.value));
-    JsonEntry { key: self::key(key), value, create_revision: create, mod_revision: modify, version, lease }
+    let value = if with_value { borrow(&found.value) } else { None };
+    Entry { key: borrow(key), value, create_revision: create, mod_revision: modify, version, lease }
 }
 
 pub fn entries(entries: &[KeyEntry], with_values: bool) -> Vec<JsonEntry<'_>> {

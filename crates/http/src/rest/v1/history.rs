@@ -4,52 +4,15 @@
 //! A *moment* is a revision, an RFC 3339 time, or a duration ago such as `10m`.
 
 use raftkv_front_end::http::error::{ApiError, quoted};
-use raftkv_json_types::OldestMoment;
+use raftkv_json_types::{Borrowed, Change, HistoryPage, KeyVersion, OldestMoment};
 use raftkv_store::moment::{self, Time};
 use raftkv_store::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
-use serde::Serialize;
 
-use super::fields::{self, Field};
+use super::fields::borrow;
 use super::{HandlerResult, Request, Success, cursor};
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 10_000;
-
-#[derive(Serialize)]
-struct Page<'a> {
-    revision: u64,
-    oldest: OldestMoment,
-    /// How much the history can grow before it drops a change after `since=`.
-    room_bytes: u64,
-    value_bytes_max: usize,
-    changes: Vec<Change<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cursor: Option<String>,
-}
-
-#[derive(Serialize)]
-struct Change<'a> {
-    revision: u64,
-    time: Time,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user: Option<&'a str>,
-    r#type: &'static str,
-    #[serde(flatten)]
-    key: Field<'a>,
-    #[serde(flatten)]
-    after: Option<Version<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev: Option<Version<'a>>,
-}
-
-#[derive(Serialize)]
-struct Version<'a> {
-    #[serde(flatten)]
-    value: Field<'a>,
-    mod_revision: u64,
-    version: u64,
-    lease: u64,
-}
 
 pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let keys = request.parameters.range()?.unwrap_or(KeyRange::ALL);
@@ -88,12 +51,12 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         return Err(ApiError::read_failed(raftkv_store::Error::BeforeHistory(oldest)).header(header));
     }
 
-    let response = Page {
+    let response = HistoryPage {
         revision: header.revision,
         oldest: OldestMoment { revision: oldest.revision, time: Time(oldest.unix_millis).into() },
         room_bytes: request.api.service.history_room_bytes(after).map_err(ApiError::read_failed)?,
         value_bytes_max: request.api.service.value_bytes_max(),
-        changes: page.changes.iter().map(Change::new).collect(),
+        changes: page.changes.iter().map(describe).collect(),
         cursor: page.next.map(|HistoryCursor { revision, skip }| cursor::encode([after, revision, skip as u64], &[])),
     };
     Success::large_json(header, &response, request.client)
@@ -108,24 +71,22 @@ fn decode(cursor: &[u8]) -> Result<(u64, HistoryCursor), ApiError> {
     Ok((after, HistoryCursor { revision, skip: skip as usize }))
 }
 
-impl<'a> Change<'a> {
-    fn new(change: &'a PastChange) -> Self {
-        let PastChange { revision, origin, key, before, after } = change;
-        let version = |KeyValue { value, revisions }: &'a KeyValue| Version {
-            value: fields::value(value),
-            mod_revision: revisions.modify,
-            version: revisions.version,
-            lease: revisions.lease,
-        };
-        Change {
-            revision: *revision,
-            time: Time(origin.unix_millis),
-            user: change.user(),
-            r#type: change.kind(),
-            key: fields::key(key),
-            after: after.as_ref().map(version),
-            prev: before.as_ref().map(version),
-        }
+fn describe<'a>(change: &'a PastChange) -> Change<Borrowed<'a>> {
+    let PastChange { revision, origin, key, before, after } = change;
+    let version = |KeyValue { value, revisions }: &'a KeyValue| KeyVersion {
+        value: borrow(value),
+        mod_revision: revisions.modify,
+        version: revisions.version,
+        lease: revisions.lease,
+    };
+    Change {
+        revision: *revision,
+        time: Time(origin.unix_millis).into(),
+        user: change.user().map(str::to_owned),
+        kind: change.kind().to_owned(),
+        key: borrow(key),
+        after: after.as_ref().map(version),
+        prev: before.as_ref().map(version),
     }
 }
 

@@ -3,6 +3,7 @@
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
+use raftkv_json_types::DeleteResult;
 use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
 use super::{Content, HandlerResult, Request, Success, list};
@@ -139,7 +140,7 @@ async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     // `transact` needs a key only to report a failed condition, and this request has none.
     let Revisioned { header, value } = transact(request.kv, b"", preconditions, delete).await?;
     let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };
-    Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
+    Ok(Success::json(header, &DeleteResult { deleted: count, revision: header.revision }))
 }
 
 /// Returns the keys that a delete names. Only `all` selects the whole store: an empty prefix is

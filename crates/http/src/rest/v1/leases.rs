@@ -1,14 +1,11 @@
 //! `/v1/leases`: keys that expire together.
 
-use std::collections::BTreeMap;
-
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::error::ApiError;
-use raftkv_json_types::Lease;
+use raftkv_json_types::{Lease, LeaseList, LeaseTtl, LeasedKey};
 use raftkv_store::{LeaseStatus, Revisioned};
-use serde_json::json;
 
-use super::fields::key;
+use super::fields::borrow;
 use super::{HandlerResult, Request, Success};
 use crate::rest::headers::is_read;
 
@@ -24,7 +21,7 @@ pub async fn all(request: Request<'_>) -> HandlerResult {
 async fn list(request: Request<'_>) -> HandlerResult {
     request.parameters.reject_unused()?;
     let leases = request.kv.leases().await.map_err(ApiError::read)?;
-    Success::large_json(leases.header, &BTreeMap::from([("leases", leases.value)]), request.client)
+    Success::large_json(leases.header, &LeaseList { leases: leases.value }, request.client)
 }
 
 async fn grant(mut request: Request<'_>) -> HandlerResult {
@@ -36,8 +33,8 @@ async fn grant(mut request: Request<'_>) -> HandlerResult {
     // ID 0 lets the store choose.
     let lease =
         request.kv.grant(id.unwrap_or(0), ttl_millis, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
-    let json = json!({ "lease": lease.value, "ttl_ms": ttl_millis });
-    Ok(Success { status: StatusCode::CREATED, ..Success::json(lease.header, &json) })
+    let granted = LeaseTtl { lease: lease.value, ttl_ms: ttl_millis };
+    Ok(Success { status: StatusCode::CREATED, ..Success::json(lease.header, &granted) })
 }
 
 pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
@@ -54,13 +51,13 @@ pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
             let Revisioned { header, value: lease } = request.kv.lease(id, !ttl_only).await.map_err(ApiError::read)?;
             let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no lease {id}")).header(header);
             let LeaseStatus { ttl_millis, left_millis, owner, keys, .. } = lease.ok_or_else(missing)?;
-            let keys = keys.iter().map(|bytes| key(bytes)).collect();
+            let keys = keys.iter().map(|key| LeasedKey { key: borrow(key) }).collect();
             let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, owner, keys };
             Success::large_json(header, &lease, request.client)
         }
         Method::POST => {
             let renewed = request.kv.renew(id).await.map_err(ApiError::write)?;
-            Ok(Success::json(renewed.header, &json!({ "lease": id, "ttl_ms": renewed.value })))
+            Ok(Success::json(renewed.header, &LeaseTtl { lease: id, ttl_ms: renewed.value }))
         }
         Method::DELETE => {
             let revoked = request.kv.revoke(id, idempotency_key.as_deref()).await.map_err(ApiError::write)?;

@@ -38,7 +38,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     if count_only {
         let Revisioned { header, value: list } =
             request.kv.list(query(0), consistency).await.map_err(ApiError::read)?;
-        let page = serde_json::json!({ "revision": list.revision, "count": list.page.count, "kvs": [] });
+        let count = list.page.count.expect("the query counts");
+        let page: Page = Page { revision: list.revision, count, kvs: Vec::new(), cursor: None };
         return Ok(Success::json(header, &page));
     }
 

@@ -4,24 +4,12 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::error::ApiError;
+use raftkv_json_types::{Borrowed, Lock};
 use raftkv_store::{LockKey, Rejection, Revisioned};
-use serde::Serialize;
 
-use super::fields::{self, Field};
+use super::fields::borrow;
 use super::{HandlerResult, Request, Success};
 use crate::rest::target;
-
-#[derive(Serialize)]
-struct Holder<'a> {
-    #[serde(flatten)]
-    key: Field<'a>,
-    /// How the holder describes itself, unless that is empty.
-    #[serde(flatten)]
-    value: Option<Field<'a>>,
-    lease: u64,
-    /// The fencing token: the revision that created the key. Each later holder has a higher one.
-    token: u64,
-}
 
 pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     let name = target::decode_key(path)?;
@@ -86,7 +74,7 @@ fn lease(request: &mut Request<'_>) -> Result<u64, ApiError> {
     }
 }
 
-fn describe<'a>(held: &'a LockKey, value: &'a [u8]) -> Holder<'a> {
-    let value = (!value.is_empty()).then(|| fields::value(value));
-    Holder { key: fields::key(&held.key), value, lease: held.lease, token: held.create_revision }
+fn describe<'a>(held: &'a LockKey, value: &'a [u8]) -> Lock<Borrowed<'a>> {
+    let value = if value.is_empty() { None } else { borrow(value) };
+    Lock { key: borrow(&held.key), value, lease: held.lease, token: held.create_revision }
 }

@@ -5,10 +5,10 @@ use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_json_types::{self as json, AddedMember, MemberList, PositionList};
 use raftkv_store::{
     Change, ChangeFailure, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
 };
-use serde_json::{Value, json};
 
 use super::{HandlerResult, Request, Success};
 
@@ -26,15 +26,15 @@ pub async fn all(request: Request<'_>) -> HandlerResult {
 
 async fn list(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
-    let members: Vec<Value> = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
-    Ok(Success::json(header, &json!({ "members": members })))
+    let members = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
+    Ok(Success::json(header, &MemberList { members }))
 }
 
 /// Reports each member's role and log position.
 pub async fn positions(request: Request<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.positions().await.map_err(ApiError::read)?;
-    Ok(Success::json(header, &json!({ "positions": value })))
+    Ok(Success::json(header, &PositionList { positions: value }))
 }
 
 /// Reports the health of the cluster. A problem is part of the body, not an HTTP error.
@@ -70,7 +70,7 @@ async fn add(mut request: Request<'_>) -> HandlerResult {
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let Revisioned { header, value: id } =
         membership.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
-    Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &json!({ "id": id })) })
+    Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &AddedMember { id }) })
 }
 
 /// Responds to a request for `ID`, `ID/promote` or `ID/lead`.
@@ -132,14 +132,14 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
     request.kv.members(consistency).await.map_err(ApiError::read)
 }
 
-fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> Value {
+fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> json::Member {
     let Profile { name, client_urls, .. } = &status.profile;
     let up = match lag {
         Some(lag) => Some(lag.is_up()),
         // Without the leader's report, this member's own connection to the peer decides.
         None => status.connection.as_ref().map(|peer| peer.stream_in),
     };
-    json!(raftkv_json_types::Member {
+    json::Member {
         id: status.id,
         name: name.clone(),
         urls: status.urls.iter().map(ToString::to_string).collect(),
@@ -150,7 +150,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
         up,
         behind: lag.map(|lag| lag.entries),
         health: lag.map(|lag| lag.health.name().to_owned()),
-    })
+    }
 }
 
 /// Parses a member ID. Only the canonical form is accepted, because a client that sends `/03`

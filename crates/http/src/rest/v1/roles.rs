@@ -2,35 +2,16 @@
 
 use hyper::Method;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_json_types::Range;
+use raftkv_json_types::{self as json, AddRoleRequest, GrantPermissionRequest, Permission, Range, RoleList};
 use raftkv_store::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::auth::{self, change, read_json};
-use super::fields::bytes;
 use super::{HandlerResult, Request, Success};
-use crate::rest::parameters::range;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NewRole {
-    name: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Permission {
-    access: Access,
-    key: Option<String>,
-    key_base64: Option<String>,
-    prefix: Option<String>,
-    prefix_base64: Option<String>,
-    start: Option<String>,
-    start_base64: Option<String>,
-    end: Option<String>,
-    end_base64: Option<String>,
-}
+const GRANT_FORM: &str = concat!(
+    r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite, "#,
+    "and a key, or a start and an end, may replace the prefix"
+);
 
 /// Responds to a request for the collection, `/v1/roles`.
 pub async fn all(mut request: Request<'_>) -> HandlerResult {
@@ -38,11 +19,11 @@ pub async fn all(mut request: Request<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value: roles } = request.kv.roles().await.map_err(ApiError::read)?;
-            let roles: Vec<Value> = roles.iter().map(|(name, role)| describe(name, role)).collect();
-            Success::large_json(header, &json!({ "roles": roles }), request.client)
+            let roles = roles.iter().map(|(name, role)| describe(name, role)).collect();
+            Success::large_json(header, &RoleList { roles }, request.client)
         }
         Method::POST => {
-            let NewRole { name } = read_json(&mut request, r#"{"name": "…"}"#).await?;
+            let AddRoleRequest { name } = read_json(&mut request, r#"{"name": "…"}"#).await?;
             change(&request, AuthChange::AddRole { role: name }).await
         }
         _ => Err(ApiError::method("GET, HEAD, POST")),
@@ -74,15 +55,8 @@ async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
     match *request.method {
         Method::POST => {
             request.reject_unused()?;
-            let form = r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite"#;
-            let permission: Permission = read_json(&mut request, form).await?;
-            let keys = range([
-                bytes("key", permission.key, permission.key_base64)?,
-                bytes("prefix", permission.prefix, permission.prefix_base64)?,
-                bytes("start", permission.start, permission.start_base64)?,
-                bytes("end", permission.end, permission.end_base64)?,
-            ])?;
-            change(&request, AuthChange::GrantPermission { role, keys: bounds(keys)?, access: permission.access }).await
+            let grant = read_json(&mut request, GRANT_FORM).await?;
+            change(&request, to_change(role, grant)).await
         }
         Method::DELETE => {
             let keys = bounds(request.parameters.range()?)?;
@@ -98,16 +72,34 @@ fn bounds(keys: Option<KeyRange<'_>>) -> Result<Bounds, ApiError> {
     keys.map(|keys| Bounds::of(&keys)).ok_or_else(|| ApiError::bad_request(usage))
 }
 
-fn describe(name: &str, role: &Role) -> Value {
+fn to_change(role: String, grant: GrantPermissionRequest) -> AuthChange {
+    let keys = match grant.keys {
+        Range::Key(key) => KeyRange::One(key.into()),
+        Range::Prefix(prefix) => KeyRange::Prefix(prefix.into()),
+        Range::Between { start, end } => KeyRange::Span { start: start.into(), end: end.map(Into::into) },
+    };
+    let access = match grant.access {
+        json::Access::Read => Access::Read,
+        json::Access::Write => Access::Write,
+        json::Access::ReadWrite => Access::ReadWrite,
+    };
+    AuthChange::GrantPermission { role, keys: Bounds::of(&keys), access }
+}
+
+fn describe(name: &str, role: &Role) -> json::Role {
     let mut permissions = Vec::new();
     for (keys, access) in role.permissions() {
-        let mut permission = json!(match keys.to_range() {
+        let keys = match keys.to_range() {
             KeyRange::One(key) => Range::Key(key.into()),
             KeyRange::Prefix(prefix) => Range::Prefix(prefix.into()),
             KeyRange::Span { start, end } => Range::Between { start: start.into(), end: end.map(Vec::from) },
-        });
-        permission["access"] = json!(access);
-        permissions.push(permission);
+        };
+        let access = match access {
+            Access::Read => json::Access::Read,
+            Access::Write => json::Access::Write,
+            Access::ReadWrite => json::Access::ReadWrite,
+        };
+        permissions.push(Permission { access, keys });
     }
-    json!({ "name": name, "permissions": permissions })
+    json::Role { name: name.to_owned(), permissions }
 }

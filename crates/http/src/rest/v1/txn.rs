@@ -11,12 +11,10 @@
 use raftkv_base::blocking::offload;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::{body, json};
-use raftkv_store::{
-    self as store, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult,
-};
-use serde::{Deserialize, Serialize};
+use raftkv_json_types::{Borrowed, Compare, Keys, Op, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};
+use raftkv_store::{self as store, Block, KeyRange, LeaseOption, Operand, Query, Revisioned};
 
-use super::fields::{self, Field, JsonEntry, bytes};
+use super::fields::{self, bytes};
 use super::keys::{keys_to_delete, lease_option};
 use super::{HandlerResult, Request, Success};
 use crate::rest::parameters::{parse_millis, range};
@@ -27,94 +25,6 @@ const TEXT_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of conditions, including nested transactions. The same limit applies to all
 /// `then` operations, and to all `else` operations.
 const ITEMS_MAX: usize = 128;
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Txn {
-    #[serde(default, rename = "if")]
-    when: Vec<Compare>,
-    #[serde(default)]
-    then: Vec<Op>,
-    #[serde(default, rename = "else")]
-    or_else: Vec<Op>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Compare {
-    key: Option<String>,
-    key_base64: Option<String>,
-    prefix: Option<String>,
-    start: Option<String>,
-    end: Option<String>,
-    #[serde(default)]
-    is: Relation,
-    value: Option<String>,
-    value_base64: Option<String>,
-    exists: Option<bool>,
-    create_revision: Option<u64>,
-    mod_revision: Option<u64>,
-    version: Option<u64>,
-    lease: Option<u64>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Op {
-    Put(Put),
-    Delete(Range),
-    Get(Range),
-    Add(Add),
-    Append(Append),
-    Txn(Txn),
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Put {
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
-    ttl: Option<String>,
-    lease: Option<u64>,
-    #[serde(default)]
-    keep_ttl: bool,
-    #[serde(default)]
-    prev: bool,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Range {
-    key: Option<String>,
-    key_base64: Option<String>,
-    prefix: Option<String>,
-    start: Option<String>,
-    end: Option<String>,
-    limit: Option<u64>,
-    #[serde(default)]
-    all: bool,
-    #[serde(default)]
-    prev: bool,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Add {
-    key: Option<String>,
-    key_base64: Option<String>,
-    by: i64,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Append {
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
-}
 
 pub async fn post(mut request: Request<'_>) -> HandlerResult {
     let idempotency_key = request.headers.idempotency_key()?;
@@ -134,7 +44,7 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
 
     let Revisioned { header, value: result } =
         request.kv.transact(blocks, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
-    let response = TxnResponse { revision: Some(header.revision), ..TxnResponse::new(&result) };
+    let response = TxnResult { revision: Some(header.revision), ..describe(&result) };
     Success::large_json(header, &response, request.client)
 }
 
@@ -155,9 +65,9 @@ fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError
     let index = blocks.len();
     // Reserve the index first, because converting the operations appends the nested blocks.
     blocks.push(Block::default());
-    let when = txn.when.into_iter().map(Compare::convert).collect::<Result<_, _>>()?;
-    let then = txn.then.into_iter().map(|op| op.convert(blocks)).collect::<Result<_, _>>()?;
-    let or_else = txn.or_else.into_iter().map(|op| op.convert(blocks)).collect::<Result<_, _>>()?;
+    let when = txn.when.into_iter().map(convert_compare).collect::<Result<_, _>>()?;
+    let then = txn.then.into_iter().map(|op| convert_op(op, blocks)).collect::<Result<_, _>>()?;
+    let or_else = txn.or_else.into_iter().map(|op| convert_op(op, blocks)).collect::<Result<_, _>>()?;
     blocks[index] = Block { when, then, or_else };
     Ok(index as u32)
 }
@@ -170,151 +80,111 @@ fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiErr
     bytes("value", text, base64)?.ok_or_else(|| ApiError::bad_request("value is missing"))
 }
 
-impl Compare {
-    fn convert(self) -> Result<store::Compare<'static>, ApiError> {
-        let mut relation = self.is;
-        let value = bytes("value", self.value, self.value_base64)?;
-        let mut operands = vec![
-            value.map(|value| Operand::Value(value.into())),
-            self.create_revision.map(Operand::CreateRevision),
-            self.mod_revision.map(Operand::ModRevision),
-            self.version.map(Operand::Version),
-            self.lease.map(Operand::Lease),
-        ];
-        if let Some(exists) = self.exists {
-            if self.is != Relation::Equal {
-                return Err(ApiError::bad_request("exists supports only the relation ="));
-            }
-            // A missing key has version 0.
-            relation = if exists { Relation::NotEqual } else { Relation::Equal };
-            operands.push(Some(Operand::Version(0)));
+fn convert_compare(compare: Compare) -> Result<store::Compare<'static>, ApiError> {
+    let mut relation = match compare.is {
+        Relation::Equal => store::Relation::Equal,
+        Relation::NotEqual => store::Relation::NotEqual,
+        Relation::Less => store::Relation::Less,
+        Relation::Greater => store::Relation::Greater,
+    };
+    let value = bytes("value", compare.value, compare.value_base64)?;
+    let mut operands = vec![
+        value.map(|value| Operand::Value(value.into())),
+        compare.create_revision.map(Operand::CreateRevision),
+        compare.mod_revision.map(Operand::ModRevision),
+        compare.version.map(Operand::Version),
+        compare.lease.map(Operand::Lease),
+    ];
+    if let Some(exists) = compare.exists {
+        if compare.is != Relation::Equal {
+            return Err(ApiError::bad_request("exists supports only the relation ="));
         }
+        // A missing key has version 0.
+        relation = if exists { store::Relation::NotEqual } else { store::Relation::Equal };
+        operands.push(Some(Operand::Version(0)));
+    }
 
-        let mut operands = operands.into_iter().flatten();
-        let (Some(operand), None) = (operands.next(), operands.next()) else {
-            return Err(ApiError::bad_request(
-                "a compare has exactly one of value, exists, create_revision, mod_revision, version and lease",
-            ));
-        };
-        let Compare { key, key_base64, prefix, start, end, .. } = self;
-        let keys = Range { key, key_base64, prefix, start, end, limit: None, all: false, prev: false }.convert()?;
-        Ok(store::Compare { keys, relation, operand })
+    let mut operands = operands.into_iter().flatten();
+    let (Some(operand), None) = (operands.next(), operands.next()) else {
+        return Err(ApiError::bad_request(
+            "a compare has exactly one of value, exists, create_revision, mod_revision, version and lease",
+        ));
+    };
+    let Compare { key, key_base64, prefix, start, end, .. } = compare;
+    let keys = required_range(Keys { key, key_base64, prefix, start, end, ..Keys::default() })?;
+    Ok(store::Compare { keys, relation, operand })
+}
+
+/// Converts the operation. A nested transaction becomes another block.
+fn convert_op(op: Op, blocks: &mut Vec<Block<'static>>) -> Result<store::Op<'static>, ApiError> {
+    match op {
+        Op::Put(put) => convert_put(put),
+        Op::Delete(Keys { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
+        Op::Delete(range @ Keys { all, prev, .. }) => {
+            Ok(store::Op::Delete { keys: keys_to_delete(optional_range(range)?, all)?, prev })
+        }
+        Op::Get(Keys { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
+        Op::Get(Keys { all: true, .. }) => Err(ApiError::bad_request("get does not accept all; use an empty prefix")),
+        Op::Get(range) => {
+            let limit = range.limit.unwrap_or(u64::MAX);
+            Ok(store::Op::Get(Query { limit, ..Query::new(required_range(range)?) }))
+        }
+        Op::Add(add) => Ok(store::Op::Add { key: key(add.key, add.key_base64)?.into(), by: add.by }),
+        Op::Append(append) => Ok(store::Op::Append {
+            key: key(append.key, append.key_base64)?.into(),
+            value: value(append.value, append.value_base64)?.into(),
+        }),
+        Op::Txn(txn) => Ok(store::Op::Txn(add_block(blocks, txn)?)),
     }
 }
 
-impl Op {
-    /// Converts the operation. A nested transaction becomes another block.
-    fn convert(self, blocks: &mut Vec<Block<'static>>) -> Result<store::Op<'static>, ApiError> {
-        match self {
-            Op::Put(put) => put.convert(),
-            Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
-            Op::Delete(range @ Range { all, prev, .. }) => {
-                Ok(store::Op::Delete { keys: keys_to_delete(range.keys()?, all)?, prev })
-            }
-            Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
-            Op::Get(Range { all: true, .. }) => {
-                Err(ApiError::bad_request("get does not accept all; use an empty prefix"))
-            }
-            Op::Get(range) => {
-                let limit = range.limit.unwrap_or(u64::MAX);
-                Ok(store::Op::Get(Query { limit, ..Query::new(range.convert()?) }))
-            }
-            Op::Add(add) => Ok(store::Op::Add { key: key(add.key, add.key_base64)?.into(), by: add.by }),
-            Op::Append(append) => Ok(store::Op::Append {
-                key: key(append.key, append.key_base64)?.into(),
-                value: value(append.value, append.value_base64)?.into(),
-            }),
-            Op::Txn(txn) => Ok(store::Op::Txn(add_block(blocks, txn)?)),
+fn convert_put(put: OpPut) -> Result<store::Op<'static>, ApiError> {
+    let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
+    let ttl_millis = match put.ttl {
+        Some(ttl) => Some(parse_millis(&ttl).ok_or_else(invalid_ttl)?),
+        None => None,
+    };
+    let mut lease = lease_option(ttl_millis, put.lease)?;
+    if put.keep_ttl {
+        if lease != LeaseOption::None {
+            return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease"));
         }
+        lease = LeaseOption::Keep { must_exist: false };
     }
+
+    let value = value(put.value, put.value_base64)?.into();
+    Ok(store::Op::Put { key: key(put.key, put.key_base64)?.into(), value: Some(value), lease, prev: put.prev })
 }
 
-impl Put {
-    fn convert(self) -> Result<store::Op<'static>, ApiError> {
-        let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
-        let ttl_millis = match self.ttl {
-            Some(ttl) => Some(parse_millis(&ttl).ok_or_else(invalid_ttl)?),
-            None => None,
-        };
-        let mut lease = lease_option(ttl_millis, self.lease)?;
-        if self.keep_ttl {
-            if lease != LeaseOption::None {
-                return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease"));
-            }
-            lease = LeaseOption::Keep { must_exist: false };
-        }
-
-        let value = value(self.value, self.value_base64)?.into();
-        Ok(store::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
-    }
+/// Returns the keys that the object names, if any.
+fn optional_range(keys: Keys) -> Result<Option<KeyRange<'static>>, ApiError> {
+    let key = bytes("key", keys.key, keys.key_base64)?;
+    let [prefix, start, end] = [keys.prefix, keys.start, keys.end].map(|text| text.map(String::into_bytes));
+    range([key, prefix, start, end]).map_err(|_| invalid_range())
 }
 
-impl Range {
-    /// Returns the keys that the object names, if any.
-    fn keys(self) -> Result<Option<KeyRange<'static>>, ApiError> {
-        let key = bytes("key", self.key, self.key_base64)?;
-        let [prefix, start, end] = [self.prefix, self.start, self.end].map(|text| text.map(String::into_bytes));
-        range([key, prefix, start, end]).map_err(|_| invalid_range())
-    }
-
-    fn convert(self) -> Result<KeyRange<'static>, ApiError> {
-        self.keys()?.ok_or_else(invalid_range)
-    }
+fn required_range(keys: Keys) -> Result<KeyRange<'static>, ApiError> {
+    optional_range(keys)?.ok_or_else(invalid_range)
 }
 
 fn invalid_range() -> ApiError {
     ApiError::bad_request("use either key, or prefix, or start and end")
 }
 
-#[derive(Serialize)]
-struct TxnResponse<'a> {
-    /// Absent in a nested transaction.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    revision: Option<u64>,
-    succeeded: bool,
-    results: Vec<OpResponse<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum OpResponse<'a> {
-    Put(PutResponse<'a>),
-    Delete { deleted: u64, prev: Vec<JsonEntry<'a>> },
-    Get { kvs: Vec<JsonEntry<'a>>, more: bool },
-    Add { value: i64 },
-    Append { length: u64 },
-    Txn(TxnResponse<'a>),
-}
-
-#[derive(Serialize)]
-struct PutResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev: Option<PrevValue<'a>>,
-}
-
-#[derive(Serialize)]
-struct PrevValue<'a> {
-    #[serde(flatten)]
-    value: Field<'a>,
-    mod_revision: u64,
-}
-
-impl<'a> TxnResponse<'a> {
-    fn new(txn: &'a TxnResult) -> Self {
-        let value = |prev: &'a store::KeyValue| PrevValue {
-            value: fields::value(&prev.value),
-            mod_revision: prev.revisions.modify,
-        };
-        let results = txn.results.iter().map(|result| match result {
-            OpResult::Put { prev } => OpResponse::Put(PutResponse { prev: prev.as_ref().map(value) }),
-            OpResult::Deleted { count, prev } => {
-                OpResponse::Delete { deleted: *count, prev: fields::entries(prev, true) }
-            }
-            OpResult::Got(page) => OpResponse::Get { kvs: fields::entries(&page.entries, true), more: page.more },
-            OpResult::Added { number } => OpResponse::Add { value: *number },
-            OpResult::Appended { length } => OpResponse::Append { length: *length },
-            OpResult::Txn(nested) => OpResponse::Txn(TxnResponse::new(nested)),
-        });
-        TxnResponse { revision: None, succeeded: txn.succeeded, results: results.collect() }
-    }
+fn describe<'a>(txn: &'a store::TxnResult) -> TxnResult<Borrowed<'a>> {
+    let value = |prev: &'a store::KeyValue| PrevValue {
+        value: fields::borrow(&prev.value),
+        mod_revision: prev.revisions.modify,
+    };
+    let results = txn.results.iter().map(|result| match result {
+        store::OpResult::Put { prev } => OpResult::Put { prev: prev.as_ref().map(value) },
+        store::OpResult::Deleted { count, prev } => {
+            OpResult::Delete { deleted: *count, prev: fields::entries(prev, true) }
+        }
+        store::OpResult::Got(page) => OpResult::Get { kvs: fields::entries(&page.entries, true), more: page.more },
+        store::OpResult::Added { number } => OpResult::Add { value: *number },
+        store::OpResult::Appended { length } => OpResult::Append { length: *length },
+        store::OpResult::Txn(nested) => OpResult::Txn(describe(nested)),
+    });
+    TxnResult { revision: None, succeeded: txn.succeeded, results: results.collect() }
 }

@@ -2,25 +2,11 @@
 
 use hyper::Method;
 use raftkv_front_end::http::error::ApiError;
+use raftkv_json_types::{self as json, AddUserRequest, SetPasswordRequest, UserList};
 use raftkv_store::{AuthChange, PasswordHash, Revisioned, User};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::auth::{self, change, read_json};
 use super::{HandlerResult, Request, Success};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NewUser {
-    name: String,
-    password: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NewPassword {
-    password: String,
-}
 
 /// Responds to a request for the collection, `/v1/users`.
 pub async fn all(mut request: Request<'_>) -> HandlerResult {
@@ -28,11 +14,12 @@ pub async fn all(mut request: Request<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value: users } = request.kv.users().await.map_err(ApiError::read)?;
-            let users: Vec<Value> = users.iter().map(|(name, user)| describe(name, user)).collect();
-            Success::large_json(header, &json!({ "users": users }), request.client)
+            let users = users.iter().map(|(name, user)| describe(name, user)).collect();
+            Success::large_json(header, &UserList { users }, request.client)
         }
         Method::POST => {
-            let NewUser { name, password } = read_json(&mut request, r#"{"name": "…", "password": "…"}"#).await?;
+            let AddUserRequest { name, password } =
+                read_json(&mut request, r#"{"name": "…", "password": "…"}"#).await?;
             let password = hash(&request, password).await?;
             change(&request, AuthChange::AddUser { user: name, password }).await
         }
@@ -67,7 +54,7 @@ async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
     if request.method != Method::PUT {
         return Err(ApiError::method("PUT"));
     }
-    let NewPassword { password } = read_json(&mut request, r#"{"password": "…"}"#).await?;
+    let SetPasswordRequest { password } = read_json(&mut request, r#"{"password": "…"}"#).await?;
     let password = hash(&request, Some(password)).await?;
     change(&request, AuthChange::SetPassword { user, password }).await
 }
@@ -86,6 +73,7 @@ async fn hash(request: &Request<'_>, password: Option<String>) -> Result<Option<
     Ok(Some(request.kv.hash_password(&password).await.map_err(ApiError::write)?.value))
 }
 
-fn describe(name: &str, user: &User) -> Value {
-    json!({ "name": name, "roles": user.roles, "has_password": user.password.is_some() })
+fn describe(name: &str, user: &User) -> json::User {
+    let roles = user.roles.iter().cloned().collect();
+    json::User { name: name.to_owned(), roles, has_password: user.password.is_some() }
 }

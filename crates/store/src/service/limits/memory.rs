@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
+use raftkv_json_types::MemoryStatus;
 use raftkv_log::internal::Memory;
-use serde::{Deserialize, Serialize};
 use tokio::sync::RwLockWriteGuard;
 
 use crate::service::Service;
@@ -45,48 +45,12 @@ impl DataMemory {
     }
 }
 
-/// A breakdown of a member's memory use. The total is measured, and its five parts are estimated.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemoryStatus {
-    /// The lowest limit on the member's memory.
-    pub limit_bytes: u64,
-    /// What the member uses of that limit.
-    pub used_bytes: u64,
-    /// The part for keys, values and leases.
-    pub store_bytes: u64,
-    /// The part for recent changes.
-    pub history_bytes: u64,
-    /// The part for log entries.
-    pub log_bytes: u64,
-    /// The part for connections, requests, responses and watchers.
-    pub clients_bytes: u64,
-    /// The rest: the program, fragmentation, and snapshots in progress.
-    pub overhead_bytes: u64,
-    /// What other processes and in-memory files use of the same limit.
-    pub others_bytes: u64,
-    /// Whether less than a tenth of a limit is free, so that the member may close connections.
-    pub is_nearly_exhausted: bool,
-}
-
-impl MemoryStatus {
-    /// Returns the name and the size of each part of `used_bytes`.
-    pub fn parts(&self) -> [(&'static str, u64); 5] {
-        [
-            ("store", self.store_bytes),
-            ("history", self.history_bytes),
-            ("log", self.log_bytes),
-            ("clients", self.clients_bytes),
-            ("overhead", self.overhead_bytes),
-        ]
-    }
-
-    fn problem(&self, id: u64) -> Option<Problem> {
-        self.is_nearly_exhausted.then(|| {
-            let cause = format!("the memory of member {id} is nearly exhausted");
-            let action = "run `raftkv status` at that member to see what uses it, or give it more memory";
-            ProblemKind::MemoryHigh.problem(Some(id), cause, action)
-        })
-    }
+fn problem(status: &MemoryStatus, id: u64) -> Option<Problem> {
+    status.is_nearly_exhausted.then(|| {
+        let cause = format!("the memory of member {id} is nearly exhausted");
+        let action = "run `raftkv status` at that member to see what uses it, or give it more memory";
+        ProblemKind::MemoryHigh.problem(Some(id), cause, action)
+    })
 }
 
 impl Service {
@@ -105,7 +69,7 @@ impl Service {
     /// Publishes a measurement.
     pub fn report_memory(&self, status: MemoryStatus) {
         *self.memory.lock() = Some(status);
-        self.report_problems("memory", Vec::from_iter(status.problem(self.id())));
+        self.report_problems("memory", Vec::from_iter(problem(&status, self.id())));
     }
 
     /// Returns the last measurement. An embedded member has none.

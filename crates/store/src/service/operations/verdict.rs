@@ -13,7 +13,7 @@ use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
 use crate::state::Requirement;
 use crate::state_machine::Store;
-use crate::verdict::{Problem, ProblemKind, Verdict, advise};
+use crate::verdict::{Problem, ProblemKind, Verdict, advise, judge};
 
 /// The share of the quota from which the store counts as filling.
 const FILLING_PERCENT: u64 = 90;
@@ -82,7 +82,7 @@ impl Service {
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
         own.problems.extend(self.password_problem());
-        Ok(Verdict::new(self.id, &self.node_status().await?.members, &reports))
+        Ok(judge(self.id, &self.node_status().await?.members, &reports))
     }
 
     /// Replaces the problems that `part` of the server contributes to the verdict.

@@ -9,6 +9,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
+use raftkv_json_types::Problem;
 use raftkv_memory_budget::Account;
 use raftkv_store::Header;
 
@@ -197,19 +198,18 @@ impl ResponseBuilder {
         let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
         let is_temporary = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
         let is_safe_to_repeat = is_idempotent || !writes;
-        let mut problem = serde_json::json!({
-            "type": "about:blank",
-            "title": status.canonical_reason(),
-            "status": status.as_u16(),
-            "code": rejection.code(),
-            "detail": rejection.reason,
-            "retryable": is_temporary || (is_unknown && is_safe_to_repeat),
-        });
-        if writes {
-            let outcome = if is_unknown { "unknown" } else { "not_applied" };
-            problem["outcome"] = outcome.into();
-        }
-        self.reject(rejection, PROBLEM, format!("{problem}\n"))
+        let outcome = if is_unknown { "unknown" } else { "not_applied" };
+        let problem = Problem {
+            code: rejection.code().to_owned(),
+            detail: rejection.reason.to_string(),
+            outcome: writes.then(|| outcome.to_owned()),
+            retryable: is_temporary || (is_unknown && is_safe_to_repeat),
+            status: status.as_u16(),
+            title: status.canonical_reason().unwrap_or_default().to_owned(),
+            r#type: "about:blank".to_owned(),
+        };
+        let json = serde_json::to_string(&problem).expect("responses serialize to JSON");
+        self.reject(rejection, PROBLEM, json + "\n")
     }
 
     /// Adds a stream's estimated size, for progress bars.

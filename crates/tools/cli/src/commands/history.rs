@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Change, Client, Entry, Error, OldestMoment, Range};
+use raftkv_client::{Change, Client, Entry, Error, KeyVersion, OldestMoment, Range};
 use raftkv_store::PastChange;
 use raftkv_store::moment::Time;
 use serde_json::json;
@@ -121,31 +121,31 @@ async fn print_history(
 /// Returns an archived change as a cluster would report it.
 fn convert(change: &PastChange) -> Change {
     let PastChange { revision, origin, key, before, after } = change;
-    let entry = match after {
-        Some(after) => source::entry(key, after),
-        None => Entry { key: key.to_vec(), ..Entry::default() },
+    let version = |stored| {
+        let Entry { value, mod_revision, version, lease, .. } = source::entry(key, stored);
+        KeyVersion { value, mod_revision, version, lease }
     };
     Change {
         revision: *revision,
         time: Time(origin.unix_millis).to_string(),
         user: change.user().map(str::to_owned),
         kind: change.kind().to_owned(),
-        entry,
-        prev: before.as_ref().map(|before| source::entry(key, before)),
+        key: key.to_vec(),
+        after: after.as_ref().map(version),
+        prev: before.as_ref().map(version),
     }
 }
 
 fn print(out: &mut Printer, change: &Change) -> Result<()> {
-    let Change { revision, time, user, kind, entry, prev } = change;
+    let Change { revision, time, user, kind, key, after, prev } = change;
     let mut json = json!({ "revision": revision, "time": time, "user": user, "type": kind });
-    set_bytes(&mut json, "key", &entry.key);
+    set_bytes(&mut json, "key", key);
     let user = user.as_deref().unwrap_or("-");
-    let mut plain = format!("{revision}\t{time}\t{user}\t{kind}\t{}", escape_line(&entry.key));
-    // A deleted key has version 0, and no value.
-    if entry.version > 0 {
-        set_bytes(&mut json, "value", &entry.value);
+    let mut plain = format!("{revision}\t{time}\t{user}\t{kind}\t{}", escape_line(key));
+    if let Some(after) = after {
+        set_bytes(&mut json, "value", &after.value);
         // A value must not be able to forge the next line.
-        plain += &format!("\t{}", escape_line(&entry.value));
+        plain += &format!("\t{}", escape_line(&after.value));
     }
     if let Some(prev) = prev {
         set_bytes(&mut json, "prev_value", &prev.value);

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{Group, Printer, Request, Result};
 use crate::client::{TTL_MAX, TTL_MIN, lease_id};
-use crate::printer::{describe_name, escape_line};
+use crate::printer::escape_line;
 
 /// Manage leases, which delete their keys when they expire
 #[derive(Debug, Subcommand)]
@@ -81,7 +81,6 @@ async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<()> {
     }
     let names = Vec::from_iter(keys.iter().map(|entry| escape_line(&entry.key)));
     plain += &format!("\t{}", names.join("\t"));
-    let keys = Vec::from_iter(keys.iter().map(|entry| describe_name(&entry.key)));
     let json = json!({ "lease": lease, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": owner, "keys": keys });
     out.result(&json, &plain)
 }

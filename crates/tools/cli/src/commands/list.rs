@@ -94,7 +94,8 @@ async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result
     let mut cursor: Option<String> = None;
     loop {
         let level = client.browse(prefix, PAGE_NAMES.get(), cursor.as_deref()).await?;
-        let mut names = Vec::from_iter(level.prefixes.iter().chain(&level.kvs).map(|entry| &entry.key));
+        let mut names = Vec::from_iter(level.prefixes.iter().map(|group| &group.key));
+        names.extend(level.kvs.iter().map(|listed| &listed.entry.key));
         if names.is_empty() && cursor.is_none() && !prefix.is_empty() {
             keys::warn_no_match(prefix, false);
         }

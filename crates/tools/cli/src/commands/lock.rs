@@ -3,8 +3,9 @@
 //! It grants a lease and keeps it alive, waits for the lock, runs the command, and revokes the
 //! lease. If the lease or the lock's key is lost meanwhile, it kills the command.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal};
+use std::os::unix::ffi::OsStrExt;
 use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -166,11 +167,13 @@ impl Lock {
     /// but its value is an application's data, which must not end up in a log.
     async fn holder(&self, client: &Client) -> String {
         let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
-        let description = match holder {
-            Ok(holder) if holder.key == format!("{}/{:x}", self.name, holder.lease) => holder.value,
+        let is_client =
+            |holder: &raftkv_client::Lock| holder.key == format!("{}/{:x}", self.name, holder.lease).as_bytes();
+        let description = match &holder {
+            Ok(holder) if is_client(holder) && !holder.value.is_empty() => str::from_utf8(&holder.value).ok(),
             Ok(_) | Err(_) => None,
         };
-        let description = description.as_deref().unwrap_or("another client");
+        let description = description.unwrap_or("another client");
         escape(format!("{description:.HOLDER_CHARS_MAX$}").as_bytes(), &[])
     }
 
@@ -184,7 +187,7 @@ impl Lock {
     ) -> Result<()> {
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]);
-        command.env("RAFTKV_LOCK_KEY", &lock.key).env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
+        command.env("RAFTKV_LOCK_KEY", OsStr::from_bytes(&lock.key)).env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
         // A background process group cannot read from the terminal.
         if io::stdin().is_terminal() {
             command.stdin(Stdio::null());
@@ -241,7 +244,7 @@ fn forwarded_signals() -> io::Result<Signals> {
     Ok(signals)
 }
 
-async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {
+async fn until_deleted(client: &Client, key: &[u8], period: Duration) -> Error {
     loop {
         sleep(period).await;
         if let Some(error) = deletion(client, key).await {
@@ -252,10 +255,10 @@ async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {
 
 /// Returns an error if the key of a lock is known to be deleted, which releases the lock and leaves
 /// the lease. The renewals notice if the cluster is unavailable.
-async fn deletion(client: &Client, key: &str) -> Option<Error> {
+async fn deletion(client: &Client, key: &[u8]) -> Option<Error> {
     let found = client.clone().on_retry(|_| {}).get(key).await;
     match found {
-        Ok(None) => Some(Error::NotFound(format!("the key {key:?} was deleted"))),
+        Ok(None) => Some(Error::NotFound(format!("the key {:?} was deleted", String::from_utf8_lossy(key)))),
         Ok(Some(_)) | Err(_) => None,
     }
 }

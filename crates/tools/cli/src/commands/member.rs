@@ -8,7 +8,6 @@ use raftkv_log::status::MemberHealth;
 use raftkv_store::verdict::tolerated_failures;
 use serde_json::json;
 
-use super::status::parse_verdict;
 use super::{Group, Output, Printer, Request, Result};
 use crate::confirm::Confirmation;
 use crate::error::warn;
@@ -97,7 +96,7 @@ impl Request for Group<Command> {
 async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) -> Result<()> {
     // Without a quorum, this fails as the removal would.
     client.members().await?;
-    let mut members = parse_verdict(&client.verdict().await?)?.members;
+    let mut members = client.verdict().await?.members;
     let before = tolerated_failures(&members);
     members.retain(|member| member.id != id);
     let after = tolerated_failures(&members);

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use raftkv_client::{Client, Error};
-use serde_json::Value;
+use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::client::content;
@@ -26,13 +26,15 @@ pub struct Txn {
 
 impl Request for Txn {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let txn: Value = serde_json::from_slice(&content(self.txn.as_ref())?)
+        let json = serde_json::from_slice(&content(self.txn.as_ref())?)
             .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
-        let response = client.txn(&txn).await?;
-        ignore_closed_pipe(out.json(&response))?;
-        match response["succeeded"].as_bool() {
-            Some(true) => Ok(()),
-            _ => Err(Error::Condition("a comparison failed; the \"else\" operations ran".to_owned()).into()),
+        let txn = serde_json::from_value(json)
+            .map_err(|error| Error::Rejected(format!("not applied: invalid transaction: {error}")))?;
+        let result = client.txn(&txn).await?;
+        ignore_closed_pipe(out.json(&json!(result)))?;
+        if !result.succeeded {
+            return Err(Error::Condition("a comparison failed; the \"else\" operations ran".to_owned()).into());
         }
+        Ok(())
     }
 }

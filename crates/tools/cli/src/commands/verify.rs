@@ -1,9 +1,8 @@
 //! `raftkv verify`.
 
 use clap::Args;
-use raftkv_client::{Client, Error};
-use raftkv_log::status::Verification;
-use serde::Deserialize;
+use raftkv_client::{Client, Verification};
+use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::error::warn;
@@ -19,11 +18,10 @@ pub struct Verify {}
 impl Request for Verify {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         warn("verifying all members; this takes as long as reading their files");
-        let json = client.verify().await?;
-        let unexpected = |error| Error::Rejected(format!("unexpected response: {error}"));
-        let Verification { verified, unreachable, findings } = Verification::deserialize(&json).map_err(unexpected)?;
+        let verification = client.verify().await?;
+        let Verification { verified, unreachable, findings } = &verification;
         let plain = format!("members verified: {}, findings: {}", verified.len(), findings.len());
-        out.result(&json, &plain)?;
+        out.result(&json!(verification), &plain)?;
 
         let mut problems = Vec::new();
         for finding in findings {

@@ -4,6 +4,7 @@
 //! The console draws each member's *position*: its role, its term and its log indexes. The demo
 //! adds what a member does not report: its vote, its entries, and the faults that the user caused.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http_body_util::Either;
@@ -13,7 +14,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use raftkv_client::Position;
 use raftkv_front_end::http::origin::OriginPolicy;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
@@ -23,6 +26,16 @@ use super::network::Network;
 /// The response of the demo, or of a member.
 type Body = Either<String, Incoming>;
 type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// A member's position, with what the demo adds.
+#[derive(Serialize)]
+struct MemberView {
+    #[serde(flatten)]
+    position: Position,
+    is_cut_off: bool,
+    separated_from: Vec<u64>,
+    log: Option<Value>,
+}
 
 /// Serves a browser's connection through one member. It closes the connection when another member
 /// takes over, so that no request or watch waits for a frozen one.
@@ -78,15 +91,15 @@ async fn respond(
 async fn report(network: &Network, logs: &Logs, member: Option<u64>) -> Option<Value> {
     // The logs come first, so that they are never newer than the permission to show them.
     let mut logs = logs.latest().await;
-    let mut positions = network.positions().await;
+    let positions = network.positions().await;
     if member.is_some_and(|id| !positions.contains_key(&id)) {
         return None;
     }
     let faults = network.faults();
-    for (id, position) in &mut positions {
-        position["is_cut_off"] = faults.is_cut_off(*id).into();
-        position["separated_from"] = faults.separated_from(*id).into();
-        position["log"] = logs.remove(id).into();
+    let mut views = BTreeMap::new();
+    for (id, position) in positions {
+        let (is_cut_off, separated_from) = (faults.is_cut_off(id), faults.separated_from(id));
+        views.insert(id, MemberView { position, is_cut_off, separated_from, log: logs.remove(&id) });
     }
-    Some(json!({ "positions": positions, "faults": faults.explain() }))
+    Some(json!({ "positions": views, "faults": faults.explain() }))
 }

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raftkv_client::Client;
+use raftkv_client::{Client, Position};
 use raftkv_demo_language::ProcessState;
-use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, copy, sink};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -96,17 +95,17 @@ impl Network {
         IDS.into_iter().filter(|id| self.faults().process(*id) == ProcessState::Running)
     }
 
-    /// Returns the field `position` of the status of each running member. It asks on the client
-    /// port, which no partition affects.
-    pub async fn positions(&self) -> BTreeMap<u64, Value> {
+    /// Returns the position of each running member. It asks on the client port, which no partition
+    /// affects.
+    pub async fn positions(&self) -> BTreeMap<u64, Position> {
         let requests = self.running().map(|id| async move {
             let client = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT);
-            let mut status = tokio::select! {
+            let status = tokio::select! {
                 // The index 0 selects this client's only endpoint.
-                status = client.status(0) => status.ok()?,
+                status = client.status_at(0) => status.ok()?,
                 () = self.until(|| self.faults().process(id) != ProcessState::Running) => return None,
             };
-            Some((id, status["position"].take()))
+            Some((id, status.node.position))
         });
         join_all(requests).await.into_iter().flatten().collect()
     }

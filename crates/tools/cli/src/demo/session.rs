@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::blocking;
-use raftkv_client::{Client, Error};
+use raftkv_client::{Client, Error, Position, RaftRole};
 use raftkv_demo_language::{
     Action, COMMANDS, Command, Members, NetworkChange, Request, Target, split_command, split_line,
 };
@@ -180,8 +180,8 @@ async fn act(member: &mut Member, action: Action) -> io::Result<()> {
 
 /// Returns the leader with the highest term.
 async fn leader(network: &Network) -> Option<u64> {
-    let leaders = network.positions().await.into_iter().filter(|(_, position)| position["role"] == "leader");
-    leaders.max_by_key(|(_, position)| position["term"].as_u64()).map(|(id, _)| id)
+    let leaders = network.positions().await.into_iter().filter(|(_, position)| position.role == RaftRole::Leader);
+    leaders.max_by_key(|(_, position)| position.term).map(|(id, _)| id)
 }
 
 /// Returns a line about each member.
@@ -190,9 +190,8 @@ pub async fn status(network: &Network) -> String {
     let mut lines = Vec::new();
     for id in IDS {
         let mut state = network.faults().describe(id);
-        if let Some(position) = positions.get(&id) {
-            let [role, term, stored, committed] = ["role", "term", "stored", "committed"].map(|name| &position[name]);
-            let role = role.as_str().unwrap_or_default();
+        if let Some(Position { role, term, stored, committed, .. }) = positions.get(&id) {
+            let role = format!("{role:?}").to_lowercase();
             state += &format!(", {role} in term {term}, {stored} entries stored, {committed} committed");
         }
         lines.push(format!("member {id}  {}  {state}", network.url(id)));

@@ -1,10 +1,8 @@
 //! Compares the keys of a source with those of the cluster.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_client::{Client, Compare, Entry, Error, Op, OpPut, Range};
 use raftkv_store::KEY_BYTES_MAX;
 use raftkv_store::state::KEY_OVERHEAD_BYTES;
-use serde_json::{Value, json};
 
 use crate::source;
 
@@ -106,29 +104,23 @@ impl Difference<'_> {
         value_fits && (1..=KEY_BYTES_MAX).contains(&self.key().len())
     }
 
-    /// Returns the condition that the key is still as it was found, for `/v1/txn`.
-    pub fn condition(&self) -> Value {
-        json!({ "key_base64": BASE64_STANDARD.encode(self.key()), "mod_revision": self.found_revision() })
+    /// Returns the condition that the key is still as it was found.
+    pub fn condition(&self) -> Compare {
+        Compare::mod_revision(self.key(), self.found_revision())
     }
 
-    /// Returns the operation that deletes the key, for `/v1/txn`.
-    pub fn deletion(&self) -> Value {
-        json!({ "delete": { "key_base64": BASE64_STANDARD.encode(self.key()) } })
+    /// Returns the operation that deletes the key.
+    pub fn deletion(&self) -> Op {
+        Op::delete(self.key())
     }
 
-    /// Returns the operation that removes the difference, for `/v1/txn`. A put attaches the key to
-    /// `lease`, if there is one.
-    pub fn operation(&self, lease: Option<u64>) -> Value {
+    /// Returns the operation that removes the difference. A put attaches the key to `lease`, if
+    /// there is one.
+    pub fn operation(&self, lease: Option<u64>) -> Op {
         let Some(wanted) = self.wanted else { return self.deletion() };
-        // JSON escapes can make a value six times longer. In base64, it always fits into a request.
-        let mut fields = json!({ "key_base64": BASE64_STANDARD.encode(self.key()) });
-        fields["value_base64"] = BASE64_STANDARD.encode(&wanted.value).into();
-        match lease {
-            Some(lease) => fields["lease"] = lease.into(),
-            // The source's lease cannot be copied. If it has one, the key keeps the lease that it
-            // has in the cluster. Otherwise the put removes that lease.
-            None => fields["keep_ttl"] = (wanted.lease != 0).into(),
-        }
-        json!({ "put": fields })
+        // The source's lease cannot be copied. If it has one, the key keeps the lease that it has in
+        // the cluster. Otherwise the put removes that lease.
+        let keep_ttl = lease.is_none() && wanted.lease != 0;
+        Op::Put(OpPut { lease, keep_ttl, ..OpPut::new(self.key(), &wanted.value) })
     }
 }

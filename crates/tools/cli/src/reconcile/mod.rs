@@ -18,8 +18,8 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_base::counted;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Client, Error, HistoryPage, Range};
-use serde_json::{Value, json};
+use raftkv_client::{Client, Error, HistoryPage, Op, Range, Txn};
+use serde_json::json;
 
 use self::difference::{Difference, compare};
 use crate::confirm::Confirmation;
@@ -242,11 +242,10 @@ impl<'a> Reconcile<'a> {
 
     /// Sends one transaction. Returns `false` if one of its keys has changed, so it wrote nothing.
     async fn write_batch(&self, batch: &[Difference<'_>]) -> Result<bool, Error> {
-        let conditions = Value::from_iter(batch.iter().map(Difference::condition));
-        let operations = Value::from_iter(batch.iter().map(|write| write.operation(None)));
-        let txn = json!({ "if": conditions, "then": operations });
-        let response = self.client.txn(&txn).await?;
-        Ok(response["succeeded"] == true)
+        let conditions = Vec::from_iter(batch.iter().map(Difference::condition));
+        let operations = Vec::from_iter(batch.iter().map(|write| write.operation(None)));
+        let txn = Txn { when: conditions, then: operations, or_else: Vec::new() };
+        Ok(self.client.txn(&txn).await?.succeeded)
     }
 
     /// Compares again, and prints the result. Fails if a key still differs, except for the skipped
@@ -329,13 +328,13 @@ impl Counts {
 async fn find_forbidden<'s>(
     client: &Client,
     batch: &[Difference<'s>],
-    operation: impl Fn(&Difference<'s>) -> Value,
+    operation: impl Fn(&Difference<'s>) -> Op,
 ) -> Result<Vec<Difference<'s>>, Error> {
     let mut forbidden = Vec::new();
     let mut unchecked = VecDeque::from([batch]);
     while let Some(writes) = unchecked.pop_front() {
-        let operations = Value::from_iter(writes.iter().map(&operation));
-        match client.txn(&json!({ "else": operations })).await {
+        let operations = Vec::from_iter(writes.iter().map(&operation));
+        match client.txn(&Txn { or_else: operations, ..Txn::new() }).await {
             Ok(_) => {}
             // Check each key on its own.
             Err(Error::Forbidden(_)) if writes.len() > 1 => unchecked.extend(writes.chunks(1)),

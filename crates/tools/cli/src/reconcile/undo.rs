@@ -14,8 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytesize::ByteSize;
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_client::{Client, Entry, Error};
-use serde_json::{Value, json};
+use raftkv_client::{Client, Entry, Error, Op, Txn};
 
 use super::difference::Difference;
 use super::{
@@ -189,18 +188,18 @@ impl<'r> Plan<'r> {
         let progress = write_progress(self.pending.len());
         for batch in batches {
             let writes = writes_of(batch);
-            let conditions = Value::from_iter(batch.iter().map(Difference::condition));
-            let operations = Value::from_iter(writes.iter().map(operation));
-            let txn = json!({ "if": conditions, "then": operations });
+            let conditions = Vec::from_iter(batch.iter().map(Difference::condition));
+            let operations = Vec::from_iter(writes.iter().map(operation));
+            let txn = Txn { when: conditions, then: operations, or_else: Vec::new() };
             let response = client.txn(&txn).await.map_err(|error| counts.interrupted(error))?;
-            if response["succeeded"] != true {
+            if !response.succeeded {
                 return Err(CommandError::Failed(format!(
                     "the undo stopped after {}, because another client has changed a key; to see which, run it \
                      again with --resume",
                     counted(counts.total(), "key")
                 )));
             }
-            revision = response["revision"].as_u64().unwrap_or(revision);
+            revision = response.revision.unwrap_or(revision);
             counts.add(&writes);
             progress.inc(batch.len() as u64);
         }
@@ -212,7 +211,7 @@ impl<'r> Plan<'r> {
 /// Fails if the store would reach its quota before the last transaction.
 async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
     let growth_bytes = writes.iter().map(Difference::growth_bytes).sum::<i64>().max(0).unsigned_abs();
-    let room_bytes = client.quota_room_bytes().await?;
+    let room_bytes = client.status().await?.quota_room_bytes;
     if growth_bytes > room_bytes {
         return Err(CommandError::Failed(format!(
             "nothing was written; the keys need {}, but the store has room for {}. Delete other keys, or raise \
@@ -303,7 +302,7 @@ async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result
 }
 
 /// Returns the operation that restores a key with its earlier lease, for `/v1/txn`.
-fn operation(write: &Difference<'_>) -> Value {
+fn operation(write: &Difference<'_>) -> Op {
     write.operation(lease_to_attach(write))
 }
 

@@ -16,15 +16,16 @@ use std::pin::pin;
 use clap::Args;
 use futures_util::TryStreamExt;
 use raftkv_backup::fetch::{Archived, Fetch};
-use raftkv_backup::{HistoryId, Identities, LocalBackup, Location, etcd_snapshot, restore};
+use raftkv_backup::{BackupStatus, HistoryId, Identities, LocalBackup, Location, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_client::{Client, Entry, Error, Range, Status};
 use raftkv_config::kind::Declare;
 use raftkv_etcd_proto::mvccpb;
 use raftkv_log::{SNAPSHOT_MAGIC, offline};
 use raftkv_store::backup::{State, Store};
 use raftkv_store::moment::{self, Time};
 use raftkv_store::{KeyValue, Moment, PastChange};
+use serde::Deserialize;
 
 use crate::error::{CommandError, Result, warn};
 use crate::keys;
@@ -337,9 +338,21 @@ impl SourceArgs {
     }
 }
 
+/// Returns the status of a member's scheduled backups, if it takes any.
+pub fn backup_status(status: &Status) -> Result<Option<BackupStatus>> {
+    status.backup.as_ref().map(BackupStatus::deserialize).transpose().map_err(|error| {
+        CommandError::File(format!(
+            "cannot read the status of the backups: {error}; use the cluster's version of raftkv"
+        ))
+    })
+}
+
 /// Returns the history to which the backups of the running cluster belong.
 pub async fn own_history(client: &Client) -> Result<HistoryId> {
-    let id = client.backup_history().await?;
+    if let Some(BackupStatus { history: Some(history), .. }) = backup_status(&client.status().await?)? {
+        return Ok(history);
+    }
+    let id = client.cluster_id().await?;
     id.parse()
         .map_err(|_| CommandError::File(format!("the cluster's history {id:?} is invalid; use its version of raftkv")))
 }

@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 
 use raftkv_backup::Location;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Change, Client, Entry, Error, Range};
+use raftkv_client::{Change, Client, Entry, Error, KeyVersion, Range};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{BackupAccess, MomentArg, entry};
@@ -70,13 +70,16 @@ impl Revision {
     pub async fn from_history(client: &Client, range: Range, number: u64) -> Result<Self, Error> {
         let mut keys = BTreeMap::<_, ChangedKey>::new();
         let mut read_until = number;
-        let add = |Change { revision, entry, prev, .. }| {
+        let add = |Change { revision, key, after, prev, .. }: Change| {
             read_until = read_until.max(revision);
-            let changed = keys.entry(entry.key.clone()).or_default();
+            let changed = keys.entry(key.clone()).or_default();
             if revision == number {
-                changed.before = prev.map(|prev| Box::new(Entry { key: entry.key.clone(), ..prev }));
-                let is_deletion = entry.version == 0;
-                changed.after = if is_deletion { None } else { Some(Box::new(entry)) };
+                // The history does not report the create revision.
+                let entry = |KeyVersion { value, mod_revision, version, lease }| {
+                    Box::new(Entry { key: key.clone(), value, create_revision: 0, mod_revision, version, lease })
+                };
+                changed.before = prev.map(entry);
+                changed.after = after.map(entry);
             } else {
                 changed.add_later_change(revision);
             }
@@ -152,8 +155,7 @@ impl Revision {
 
         let range = self.range.clone();
         let since = self.read_until;
-        visit_history(client, &range, since, |change| self.add_later_change(&change.entry.key, change.revision))
-            .await?;
+        visit_history(client, &range, since, |change| self.add_later_change(&change.key, change.revision)).await?;
         self.read_until = listed;
         Ok(())
     }

@@ -10,9 +10,8 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_client::Client;
+use raftkv_client::{Client, Status};
 use raftkv_store::verdict::{MemberVerdict, Problem, Verdict};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::wrap::wrap;
@@ -41,7 +40,7 @@ pub struct ShowStatus {}
 
 /// What an endpoint has responded.
 struct Response {
-    status: Value,
+    status: Status,
     verdict: Verdict,
 }
 
@@ -63,7 +62,7 @@ impl Request for ShowStatus {
         }
 
         let mut notes = Vec::new();
-        let cluster_ids = BTreeSet::from_iter(statuses.iter().filter_map(|status| status["cluster_id"].as_str()));
+        let cluster_ids = BTreeSet::from_iter(statuses.iter().filter_map(|status| status.node.cluster_id.as_deref()));
         if cluster_ids.len() > 1 {
             let ids = Vec::from_iter(cluster_ids).join(" and ");
             errors.push(format!("the endpoints belong to different clusters, with the IDs {ids}; ask each one alone"));
@@ -91,7 +90,7 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
     let mut requests = Vec::new();
     for index in 0..client.endpoints().len() {
         let client = client.clone();
-        requests.push(tokio::spawn(async move { tokio::try_join!(client.status(index), client.verdict_at(index)) }));
+        requests.push(tokio::spawn(async move { tokio::try_join!(client.status_at(index), client.verdict_at(index)) }));
     }
 
     let mut responses = Vec::new();
@@ -99,7 +98,7 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
         let json = match request.await.expect("a request does not panic") {
             Ok((status, verdict)) => {
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
-                responses.push(Response { status, verdict: parse_verdict(&verdict)? });
+                responses.push(Response { status, verdict });
                 json
             }
             Err(error) => {
@@ -113,12 +112,6 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
         }
     }
     Ok(responses)
-}
-
-pub fn parse_verdict(json: &Value) -> Result<Verdict> {
-    Verdict::deserialize(json).map_err(|error| {
-        CommandError::failed(format!("cannot read the verdict: {error}; use the same version as the server"))
-    })
 }
 
 /// Returns the response to show. It has a problem if any has one. Among those, it comes from the
@@ -139,12 +132,8 @@ fn print_verdict(Response { status, verdict }: &Response, out: &mut Printer) -> 
         out.line(&format!("\n{}", lines.map(|line| fit(&line)).join("\n")))?;
     }
 
-    let cluster = status["cluster_id"].as_str().unwrap_or("without an ID");
-    out.line(&format!(
-        "\nCluster {cluster} at revision {}, with {}:",
-        status["revision"],
-        counted(&status["keys"], "key")
-    ))?;
+    let cluster = status.node.cluster_id.as_deref().unwrap_or("without an ID");
+    out.line(&format!("\nCluster {cluster} at revision {}, with {}:", status.revision, counted(status.keys, "key")))?;
     out.limit_table_width(LINE_CHARS_MAX as u16);
     for member in &verdict.members {
         out.row(&json!(member), COLUMNS, &describe(member))?;

@@ -5,17 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_backup::Record;
+use raftkv_backup::{BackupStatus, Record};
 use raftkv_base::counted;
-use raftkv_log::status::Finding;
-use raftkv_store::MemoryStatus;
+use raftkv_client::{Finding, SettingStatus, Status};
 use raftkv_store::moment::Time;
-use raftkv_store::settings::SettingStatus;
-use serde::Deserialize;
-use serde_json::Value;
+
+use crate::source::backup_status;
 
 /// Returns the notes about the `/status` of these members of one cluster.
-pub fn collect(statuses: &[&Value]) -> Vec<String> {
+pub fn collect(statuses: &[&Status]) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(status) = newest(statuses.iter().copied()) {
         notes.extend(settings(status));
@@ -24,27 +22,24 @@ pub fn collect(statuses: &[&Value]) -> Vec<String> {
     notes.extend(statuses.iter().filter_map(|status| memory(status)));
     notes.extend(repaired_findings(statuses));
     notes.extend(statuses.iter().flat_map(|status| set_aside(status)));
-    if let Some(status) = newest(statuses.iter().copied().filter(|status| status["backup"].is_object())) {
-        notes.extend(backup_target(status));
-        notes.extend(backups(&Record::parse(&status["backup"].to_string())));
+    if let Some(status) = newest(statuses.iter().copied().filter(|status| status.backup.is_some())) {
+        match backup_status(status) {
+            Ok(Some(backup)) => notes.extend(backup_target(&backup).into_iter().chain(backups(&backup.record))),
+            Ok(None) => {}
+            Err(error) => notes.push(error.to_string()),
+        }
     }
     notes
 }
 
 /// Returns the status that has applied the most.
-fn newest<'a>(statuses: impl Iterator<Item = &'a Value>) -> Option<&'a Value> {
-    statuses.max_by_key(|status| status["applied"].as_u64())
-}
-
-/// Returns the elements of an array that may be absent.
-fn elements(array: &Value) -> impl Iterator<Item = &Value> {
-    array.as_array().into_iter().flatten()
+fn newest<'a>(statuses: impl Iterator<Item = &'a Status>) -> Option<&'a Status> {
+    statuses.max_by_key(|status| status.applied)
 }
 
 /// Describes the shared settings, and the members that hold them back.
-fn settings(status: &Value) -> Vec<String> {
-    let json = &status["settings"];
-    let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else { return vec![format!("unknown settings {json}")] };
+fn settings(status: &Status) -> Vec<String> {
+    let settings = &status.settings;
     let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
     let mut notes = vec![format!("settings in effect: {values}")];
     notes.extend(settings.iter().filter_map(SettingStatus::describe_disagreement));
@@ -58,16 +53,16 @@ fn settings(status: &Value) -> Vec<String> {
 }
 
 /// Names the members that keep the cluster from using the newest formats.
-fn upgrade(status: &Value) -> Option<String> {
-    let outdated = Vec::from_iter(elements(&status["upgrade_waits_for"]).map(|id| format!("member {id}")));
+fn upgrade(status: &Status) -> Option<String> {
+    let outdated = Vec::from_iter(status.node.upgrade_waits_for.iter().map(|id| format!("member {id}")));
     (!outdated.is_empty()).then(|| format!("the upgrade waits for {}", outdated.join(" and ")))
 }
 
 /// Returns a breakdown of a member's memory use. Embedded members do not report it.
-fn memory(status: &Value) -> Option<String> {
+fn memory(status: &Status) -> Option<String> {
     const MIB: u64 = 1 << 20;
     let mebibytes = |bytes: u64| (bytes + MIB / 2) / MIB;
-    let memory = MemoryStatus::deserialize(&status["memory"]).ok()?;
+    let memory = status.memory?;
     let used = mebibytes(memory.used_bytes);
     let limit = mebibytes(memory.limit_bytes);
     let parts = memory.parts().map(|(name, bytes)| format!("{name} {}", mebibytes(bytes))).join(", ");
@@ -75,15 +70,15 @@ fn memory(status: &Value) -> Option<String> {
         0 => String::new(),
         others => format!("; other processes and in-memory files use {others} MiB"),
     };
-    Some(format!("member {} uses {used} of {limit} MiB of memory: {parts}{others}", status["id"]))
+    Some(format!("member {} uses {used} of {limit} MiB of memory: {parts}{others}", status.node.id))
 }
 
-fn repaired_findings(statuses: &[&Value]) -> Vec<String> {
+fn repaired_findings(statuses: &[&Status]) -> Vec<String> {
     // Each endpoint reports the findings of all members.
     let mut distinct = BTreeMap::new();
-    for json in statuses.iter().flat_map(|status| elements(&status["findings"])) {
-        if let Ok(Finding { member, kind, detail, unix_millis, is_open: false }) = Finding::deserialize(json) {
-            let note = format!("member {member} had a finding at {}, now repaired: {detail}", Time(unix_millis));
+    for finding in statuses.iter().flat_map(|status| &status.node.findings) {
+        if let Finding { member, kind, detail, unix_millis, is_open: false } = finding {
+            let note = format!("member {member} had a finding at {}, now repaired: {detail}", Time(*unix_millis));
             distinct.insert((member, kind), note);
         }
     }
@@ -91,23 +86,21 @@ fn repaired_findings(statuses: &[&Value]) -> Vec<String> {
 }
 
 /// Names the directories with files that a member has set aside.
-fn set_aside(status: &Value) -> impl Iterator<Item = String> {
-    let id = &status["id"];
-    let dirs = elements(&status["set_aside"]).filter_map(Value::as_str);
+fn set_aside(status: &Status) -> impl Iterator<Item = String> {
+    let id = status.node.id;
+    let dirs = status.node.set_aside.iter();
     dirs.map(move |dir| format!("member {id} has set files aside in {dir}; delete it once you no longer need them"))
 }
 
 /// Names the target of the last backup, or this member's target before the first one.
-fn backup_target(status: &Value) -> Option<String> {
-    let backup = &status["backup"];
-    let last = &backup["last"];
-    let (target, is_encrypted) = match last["url"].as_str() {
+fn backup_target(backup: &BackupStatus) -> Option<String> {
+    let (target, is_encrypted) = match &backup.record.last {
         // The URL ends with the directory of an hour, and with the file.
-        Some(url) => (url.rsplitn(3, '/').last()?, last["recipients"].is_string()),
-        None => (backup["to"].as_str()?, backup["encrypted"] == true),
+        Some(last) => (last.url.rsplitn(3, '/').last()?, last.recipients.is_some()),
+        None => (backup.to.as_str(), backup.encrypted),
     };
     let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
-    Some(format!("backups go to {target}, {encryption}, as history {}", backup["history"].as_str()?))
+    Some(format!("backups go to {target}, {encryption}, as history {}", backup.history?))
 }
 
 /// Describes what the backups can restore.

@@ -100,8 +100,8 @@ impl Member {
 
     /// Runs one transaction, and returns the revision after it.
     fn write(&self, operations: impl IntoIterator<Item = Value>) -> u64 {
-        let txn = json!({ "then": Value::from_iter(operations) });
-        self.runtime.block_on(self.client.txn(&txn)).unwrap()["revision"].as_u64().unwrap()
+        let txn = serde_json::from_value(json!({ "then": Value::from_iter(operations) })).unwrap();
+        self.runtime.block_on(self.client.txn(&txn)).unwrap().revision.unwrap()
     }
 
     fn keys(&self) -> Keys {
