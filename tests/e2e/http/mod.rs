@@ -5,3 +5,4 @@ pub mod console;
 mod openapi;
 mod proxy;
 mod requests;
+mod rust_client;

@@ -4,30 +4,66 @@ use std::time::Duration;
 
 use hyper::Method;
 use raftkv_json_types::Lock;
+use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
 use crate::http::Client;
 use crate::request::{Request, encode};
 
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
 impl Client {
     /// Acquires a lock for a lease, or returns `None` if other clients are still ahead after
     /// `wait`. `value` describes the holder to other clients, for example by its host name.
     ///
-    /// Unless `wait` is zero, the lease then stays in the queue, and the next call keeps its
-    /// position. `wait` must be shorter than the request timeout divided by the number of
-    /// endpoints.
+    /// The wait may be longer than the request timeout, and continues through failovers and
+    /// outages. `Duration::MAX` waits forever. Renew the lease meanwhile, with
+    /// [`Client::keep_alive`].
+    ///
+    /// Unless `wait` is zero, the lease stays in the queue afterwards, and the next call keeps its
+    /// position. Revoke the lease to leave the queue, or to release the lock.
     ///
     /// # Errors
     ///
     /// - [`Error::NotFound`] if the lease does not exist, or ends during the wait.
+    /// - [`Error::Unknown`] if the cluster is unavailable at the end of the wait, and the lease may
+    ///   be in the queue. The call is safe to repeat.
     /// - The [common errors](Error#common-errors).
     pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
-        // A retry is safe without an idempotency key, because the lease keeps its position.
-        let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name))).without_idempotency_key();
-        let mut request = request.parameter("lease", &lease.to_string()).parameter("value", value);
-        if wait.as_millis() > 0 {
-            request = request.parameter("wait", &format!("{}ms", wait.as_millis()));
+        let request = || {
+            let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name)));
+            request.parameter("lease", &lease.to_string()).parameter("value", value)
+        };
+        if wait.is_zero() {
+            // A lost attempt may leave the lease in the queue, whatever its retry reports.
+            return self.request_lock(request().without_idempotency_key()).await;
         }
+
+        let began = Instant::now();
+        let mut may_be_queued = false;
+        loop {
+            // A member must respond well within an attempt, or it would look hung.
+            let poll_time = wait.saturating_sub(began.elapsed()).min(self.time_per_endpoint() / 2);
+            // Round up, because a request that does not wait leaves the queue.
+            let poll = request().parameter("wait", &format!("{}ms", poll_time.as_millis() + 1));
+            let outcome = match self.request_lock(poll).await {
+                Err(Error::NotApplied(why)) if may_be_queued => {
+                    Err(Error::Unknown(why.trim_start_matches("not applied: ").to_owned()))
+                }
+                outcome => outcome,
+            };
+            may_be_queued = matches!(outcome, Ok(None) | Err(Error::Unknown(_)));
+            match outcome {
+                _ if began.elapsed() >= wait => return outcome,
+                Ok(None) => {}
+                Err(Error::NotApplied(_) | Error::Unknown(_)) => sleep(RETRY_DELAY).await,
+                Ok(Some(_)) | Err(_) => return outcome,
+            }
+        }
+    }
+
+    /// Returns `None` if other clients are ahead.
+    async fn request_lock(&self, request: Request) -> Result<Option<Lock>, Error> {
         match self.send(request).await {
             Ok(response) => Ok(Some(response.json()?)),
             Err(Error::Condition(_)) => Ok(None),
@@ -42,6 +78,6 @@ impl Client {
     /// - [`Error::NotFound`] if the lock is free.
     /// - The [common errors](Error#common-errors).
     pub async fn lock_holder(&self, name: &str) -> Result<Lock, Error> {
-        self.send(Request::new(Method::GET, &format!("/v1/locks/{}", encode(name)))).await?.json()
+        self.fetch(Request::new(Method::GET, &format!("/v1/locks/{}", encode(name)))).await
     }
 }

@@ -125,6 +125,23 @@ async fn write_without_response_has_unknown_outcome() {
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
 }
 
+const LOCKED: &str = "409 Conflict\r\nx-error-code: locked";
+
+#[tokio::test]
+async fn endless_lock_wait_is_split_into_polls() {
+    let granted = format!("{OK}\r\n{}", r#"{"key":"job/7","lease":7,"token":3}"#);
+    let (client, requests) = member([empty_response(LOCKED), granted]).await;
+    assert_eq!(client.lock("job", 7, "", Duration::MAX).await.unwrap().unwrap().token, 3);
+    assert!(requests.await.unwrap().iter().all(|request| request.contains("wait=5001ms")));
+}
+
+/// Both attempts leave the lease in the queue, so the response to the second one is the outcome.
+#[tokio::test]
+async fn lock_wait_with_lost_attempt_is_not_unknown() {
+    let (client, _) = member([String::new(), empty_response(LOCKED)]).await;
+    assert_eq!(client.lock("job", 7, "", Duration::from_nanos(1)).await.unwrap(), None);
+}
+
 /// A dead machine drops all packets. A full accept backlog has the same effect.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs the accept backlog of Linux")]
 #[tokio::test]

@@ -127,17 +127,13 @@ impl Lock {
     async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock> {
         let client = client.clone().timeout(REQUEST_TIMEOUT);
         let began = Instant::now();
-        let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         // The arguments may contain secrets, which would stay in the history and in backups.
         let description = format!("{} on {host}, pid {}", self.command[0].display(), std::process::id());
         let mut has_waited = false;
         loop {
-            let left = self.wait.map_or(poll_time, |wait| wait.saturating_sub(began.elapsed()));
-            let mut wait = left.min(poll_time);
-            if !has_waited {
-                wait = wait.min(FIRST_POLL_TIME);
-            }
+            let left = self.wait.unwrap_or(Duration::MAX).saturating_sub(began.elapsed());
+            let wait = if has_waited { left } else { left.min(FIRST_POLL_TIME) };
             match client.lock(&self.name, lease, &description, wait).await {
                 Ok(Some(lock)) => return Ok(lock),
                 Ok(None) if left.is_zero() => {
