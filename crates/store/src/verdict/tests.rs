@@ -3,6 +3,7 @@ use std::io::ErrorKind;
 use raftkv_log::Profile;
 use raftkv_log::health::{ConnectionError, SnapshotFailure, Symptom};
 use raftkv_log::status::MemberHealth::*;
+use raftkv_log::status::Role;
 
 use super::*;
 
