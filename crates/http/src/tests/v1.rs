@@ -524,5 +524,5 @@ async fn permission_with_key_and_prefix_is_rejected() {
     let server = Server::start().await;
     let permission = r#"{"access": "read", "key": "a", "prefix": "b"}"#;
     let received = server.ask(post("/v1/roles/app/permissions", permission)).await;
-    assert_eq!((received.status, received.text().contains("use either key=")), (400, true));
+    assert_eq!((received.status, received.text().contains("use either key, or prefix")), (400, true));
 }

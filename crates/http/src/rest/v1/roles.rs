@@ -9,8 +9,8 @@ use super::auth::{self, change, read_json};
 use super::{HandlerResult, Request, Success};
 
 const GRANT_FORM: &str = concat!(
-    r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite, "#,
-    "and a key, or a start and an end, may replace the prefix"
+    r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite; "#,
+    "use either key, or prefix, or start and end"
 );
 
 /// Responds to a request for the collection, `/v1/roles`.
