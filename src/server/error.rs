@@ -35,8 +35,6 @@ pub enum Error {
     /// has had.
     #[error("cannot use {}: {}{}", .0.path.display(), .0.source, disk_hint(.0))]
     Secured(DiskError),
-    #[error("cannot keep etcd out of the data directory: {0}")]
-    LockOutEtcd(io::Error),
     #[error("{0}{hint}", hint = stop_hint(.0))]
     Stopped(#[from] Arc<Stopped>),
     #[error("cannot start the runtime: {0}")]
@@ -164,7 +162,6 @@ impl Error {
             Error::Usage(_) | Error::Tls(_) => USAGE,
             Error::Bind { .. }
             | Error::Secured(_)
-            | Error::LockOutEtcd(_)
             | Error::Stopped(_)
             | Error::Runtime(_)
             | Error::CreateTemporary { .. }

@@ -1,95 +1,164 @@
-//! Keeps raftkv and etcd from ignoring each other's data. Both have a `--data-dir`.
+//! Chooses the place of the store, and keeps raftkv and etcd from ignoring each other's data.
 //!
 //! With an empty store, clients would conclude that all keys were deleted. Kubernetes, for example,
 //! would stop all pods. With an old store, an operator's restore would silently have no effect.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use raftkv_backup::etcd_directory::{self, MEMBER, RENAMED, find, find_renamed, unused_path};
-use raftkv_log::offline::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
-use tracing::warn;
+use raftkv_backup::etcd_directory::{self, MEMBER, RENAMED, unused_path};
+use raftkv_backup::member_directory::{self, has_flat_store, nested_store};
+use raftkv_log::offline::{self, IDENTITY};
+use raftkv_log::{StartError, WalError};
+use tracing::{info, warn};
 
 use super::error::Error;
 
-/// How a member may start in a directory.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Permit {
-    /// The member may resume, bootstrap or join.
-    Any,
-    /// The operator has moved an earlier store aside, so that this member joins a restored one.
-    JoinOnly,
+/// Where a data directory has its store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    /// Directly in the data directory.
+    Flat,
+    /// In `member/raftkv`.
+    Nested,
+    /// This start moves a flat store to `member/raftkv`.
+    Converting,
 }
 
-/// Fails if the directory has etcd's data. Only `raftkv serve` tolerates it beside its own store.
-pub(super) fn check(data_dir: &Path, has_store: bool, is_drop_in: bool) -> Result<Permit, Error> {
-    if is_drop_in && data_dir.join(MEMBER).is_dir() {
-        return Err(refusal(data_dir, &data_dir.join(MEMBER), has_store));
-    }
-    let Some(member) = find(data_dir) else {
-        let file = Some(data_dir.join(MEMBER)).filter(|path| path.is_file());
-        if has_store {
-            if is_drop_in && file.is_none() {
-                warn!("{} has no `member`, but a store of raftkv, which this member resumes", data_dir.display());
+/// A data directory that a member may use.
+#[derive(Debug, Clone)]
+pub(super) struct Directory {
+    path: PathBuf,
+    layout: Layout,
+    is_drop_in: bool,
+    pub has_store: bool,
+    /// An earlier store was moved aside, so this member must not bootstrap an empty one.
+    pub only_joins: bool,
+}
+
+impl Directory {
+    /// Fails if the member would ignore data in the directory. This changes no file.
+    pub fn check(path: PathBuf, is_drop_in: bool) -> Result<Self, Error> {
+        member_directory::check_is_outside(&path).map_err(Error::Usage)?;
+        let layout = choose_layout(&path, is_drop_in)?;
+        let store = if layout == Layout::Nested { nested_store(&path) } else { path.clone() };
+        // An unreadable directory counts as a store. The log reports the error when it opens.
+        let has_store = !matches!(raftkv_log::owner(&store), Ok(None));
+
+        if let Some(member) = etcd_directory::find(&path) {
+            if !has_store || store.starts_with(&member) {
+                return Err(etcd_data_error(&path, &member));
             }
-            return Ok(Permit::Any);
+            warn!(
+                "{} has data of etcd, which raftkv neither reads nor updates; move it away after the migration",
+                member.display()
+            );
         }
-        let Some(left) = find_renamed(data_dir).or(file) else { return Ok(Permit::Any) };
-        warn!(
-            "{} is left from an earlier store, so this member only joins a cluster; run `raftkv restore` on one member",
-            left.display()
-        );
-        // This member may wait for long, and etcd would start empty meanwhile.
-        if is_drop_in {
-            lock_out_etcd(data_dir)?;
+        let earlier = if has_store { None } else { member_directory::find_earlier_store(&path) };
+        if let Some(earlier) = &earlier {
+            warn!(
+                "{} is left from an earlier store, so this member only joins a cluster. If there is none, run `raftkv \
+                 restore` on one member, or move that path out of the data directory to start with an empty store",
+                earlier.display()
+            );
         }
-        return Ok(Permit::JoinOnly);
-    };
-    if member == data_dir {
-        return Err(Error::Usage(format!("{} is inside etcd's data directory; use its parent", member.display())));
+        Ok(Directory { path, layout, is_drop_in, has_store, only_joins: earlier.is_some() })
     }
-    if has_store {
-        warn!(
-            "{} has data of etcd, which raftkv neither reads nor updates; move it away after the migration",
-            member.display()
-        );
-        return Ok(Permit::Any);
+
+    /// Writes the marker, converts the directory if that is due, and returns the path of the store.
+    pub fn prepare(&self) -> Result<PathBuf, StartError> {
+        let nested = nested_store(&self.path);
+        match self.layout {
+            Layout::Flat => return Ok(self.path.clone()),
+            Layout::Nested => member_directory::create(&self.path).map_err(WalError::from)?,
+            Layout::Converting => {
+                member_directory::convert(&self.path)?;
+                info!("moved the store to {}", nested.display());
+            }
+        }
+        Ok(nested)
     }
-    Err(refusal(data_dir, &member, has_store))
+
+    /// Records that the log has opened a store, and warns if etcd's runbooks would miss it.
+    pub fn record_store(&self) -> Result<(), StartError> {
+        if self.layout == Layout::Flat {
+            if !self.is_drop_in {
+                return Ok(());
+            }
+            let member = quote(&self.path.join(MEMBER));
+            let nested = quote(&nested_store(&self.path));
+            warn!(
+                "this data directory has the layout of 0.3, so copying or deleting {member} does not affect the \
+                 store. Once all members are upgraded, convert it: stop this member, run `rm {member} && mkdir -p \
+                 {nested}` as its user, and start it again"
+            );
+        }
+        Ok(member_directory::record_store(&self.path).map_err(WalError::from)?)
+    }
 }
 
-/// Makes etcd refuse to start in the directory.
-pub(super) fn lock_out_etcd(data_dir: &Path) -> Result<(), Error> {
-    etcd_directory::lock_out_etcd(data_dir).map_err(Error::LockOutEtcd)
+fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
+    let member = data_dir.join(MEMBER);
+    if member.is_file() {
+        return Ok(Layout::Flat);
+    }
+    if !has_flat_store(data_dir) {
+        return Ok(if is_drop_in || member.is_dir() { Layout::Nested } else { Layout::Flat });
+    }
+
+    let nested = nested_store(data_dir);
+    // Only `raftkv serve` may leave `member` to etcd.
+    let uses_member = nested.exists() || (is_drop_in && member.is_dir());
+    if !uses_member {
+        // A restore cannot know which command will serve its store, and has no version to roll back to.
+        let is_new = is_drop_in && member_directory::is_movable(data_dir) && offline::is_newly_restored(data_dir);
+        return Ok(if is_new { Layout::Converting } else { Layout::Flat });
+    }
+    if nested.join(IDENTITY).exists() || etcd_directory::has_data(&member) {
+        return Err(two_stores_error(data_dir));
+    }
+    if !member_directory::is_movable(data_dir) {
+        return Err(Error::Usage(format!(
+            "cannot move the store to {}, because `wal` or `snap` is a mount point; move its files into an ordinary \
+             directory of the same name first",
+            nested.display()
+        )));
+    }
+    Ok(Layout::Converting)
+}
+
+/// Returns the commands that put away either a flat store, or the directory `member` beside it.
+fn two_stores_error(data_dir: &Path) -> Error {
+    let files = match member_directory::flat_files(data_dir) {
+        Ok(files) => Vec::from_iter(files.iter().map(|file| quote(file))).join(" "),
+        Err(error) => return StartError::Wal(error.into()).into(),
+    };
+    let member = quote(&data_dir.join(MEMBER));
+    let [renamed, old] = ["member.old", "raftkv.old"].map(|name| quote(&unused_path(data_dir, name)));
+    Error::Usage(format!(
+        "{member} has data, and there is another store beside it. Nothing was changed.\n\
+         To keep the other store:\n  \
+           mv {member} {renamed}\n\
+         To use the data in {member} instead, run this and start again:\n  \
+           mkdir {old} && mv {files} {old}"
+    ))
 }
 
 /// Returns the commands that restore etcd's directory `member`, or put it away.
-fn refusal(data_dir: &Path, member: &Path, has_store: bool) -> Error {
+fn etcd_data_error(data_dir: &Path, member: &Path) -> Error {
+    if let Err(error) = member.read_dir() {
+        let member = member.display();
+        return Error::Usage(format!("cannot read {member}: {error}; run as its owner, or change the owner"));
+    }
     let renamed = unused_path(member.parent().unwrap_or(data_dir), RENAMED);
-    let [dir, member, renamed] = [data_dir, member, &renamed].map(quote);
-    let situation = if has_store {
-        let old = quote(&unused_path(data_dir, "raftkv.old"));
-        let store = [IDENTITY, LOG_DIR, SNAPSHOT_DIR].map(|name| quote(&data_dir.join(name))).join(" ");
-        format!(
-            "{member} has data of etcd, for example from `etcdutl snapshot restore`, and there is a store of raftkv \
-             beside it. Nothing was changed.\n\
-             To keep the store of raftkv, put etcd's data away:\n  \
-               mv {member} {renamed}\n\
-             To serve etcd's data instead, stop all members, and run this on each one:\n  \
-               mkdir {old} && mv {store} {old}\n\
-             Then run this on one member:"
-        )
-    } else {
-        format!(
-            "{member} has data of etcd, and raftkv would start with an empty store beside it. Nothing was changed.\n\
-             To serve that data, stop all members, and run this on one of them. If etcd has run there, choose the one \
-             that stopped last:"
-        )
-    };
+    let database = etcd_directory::database(member);
+    let [dir, member, renamed, database] = [data_dir, member, &renamed, &database].map(quote);
     Error::Usage(format!(
-        "{situation}\n  \
-           raftkv restore {member}/snap/db --data-dir {dir}\n\
+        "{member} has data of etcd, which raftkv would ignore. Nothing was changed.\n\
+         To serve that data, stop all members, and run this on one of them. If etcd has run there, choose the one \
+         that stopped last:\n  \
+           raftkv restore {database} --data-dir {dir}\n\
          On each other member, which then copies the data from that one:\n  \
-           mv {member} {renamed} && touch {member}"
+           mv {member} {renamed}"
     ))
 }
 
@@ -104,23 +173,82 @@ fn quote(path: &Path) -> String {
 mod tests {
     use std::fs;
 
+    use tempfile::TempDir;
+
     use super::*;
 
-    #[test]
-    fn etcd_data_is_found_one_level_up_and_down() {
+    /// Returns a directory with these empty files. A name that ends with a slash is a directory.
+    fn tree(names: &str) -> TempDir {
         let root = tempfile::tempdir().unwrap();
-        let member = root.path().join("etcd/default/member");
-        fs::create_dir_all(member.join("snap")).unwrap();
-        fs::write(member.join("snap/db"), "").unwrap();
-        for dir in member.ancestors().take(3) {
-            assert_eq!(find(dir).as_ref(), Some(&member));
-            assert!(check(dir, false, false).is_err() && check(dir, true, false).is_err() == (dir == member));
-            assert_eq!(check(dir, true, true).is_ok(), dir.ends_with("etcd"));
+        for name in names.split_whitespace() {
+            let (dir, file) = name.rsplit_once('/').unwrap_or(("", name));
+            fs::create_dir_all(root.path().join(dir)).unwrap();
+            if !file.is_empty() {
+                fs::write(root.path().join(name), "").unwrap();
+            }
         }
-        fs::rename(&member, member.with_extension("etcd")).unwrap();
-        for dir in member.ancestors().skip(1).take(2) {
-            assert_eq!(check(dir, false, false).unwrap(), Permit::JoinOnly);
+        root
+    }
+
+    #[test]
+    fn files_decide_the_layout_or_the_refusal() {
+        for (files, with_serve, with_etcd) in [
+            ("", "Flat", "Nested"),
+            ("member/snap/", "Nested", "Nested"),
+            ("member/snap/db/README.new", "Nested", "Nested"),
+            ("member/snap/db/README member/wal/", "Nested joins", "Nested joins"),
+            ("member/raftkv/identity member.etcd/snap/db", "Nested", "Nested"),
+            ("saved/snap/db/README", "Flat joins", "Nested joins"),
+            ("default/member/snap/db/README", "Flat joins", "Nested joins"),
+            ("default/member.etcd/snap/db", "Flat joins", "Nested joins"),
+            ("a/b/member.etcd/snap/db", "Flat", "Nested"),
+            ("member", "Flat joins", "Flat joins"),
+            ("identity", "Flat", "Flat"),
+            ("mark.unfinished-restore", "Flat", "Flat"),
+            ("set-aside/identity", "Flat", "Flat"),
+            ("snap/1.snap", "Flat", "Flat"),
+            ("identity member/raftkv/snap/1.snap", "Converting", "Converting"),
+            ("identity member/raftkv/identity", "another store", "another store"),
+            ("identity member/snap/db", "Flat", "another store"),
+            ("identity default/member/snap/db", "Flat", "Flat"),
+            ("default/member/snap/db", "data of etcd", "data of etcd"),
+            ("member/wal/0-0.wal", "data of etcd", "data of etcd"),
+            ("member/raftkv/identity member/snap/db", "data of etcd", "data of etcd"),
+            ("snap/db", "is inside", "is inside"),
+            ("snap/db/README", "is inside", "is inside"),
+        ] {
+            let root = tree(files);
+            for (is_drop_in, expected) in [(false, with_serve), (true, with_etcd)] {
+                match Directory::check(root.path().to_owned(), is_drop_in) {
+                    Ok(Directory { layout, only_joins, .. }) => {
+                        let suffix = if only_joins { " joins" } else { "" };
+                        assert_eq!(format!("{layout:?}{suffix}"), expected, "{files}");
+                    }
+                    Err(error) => assert!(error.to_string().contains(expected), "{files}: {error}"),
+                }
+            }
         }
-        assert_eq!(check(root.path(), false, false).unwrap(), Permit::Any);
+    }
+
+    #[test]
+    fn interrupted_conversion_moves_only_the_store() {
+        let rest = "secured reloaded mark.removed set-aside/identity old-cluster-1/identity wal/1.wal identity";
+        let root = tree(&format!("config member/raftkv/snap/1.snap {rest}"));
+        assert!(member_directory::find_store(root.path()).is_err());
+        let store = Directory::check(root.path().to_owned(), true).unwrap().prepare().unwrap();
+        for name in rest.split(' ').chain(["snap/1.snap", "../../config"]) {
+            assert!(store.join(name).exists(), "{name}");
+        }
+        assert_eq!(member_directory::find_store(root.path()), Ok(store));
+    }
+
+    #[test]
+    fn marker_never_overwrites_a_database() {
+        let root = tree("member/snap/");
+        let directory = Directory::check(root.path().to_owned(), true).unwrap();
+        let database = root.path().join("member/snap/db");
+        fs::write(&database, "data").unwrap();
+        assert!(directory.prepare().is_err());
+        assert_eq!(fs::read(database).unwrap(), b"data");
     }
 }

@@ -5,9 +5,11 @@
 //! clients.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
+use raftkv_backup::member_directory::SECURED;
 use raftkv_base::blocking;
 use raftkv_config::Config;
 use raftkv_log::{DiskError, PeerUrl, Prepared};
@@ -18,8 +20,6 @@ use tracing::{info, warn};
 
 use super::error::Error;
 use super::listen::Ports;
-
-const FILE: &str = "secured";
 
 const AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,8 +33,8 @@ pub struct Protections {
 
 impl Protections {
     /// Fails if the flags lack a protection that the member has had, unless they allow plain text.
-    pub async fn check(config: &Config, tls: &Tls) -> Result<Self, Error> {
-        let path = config.data_dir().join(FILE);
+    pub async fn check(config: &Config, store_dir: &Path, tls: &Tls) -> Result<Self, Error> {
+        let path = store_dir.join(SECURED);
         let file = path.clone();
         let recorded = match blocking::run(move || fs::read_to_string(file)).await {
             // Nothing is recorded. If the path is not a directory, the log reports that later.
@@ -70,7 +70,7 @@ impl Protections {
         if self.next == self.recorded {
             return Ok(());
         }
-        let written = log.write_file(FILE, self.next.clone().into_bytes()).await;
+        let written = log.write_file(SECURED, self.next.clone().into_bytes()).await;
         written.map_err(Error::Secured)?;
         info!(protections = ?Vec::from_iter(self.next.lines()), "recorded the protections that later starts must have");
         Ok(())

@@ -22,13 +22,16 @@ use tracing::{debug, info};
 use super::advertise::Advertised;
 use super::certificates::Reloader;
 use super::error::Error;
-use super::etcd_directory::{self, Permit};
+use super::etcd_directory::Directory;
 use super::listen::{Clients, Ports, StartingPorts};
 use super::memory::Meter;
 use super::parts::StopBackups;
 use super::protections::{self, Protections};
 use super::{Member, memory, resources, temporary};
 use crate::logging;
+
+const READING: &str = "reading the data directory";
+const WRITING: &str = "writing to the data directory";
 
 /// What the steps of a start share. It lives on the runtime for clients.
 pub struct Setup {
@@ -70,7 +73,8 @@ impl Setup {
         }
         let mut ports = StartingPorts::new(config, tls, &options.startup);
 
-        let protections = self.check_data_dir(&mut options, &mut ports).await?;
+        let directory = self.prepare_data_dir(&mut options, &mut ports).await?;
+        let protections = ports.try_during(READING, Protections::check(config, &options.data_dir, tls)).await?;
 
         let _warning_task = self.meter.clone().map(memory::warn_during_start);
         let replay_hook = self.meter.clone().map(memory::defragment_during_replay);
@@ -78,12 +82,8 @@ impl Setup {
         let opening = self.raft_runtime.spawn(internal::prepare(options, self.metrics.log.clone(), replay_hook));
         let mut log =
             ports.try_during("opening the log or waiting for the cluster", blocking::finished(opening)).await?;
-        let writing = "writing to the data directory";
-        ports.try_during(writing, protections.record(&mut log)).await?;
-        if config.etcd.drop_in.is_some() {
-            let data_dir = config.data_dir();
-            ports.try_during(writing, blocking::run(move || etcd_directory::lock_out_etcd(&data_dir))).await?;
-        }
+        ports.try_during(WRITING, protections.record(&mut log)).await?;
+        ports.try_during(WRITING, blocking::run(move || directory.record_store())).await?;
         let ports = ports.finish(log.own_urls()).await?;
 
         let advertised = Advertised::new(config, log.id(), log.own_urls(), &ports).map_err(Error::Runtime)?;
@@ -92,27 +92,23 @@ impl Setup {
         Ok((log, ports, advertised))
     }
 
-    /// Checks that this member may use its data directory, before the log writes to it.
-    async fn check_data_dir(&self, options: &mut Options, ports: &mut StartingPorts<'_>) -> Result<Protections, Error> {
-        let reading = "reading the data directory";
-        let data_dir = options.data_dir.clone();
-        let owner = ports.during(reading, blocking::run(move || raftkv_log::owner(&data_dir))).await?;
-        // An unreadable directory counts as a store. The log reports the error when it opens.
-        let has_store = !matches!(owner, Ok(None));
-
+    /// Checks that this member may use its data directory, and points `options` at the store in it.
+    async fn prepare_data_dir(&self, options: &mut Options, ports: &mut StartingPorts<'_>) -> Result<Directory, Error> {
         let data_dir = options.data_dir.clone();
         let is_drop_in = self.config.etcd.drop_in.is_some();
-        let checking = blocking::run(move || etcd_directory::check(&data_dir, has_store, is_drop_in));
-        let permit = ports.try_during(reading, checking).await?;
-        // A member that has seen a cluster never bootstraps one. Here, that cluster was etcd's.
-        options.startup.has_seen_cluster = permit == Permit::JoinOnly;
+        let directory =
+            ports.try_during(READING, blocking::run(move || Directory::check(data_dir, is_drop_in))).await?;
+        // A member that has seen a cluster never bootstraps one.
+        options.startup.has_seen_cluster = directory.only_joins;
 
         // A first start binds before it writes anything, so that a port conflict leaves no files.
-        if !has_store {
+        if !directory.has_store {
             options.startup.check_id()?;
             ports.bind().await?;
         }
-        ports.try_during(reading, Protections::check(&self.config, &self.tls)).await
+        let checked = directory.clone();
+        options.data_dir = ports.try_during(WRITING, blocking::run(move || checked.prepare())).await?;
+        Ok(directory)
     }
 
     /// Starts the store's service with its background work, such as expiring leases.

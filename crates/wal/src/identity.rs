@@ -17,7 +17,8 @@ use crate::disk::{Disk, MovedDir, create_private_dir, failed, open_at, read_all,
 use crate::error::Error;
 use crate::segment;
 
-const LOCK: &str = "LOCK";
+/// The name of the lock file within a data directory.
+pub const LOCK: &str = "LOCK";
 /// The name of the identity file within a data directory.
 pub const IDENTITY: &str = "identity";
 const VERSION: u32 = 6;

@@ -134,7 +134,7 @@ impl Mark {
 
 /// An empty file that records a restart because of a corrupt state. Unlike a mark, it does not keep
 /// the member from starting.
-const RELOADED: &str = "reloaded";
+pub const RELOADED: &str = "reloaded";
 
 /// Records that the member exits to reload its corrupt state from the disk. Returns false if the
 /// record already exists, which means that the last reload has not helped.

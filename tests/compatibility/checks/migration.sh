@@ -36,8 +36,8 @@ check_runbook() {
         fails_with "raftkv restore m$n/member/snap/db --data-dir m$n" raftkv etcd --data-dir "m$n"
     done
     raftkv restore m2/member/snap/db --data-dir m2
-    mv m1/member m1/member.etcd && touch m1/member
-    mv m3/member m3/member.etcd && touch m3/member
+    mv m1/member m1/member.etcd
+    mv m3/member m3/member.etcd
     start_runbook_members 1 3 2
     for n in 1 2 3; do
         ETCDCTL_ENDPOINTS=127.0.0.1:1710$n prints good etcdctl get key

@@ -453,6 +453,7 @@ fn failed_restore_leaves_etcd_directory_unchanged() {
     let root = tempfile::tempdir().unwrap();
     let [data_dir, missing, garbage] = ["etcd", "missing.db", "garbage.db"].map(|name| root.path().join(name));
     fs::create_dir_all(data_dir.join("member/snap")).unwrap();
+    fs::write(data_dir.join("member/snap/db"), "").unwrap();
     fs::write(&garbage, "not a snapshot").unwrap();
     for source in [missing, garbage] {
         let (code, _, why) = run(&["restore", text(&source), "--data-dir", text(&data_dir)]);

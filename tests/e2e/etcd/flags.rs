@@ -176,6 +176,7 @@ fn no_store_is_created_beside_the_data_of_etcd() {
     let root = tempfile::tempdir().unwrap();
     let (dir, port) = (root.path().join("a.etcd"), free_port());
     fs::create_dir_all(dir.join("member/snap")).unwrap();
+    fs::write(dir.join("member/snap/db"), "").unwrap();
     for mode in
         [&["serve"][..], &["etcd"], &["etcd", "--initial-cluster-state=existing"], &["--join=http://127.0.0.1:1"]]
     {
@@ -185,12 +186,13 @@ fn no_store_is_created_beside_the_data_of_etcd() {
     }
     let flags = format!("--listen-client-urls http://127.0.0.1:{port} --listen-peer-urls http://localhost:0");
     fs::rename(dir.join("member"), dir.join("member.etcd")).unwrap();
-    for left in ["member.etcd", "member"] {
-        let waiting = start(root.path(), "a", &flags);
+    for _ in 0..2 {
+        let _waiting = start(root.path(), "a", &flags);
         wait_logged(&root.path().join("a.log"), "belongs to an existing cluster");
-        drop(waiting);
-        fs::rename(dir.join(left), root.path().join(left)).unwrap();
+        // etcd is already locked out, but an installer must not conclude that the member has joined.
+        assert!(dir.join("member/snap/db").is_dir() && !dir.join("member/wal").exists());
     }
+    fs::remove_dir_all(dir.join("member.etcd")).unwrap();
     let _member = start(root.path(), "a", &flags);
     wait_ready(port);
 }

@@ -98,6 +98,23 @@ impl Machines {
         self.must_run(&format!("etcdctl --endpoints 127.0.0.1:{} {timeouts} {line}", self.clients[nth]))
     }
 
+    /// Checks that machine 0 refuses to start, and runs the advised command that begins with `start`.
+    fn follow_refusal(&self, start: &str) {
+        let mut refused = self.start(0, "Nothing was changed");
+        assert_eq!(refused.0.wait().unwrap().code(), Some(2));
+        self.must_run(self.log(0).lines().find(|line| line.trim_start().starts_with(start)).unwrap());
+    }
+
+    fn log(&self, nth: usize) -> String {
+        fs::read_to_string(self.path(&format!("{nth}.log"))).unwrap()
+    }
+
+    /// Starts machine 0, runs one etcdctl command, and stops the machine.
+    fn ctl_once(&self, line: &str) -> String {
+        let _member = self.start(0, READY);
+        self.ctl(0, line)
+    }
+
     /// Creates etcd's data directory for machine 0. etcd 3.4 has no etcdutl.
     fn restore_with_etcd(&self, dir: &str) {
         let flags = self.initial_flags(0);
@@ -117,9 +134,9 @@ fn survivors_snapshot_restores_on_any_machine() {
     machines.wait_logged(0, "its snapshot may lack the newest writes");
     drop(survivor);
 
-    let advice = machines.must_run("rm -r 0 1 2; raftkv restore saved.db --data-dir 2");
-    assert!(advice.contains("touch DIR/member"), "{advice}");
-    machines.must_run("mkdir 0 1; touch 0/member 1/member");
+    let advice = machines.must_run("rm -r 1 2; raftkv restore saved.db --data-dir 2");
+    assert!(advice.contains("DIR/member to DIR/member.old"), "{advice}");
+    machines.must_run("mv 0/member 0/member.old");
     drop(machines.start(0, "belongs to an existing cluster"));
     // The only other machine in the list of machine 1 is still down.
     let _members = [2, 1, 0].map(|nth| machines.start(nth, READY));
@@ -143,7 +160,7 @@ fn only_a_listed_machine_rejoins_by_itself() {
 
     // The cluster still accepts a certificate that also names another member.
     machines.pki.issue("2", &["127.0.0.1", "127.0.0.3"], 2100);
-    machines.must_run("rm -r 2");
+    machines.must_run("rm -r 2/member");
     let _third = machines.start(2, "does not list this machine");
     assert_eq!(machines.ctl(0, "member list").lines().count(), 2);
     machines.add(2);
@@ -181,18 +198,101 @@ fn neither_server_ignores_the_data_of_the_other() {
     machines.must_run(&format!("kill {}", etcd.0.id()));
     etcd.0.wait().unwrap();
 
-    let mut refused = machines.start(0, "Nothing was changed");
-    assert_eq!(refused.0.wait().unwrap().code(), Some(2));
-    let advice = fs::read_to_string(machines.path("0.log")).unwrap();
-    for line in advice.lines().filter(|line| line.starts_with("  mkdir") || line.starts_with("  raftkv")) {
-        machines.must_run(line);
-    }
-    assert!(machines.path("0/member").is_file() && machines.path("0/member.etcd/snap/db").is_file());
+    machines.follow_refusal("raftkv restore");
+    assert!(machines.path("0/member/raftkv/identity").is_file() && machines.path("0/member.etcd/snap/db").is_file());
     // As with etcd, a member with data needs no --initial flags.
     let _member = start(machines.pki.dir.path(), "0", &machines.other_flags(0));
     machines.wait_logged(0, READY);
     check_data();
     wait_for("its URL from etcd", || as_root("member list").contains(&machines.peers[0]).then_some(()));
+}
+
+#[test]
+fn copy_of_member_has_all_data() {
+    let Some(machines) = Machines::new() else { return };
+    machines.ctl_once("put key value");
+    assert!(!machines.log(0).contains("layout of 0.3"));
+    assert_eq!(machines.must_run("ls -A 0; ls -A 0/member/wal"), "member\n");
+    machines.must_run("! cp 0/member/snap/db saved.db");
+
+    machines.must_run("cp -a 0/member safe; rm -r 0/member");
+    assert_eq!(machines.ctl_once("get key"), "");
+    machines.must_run("rm -r 0/member; cp -a safe 0/member");
+    assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
+}
+
+#[test]
+fn commands_find_the_store_inside_member() {
+    let Some(machines) = Machines::new() else { return };
+    let must_print = |line: &str, expected: &str| {
+        let printed = machines.must_run(&format!("{line} 2>&1"));
+        assert!(printed.contains(expected), "{line}: {printed}");
+    };
+    let member = machines.start(0, READY);
+    machines.ctl(0, "put key precious");
+    machines.ctl(0, "snapshot save saved.db");
+    must_print("! raftkv export --format etcd --file back.db --from 0", "still runs");
+    must_print("! raftkv restore saved.db --data-dir 0", "still runs");
+    drop(member);
+
+    must_print("! raftkv restore saved.db --data-dir 0", "already holds");
+    must_print("! raftkv restore saved.db --data-dir new/member/raftkv", "is inside");
+    must_print("touch 0/member/raftkv/mark.corrupt; raftkv unmark --yes --data-dir 0", "cleared");
+    machines.must_run("mv 0/member safe; cp -a safe 0/member");
+    for path in ["0", "safe", "0/member/raftkv"] {
+        must_print(&format!("raftkv inspect {path}"), "1 key");
+        must_print(&format!("raftkv get key --from {path}"), "precious");
+    }
+}
+
+#[test]
+fn snapshot_copied_onto_db_is_not_ignored() {
+    let Some(machines) = Machines::new() else { return };
+    let member = machines.start(0, READY);
+    for line in ["put key good", "snapshot save saved.db", "put key bad"] {
+        machines.ctl(0, line);
+    }
+    drop(member);
+    machines.must_run("cp saved.db 0/member/snap/db");
+    machines.follow_refusal("raftkv restore");
+    assert_eq!(machines.ctl_once("get key"), "key\ngood\n");
+}
+
+#[test]
+fn own_backup_is_served_from_inside_member() {
+    let Some(machines) = Machines::new() else { return };
+    let member = machines.start(0, READY);
+    machines.ctl(0, "put key value");
+    machines.must_run(&format!("raftkv backup saved --endpoints 127.0.0.1:{}", machines.clients[0]));
+    drop(member);
+    machines.must_run("rm -r 0; raftkv restore saved --data-dir 0");
+    assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
+    assert_eq!(machines.must_run("ls -A 0"), "member\n");
+
+    // Once a restored store has served, it keeps its layout like any other.
+    machines.must_run("mv 0/member/raftkv/* 0; rm -r 0/member");
+    machines.ctl_once("get key");
+    assert!(machines.path("0/identity").is_file());
+}
+
+#[test]
+fn layout_of_0_3_stays_until_it_is_converted() {
+    let Some(machines) = Machines::new() else { return };
+    machines.ctl_once("put key old");
+    machines.must_run("mv 0/member safe; cp -a safe/raftkv/* 0; touch 0/member");
+    let files = machines.must_run("ls -F 0");
+    machines.ctl_once("put key new");
+    assert_eq!(machines.must_run("ls -F 0"), files);
+
+    let log = machines.log(0);
+    machines.must_run("cp -a 0 flat");
+    machines.must_run(log.split('`').find(|part| part.starts_with("rm ")).unwrap());
+    assert_eq!(machines.ctl_once("get key"), "key\nnew\n");
+    assert_eq!(machines.must_run("ls -A 0"), "member\n");
+
+    machines.must_run("rm -r 0 flat/member; mv flat 0; mv safe 0/member");
+    machines.follow_refusal("mkdir");
+    assert_eq!(machines.ctl_once("get key"), "key\nold\n");
 }
 
 #[test]

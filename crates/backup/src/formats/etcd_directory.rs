@@ -1,25 +1,18 @@
-//! Finds the files of etcd in and around a data directory, and keeps etcd out of raftkv's.
+//! Finds the files of etcd in and around a data directory.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use raftkv_wal::disk::{RealDisk, replace_file};
-
-/// The directory in which etcd keeps its data. If that is a plain file, etcd refuses to start.
+/// The directory in which etcd keeps its data.
 pub const MEMBER: &str = "member";
 /// The name of that directory after a migration.
 pub const RENAMED: &str = "member.etcd";
-
-const EXPLANATION: &str = "This directory belongs to raftkv. This file keeps etcd from starting here with an empty store.\n\
-                           To go back to etcd, see `raftkv export --help`.\n";
-
-/// Creates the file `member`, unless it exists.
-pub fn lock_out_etcd(data_dir: &Path) -> io::Result<()> {
-    if data_dir.join(MEMBER).is_file() {
-        return Ok(());
-    }
-    replace_file(&RealDisk, data_dir, MEMBER, EXPLANATION.as_bytes()).map_err(io::Error::other)
-}
+/// The path of etcd's database within `member`. raftkv has a directory there, its *marker*.
+pub(super) const DATABASE: &str = "snap/db";
+/// The only file in the marker.
+pub(super) const README: &str = "README";
+/// The directory of etcd's WAL within `member`.
+pub(super) const WAL: &str = "wal";
 
 /// Returns the first of the paths `name`, `name.2`, `name.3` in `dir` that is free.
 pub fn unused_path(dir: &Path, name: &str) -> PathBuf {
@@ -28,8 +21,12 @@ pub fn unused_path(dir: &Path, name: &str) -> PathBuf {
 }
 
 /// Returns the path of the database in etcd's directory `member`.
+///
+/// After `cp saved.db member/snap/db`, that is the file which has ended up inside the marker.
 pub fn database(member: &Path) -> PathBuf {
-    member.join("snap/db")
+    let path = member.join(DATABASE);
+    // A crash may have left `README.new`.
+    children(&path).find(|file| file.file_stem() != Some(README.as_ref())).unwrap_or(path)
 }
 
 /// Returns the directory `member`, in which etcd keeps its data, if `data_dir` leads to one.
@@ -37,35 +34,33 @@ pub fn database(member: &Path) -> PathBuf {
 /// The operator may be off by one level. So `/etcd/default/member` is found from `/etcd/default`,
 /// which is etcd's data directory, but also from `/etcd` and from `/etcd/default/member`.
 pub fn find(data_dir: &Path) -> Option<PathBuf> {
-    if has_database(data_dir) {
+    if database(data_dir).is_file() {
         return Some(data_dir.to_owned());
     }
-    let mut members = candidates(data_dir).map(|dir| dir.join(MEMBER));
-    members.find(|member| may_contain(member, "snap") || may_contain(member, "wal"))
+    candidates(data_dir).map(|dir| dir.join(MEMBER)).find(|member| has_data(member))
 }
 
-/// Returns etcd's directory `member` if the operator has renamed it, for example to `member.etcd`.
-pub fn find_renamed(data_dir: &Path) -> Option<PathBuf> {
-    let mut paths = candidates(data_dir).flat_map(|dir| children(&dir));
-    paths.find(|path| path.ends_with(RENAMED) || has_database(path))
+/// Returns whether `member` has etcd's database or WAL, or is a directory that cannot be checked.
+pub fn has_data(member: &Path) -> bool {
+    match database(member).symlink_metadata() {
+        Ok(database) if !database.is_dir() => true,
+        // etcd's files are often readable only by its own user.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => member.is_dir(),
+        Ok(_) | Err(_) => has_wal(&member.join(WAL)),
+    }
+}
+
+/// Returns each `member` of etcd or raftkv that is not at its usual path, such as `member.etcd`.
+pub fn renamed(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let member = data_dir.join(MEMBER);
+    let others = candidates(data_dir).flat_map(|dir| children(&dir)).filter(move |path| *path != member);
+    // The name is enough, because the directory may be unreadable.
+    others.filter(|path| path.ends_with(RENAMED) || path.join(DATABASE).exists())
 }
 
 /// Returns the directories that may have been etcd's data directory.
 fn candidates(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     [data_dir.to_owned()].into_iter().chain(children(data_dir))
-}
-
-fn has_database(member: &Path) -> bool {
-    database(member).is_file()
-}
-
-/// Returns whether `dir` has an entry `name`, or is a directory that cannot be checked for it.
-fn may_contain(dir: &Path, name: &str) -> bool {
-    match dir.join(name).try_exists() {
-        Ok(exists) => exists,
-        // etcd's files are often readable only by its own user.
-        Err(_) => dir.is_dir(),
-    }
 }
 
 /// Returns whether a directory has files of etcd's WAL.

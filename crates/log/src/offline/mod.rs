@@ -26,8 +26,8 @@ use raftkv_transport::unix_micros;
 use raftkv_wal as wal;
 use raftkv_wal::Recovered;
 use raftkv_wal::disk::{Disk, RealDisk};
-use raftkv_wal::identity::Lock;
 pub use raftkv_wal::identity::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::identity::{Identity, Lock};
 use raftkv_wal::locked_disk::{Durability, LockedDisk};
 use raftkv_wal::mark::{Mark, Marked, Remedy};
 pub use raftkv_wal::snapshot::Trailer;
@@ -35,7 +35,7 @@ use raftkv_wal::snapshot::{BackupMeta, Meta, Snapshots};
 
 pub use self::log_tail::{EntryContent, LogTail};
 use self::new_cluster::NewCluster;
-pub use self::recovery::{LockedDir, finish_recovery};
+pub use self::recovery::{LockedDir, NEW_CLUSTER, finish_recovery};
 pub use self::snapshot_file::{SnapshotFile, open_snapshot, open_snapshot_stream, verify_snapshot};
 use crate::apply::Applier;
 use crate::data_dir::DataDir;
@@ -168,6 +168,15 @@ pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
 /// Fails if no state can be recovered, or if the state machine cannot read it.
 pub fn salvage<S: StateMachine>(data_dir: &Path) -> Result<Salvaged<S>, StartError> {
     real_dir(data_dir)?.salvage()
+}
+
+/// Returns whether a restore or a recovery has written the directory, and no member has added an
+/// entry since. Returns false for an unreadable directory.
+pub fn is_newly_restored(data_dir: &Path) -> bool {
+    let Ok(Some(identity)) = Identity::load(&RealDisk, data_dir) else { return false };
+    let Ok((log, None)) = Recovered::read(Arc::new(RealDisk), &data_dir.join(LOG_DIR)) else { return false };
+    let is_alone = matches!(&log.initial_members[..], [only] if only.id == identity.member);
+    is_alone && identity.cluster_id.is_some() && log.entries.last().is_none()
 }
 
 /// Returns whether `path` is a data directory that a running process has locked.

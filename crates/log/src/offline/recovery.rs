@@ -16,7 +16,7 @@ use crate::options::StartError;
 use crate::state_machine::StateMachine;
 
 /// The directory within a data directory in which a disaster recovery writes the new cluster.
-const NEW_CLUSTER: &str = "new-cluster";
+pub const NEW_CLUSTER: &str = "new-cluster";
 
 /// A data directory that is locked for disaster recovery.
 pub struct LockedDir {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
+use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
 use raftkv_client::Client;
 use raftkv_store::backup::{PasswordHash, State};
@@ -129,7 +130,7 @@ impl EtcdExport {
 
 /// Fails if a member has locked this directory. etcd would reuse the revisions of its later writes.
 fn check_stopped(path: &Path) -> Result<()> {
-    if raftkv_log::offline::is_in_use(path) {
+    if raftkv_log::offline::is_in_use(&find_store(path).map_err(CommandError::File)?) {
         return Err(CommandError::File(format!("a member still runs in {}; stop it, or omit --from", path.display())));
     }
     Ok(())

@@ -10,6 +10,7 @@ use bytesize::ByteSize;
 use clap::Args;
 use raftkv_backup::fetch::Verification;
 use raftkv_backup::inspect::{Findings, inspect};
+use raftkv_backup::member_directory::find_store;
 use raftkv_backup::restore::summarize;
 use raftkv_backup::{Coverage, LocalBackup, Location, Name, is_hour_directory};
 use raftkv_base::counted;
@@ -56,9 +57,10 @@ impl Inspect {
     pub fn run(self) -> Result<()> {
         let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
         let findings = if let Location::Path(path) = &location
-            && is_data_directory(path)
+            && let store = find_store(path).map_err(CommandError::Failed)?
+            && is_data_directory(&store)
         {
-            inspect(path).map_err(CommandError::failed)?
+            inspect(&store).map_err(CommandError::failed)?
         } else {
             block_on(self.inspect_backups(&location)).map_err(CommandError::failed)?
         };

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use raftkv_backup::member_directory::find_store;
 use raftkv_backup::restore::Survivor;
 use raftkv_config::kind::Declare;
 use raftkv_log::Tls;
@@ -90,12 +91,13 @@ impl PeerSecurity {
 
 impl Recover {
     pub fn run(self) -> Result<()> {
-        if let Some(old) = raftkv_log::offline::finish_recovery(&self.data_dir).map_err(CommandError::failed)? {
+        let store = find_store(&self.data_dir).map_err(CommandError::Failed)?;
+        if let Some(old) = raftkv_log::offline::finish_recovery(&store).map_err(CommandError::failed)? {
             let old = old.display();
             return succeed(format_args!("the interrupted recovery is now complete; the old files are in {old}"));
         }
         let tls = self.security.load()?;
-        let survivor = Survivor::open(&self.data_dir).map_err(CommandError::failed)?;
+        let survivor = Survivor::open(&store).map_err(CommandError::failed)?;
         survivor.check_quorum_is_lost(&tls).map_err(CommandError::failed)?;
         explain(&survivor).map_err(|error| CommandError::Failed(format!("print what may be lost: {error}")))?;
         self.confirmation.ask("recovery")?;

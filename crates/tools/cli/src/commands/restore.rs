@@ -9,7 +9,7 @@ use clap::Args;
 use raftkv_backup::etcd_directory::{MEMBER, RENAMED};
 use raftkv_backup::etcd_snapshot::{self, Loaded};
 use raftkv_backup::restore::{self, FirstRevision};
-use raftkv_backup::{LocalBackup, Location, etcd_directory};
+use raftkv_backup::{LocalBackup, Location, etcd_directory, member_directory};
 use raftkv_config::CLUSTER_DEFAULT;
 use raftkv_log::{Member, PeerUrl};
 use raftkv_store::backup::State;
@@ -21,7 +21,7 @@ use crate::source::{BackupAccess, MomentArg};
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
   1. Stop all members, and move their data directories aside.
-     With etcd's flags, give each a new one with an empty file named member in it.
+     With etcd's flags, rename the directory member in each to member.old instead.
   2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.
 
@@ -42,8 +42,9 @@ Examples:
 /// itself, and would bootstrap in an empty directory.
 pub const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
     data directories.\n\
-    With etcd's flags, first run `touch DIR/member` on each of the others, or they may create an empty store. If DIR \
-    has only etcd's data, rename `member` to `member.etcd` before that. Otherwise start over with a new DIR.";
+    With etcd's flags, rename the directory DIR/member to DIR/member.old on each of the others instead. A machine \
+    without that directory needs an empty DIR, `--initial-cluster-state existing` and this member in its \
+    --initial-cluster, or it may create an empty store.";
 
 /// Create the data directory of a new cluster from a backup or an etcd snapshot
 #[derive(Debug, Args)]
@@ -110,16 +111,17 @@ impl Restore {
         }
 
         let _etcd_lock = self.lock_etcd_database()?;
+        let target = self.target()?;
 
         // After a failed restore, a member must not bootstrap an empty cluster in the directory. So
         // the mark of an unfinished restore is set before the source is read, with two exceptions
         // for a migration from etcd, which may have to keep using the directory:
         // - The directory holds only etcd's data, beside which no member bootstraps.
         // - The source is a local snapshot of etcd, which is checked before anything is written.
-        let has_no_store = matches!(raftkv_log::owner(&self.data_dir), Ok(None));
+        let has_no_store = matches!(raftkv_log::owner(&target), Ok(None));
         let has_only_etcd_data = has_no_store && etcd_directory::find(&self.data_dir).is_some();
         if !has_only_etcd_data && !is_local_etcd_snapshot {
-            raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
+            raftkv_log::offline::begin_restore(&target).map_err(CommandError::failed)?;
         }
 
         let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
@@ -128,20 +130,20 @@ impl Restore {
         // A *listed* source was chosen from a directory or a prefix of raftkv's own backups.
         let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
         let summary = if is_etcd_snapshot {
-            self.restore_etcd(&source, own)?
+            self.restore_etcd(&source, &target, own)?
         } else {
             if has_only_etcd_data {
                 // `restore_backup` sets the mark even if the file is missing or corrupt.
                 restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
             }
-            self.restore_backup(&source, own)?
+            self.restore_backup(&source, &target, own)?
         };
 
-        if is_etcd_snapshot || self.data_dir.join(MEMBER).is_dir() {
-            self.lock_out_etcd().map_err(|error| {
-                let member = self.data_dir.join(MEMBER);
+        let member = self.data_dir.join(MEMBER);
+        if is_etcd_snapshot || member.exists() {
+            self.replace_member().map_err(|error| {
                 CommandError::Failed(format!(
-                    "{summary}, but cannot replace {}: {error}; move it away",
+                    "{summary}, but cannot set up {}: {error}; correct that, and start the member",
                     member.display()
                 ))
             })?;
@@ -152,6 +154,19 @@ impl Restore {
         succeed(format_args!("{summary}; {NEXT_STEPS}"))
     }
 
+    /// Returns the directory to write the store to. etcd's `member` stays in place until the restore
+    /// has succeeded, so the store begins beside it.
+    fn target(&self) -> Result<PathBuf> {
+        member_directory::check_is_outside(&self.data_dir).map_err(CommandError::Usage)?;
+        if raftkv_log::offline::is_in_use(&member_directory::nested_store(&self.data_dir)) {
+            return Err(CommandError::Failed(format!("a member still runs in {}; stop it", self.data_dir.display())));
+        }
+        if etcd_directory::has_data(&self.data_dir.join(MEMBER)) {
+            return Ok(self.data_dir.clone());
+        }
+        member_directory::find_store(&self.data_dir).map_err(CommandError::Failed)
+    }
+
     fn etcd_database(&self) -> PathBuf {
         etcd_directory::database(&self.data_dir.join(MEMBER))
     }
@@ -159,6 +174,9 @@ impl Restore {
     /// Fails if etcd runs in the data directory, and keeps it from starting there meanwhile.
     fn lock_etcd_database(&self) -> Result<Option<File>> {
         let database = self.etcd_database();
+        if database.is_dir() {
+            return Ok(None);
+        }
         match File::open(&database).and_then(|file| etcd_snapshot::lock(&file).map(|()| file)) {
             Ok(file) => Ok(Some(file)),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
@@ -166,16 +184,25 @@ impl Restore {
         }
     }
 
-    /// Replaces etcd's directory with a file. Otherwise etcd could start with old data, or with
-    /// none.
-    fn lock_out_etcd(&self) -> io::Result<()> {
-        let member = self.data_dir.join(MEMBER);
-        if member.is_dir() {
-            let renamed = etcd_directory::unused_path(&self.data_dir, RENAMED);
+    /// Puts the restored store in the place of etcd's. Otherwise etcd could start with old data, or
+    /// with none.
+    fn replace_member(&self) -> io::Result<()> {
+        let data_dir = &self.data_dir;
+        let member = data_dir.join(MEMBER);
+        if member.is_file() {
+            // This is the marker of 0.3.
+            fs::remove_file(&member)?;
+        } else if etcd_directory::has_data(&member) {
+            let renamed = etcd_directory::unused_path(data_dir, RENAMED);
             fs::rename(&member, &renamed)?;
             warn(format_args!("etcd's files are now in {}", renamed.display()));
         }
-        etcd_directory::lock_out_etcd(&self.data_dir)
+        if !member_directory::has_flat_store(data_dir) {
+            member_directory::create(data_dir).map_err(io::Error::other)?;
+        } else if member_directory::is_movable(data_dir) {
+            member_directory::convert(data_dir).map_err(io::Error::other)?;
+        }
+        member_directory::record_store(data_dir).map_err(io::Error::other)
     }
 
     fn first_revision(&self) -> FirstRevision {
@@ -183,7 +210,7 @@ impl Restore {
     }
 
     /// Restores a backup of raftkv with its archive files, and returns a summary.
-    fn restore_backup(&self, source: &LocalBackup, own: Member) -> Result<String> {
+    fn restore_backup(&self, source: &LocalBackup, target: &Path, own: Member) -> Result<String> {
         let failed = |error: restore::Error| CommandError::Failed(source.explain(&error));
         let replay = |state: &mut State| {
             source.replay(state)?;
@@ -191,12 +218,12 @@ impl Restore {
             Ok(())
         };
         let first = self.first_revision();
-        let summary = restore::restore(source.path(), replay, &self.data_dir, own, first).map_err(failed)?;
+        let summary = restore::restore(source.path(), replay, target, own, first).map_err(failed)?;
         Ok(format!("{summary} restored"))
     }
 
     /// Restores a snapshot of etcd, and returns a summary.
-    fn restore_etcd(&self, source: &LocalBackup, own: Member) -> Result<String> {
+    fn restore_etcd(&self, source: &LocalBackup, target: &Path, own: Member) -> Result<String> {
         let Loaded { state, members, warnings } = etcd_snapshot::load(source.path())
             .map_err(|why| CommandError::Failed(format!("cannot restore {}: {why}", source.url())))?;
         for warning in warnings {
@@ -205,8 +232,7 @@ impl Restore {
         self.check_newest(source.path(), state.revision())?;
         let auth = restore::summarize_auth(&state);
         let first = self.first_revision();
-        let summary =
-            restore::restore_etcd(state, members, &self.data_dir, own, first).map_err(CommandError::failed)?;
+        let summary = restore::restore_etcd(state, members, target, own, first).map_err(CommandError::failed)?;
         Ok(format!("{summary} restored, {auth}"))
     }
 
@@ -214,7 +240,7 @@ impl Restore {
     /// `--keep-revision`, that is an error.
     fn check_newest(&self, snapshot: &Path, revision: u64) -> Result<()> {
         let database = self.etcd_database();
-        if database == snapshot || !database.exists() {
+        if database == snapshot || !database.is_file() {
             return Ok(());
         }
         let name = database.display();

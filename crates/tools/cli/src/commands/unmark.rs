@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use raftkv_backup::member_directory::find_store;
 use raftkv_log::{Remedy, offline};
 
 use crate::confirm::Confirmation;
@@ -36,8 +37,9 @@ pub struct Unmark {
 
 impl Unmark {
     pub fn run(self) -> Result<()> {
+        let store = find_store(&self.data_dir).map_err(CommandError::Failed)?;
         let data_dir = self.data_dir.display();
-        let marked = match offline::marked(&self.data_dir).map_err(CommandError::failed)? {
+        let marked = match offline::marked(&store).map_err(CommandError::failed)? {
             // An interrupted operation, such as a restore, must be finished instead.
             Some(marked) if matches!(marked.mark.remedy(), Remedy::Finish(_)) => {
                 return Err(CommandError::failed(marked));
@@ -48,7 +50,7 @@ impl Unmark {
         };
         warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."));
         self.confirmation.ask("clearing the mark")?;
-        offline::clear_marks(&self.data_dir).map_err(CommandError::failed)?;
+        offline::clear_marks(&store).map_err(CommandError::failed)?;
         succeed(format_args!("cleared the mark of {data_dir}"))
     }
 }

@@ -69,8 +69,8 @@ impl Membership {
 
 /// Returns the peer URLs of the member `name` in the database that a migration has left, if any.
 pub fn urls_in_etcd(data_dir: &Path, name: &str) -> Result<Vec<Url>, String> {
-    let database = etcd_directory::find_renamed(data_dir).map(|member| etcd_directory::database(&member));
-    let Some(database) = database.filter(|path| path.exists()) else { return Ok(Vec::new()) };
+    let mut databases = etcd_directory::renamed(data_dir).map(|member| etcd_directory::database(&member));
+    let Some(database) = databases.find(|path| path.is_file()) else { return Ok(Vec::new()) };
     let failed = |why: String| {
         format!("cannot read this member's URLs from {}: {why}; set --initial-advertise-peer-urls", database.display())
     };

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use raftkv_backup::etcd_directory;
+use raftkv_backup::{etcd_directory, member_directory};
 use raftkv_config::sources::{Variables, variable_for};
 use raftkv_config::{Config, Notice, Shares, ranges};
 use raftkv_tls::Tls12Suite;
@@ -268,8 +268,9 @@ impl Translation<'_> {
 /// server reports the last two cases when it starts, with a better message than the translation
 /// could give.
 fn may_have_store(data_dir: &Path) -> bool {
-    let is_unused = matches!(raftkv_log::owner(data_dir), Ok(None));
-    let had_store = data_dir.join(etcd_directory::MEMBER).exists() || etcd_directory::find_renamed(data_dir).is_some();
+    let Ok(store) = member_directory::find_store(data_dir) else { return true };
+    let is_unused = matches!(raftkv_log::owner(&store), Ok(None));
+    let had_store = member_directory::find_earlier_store(data_dir).is_some();
     !is_unused || had_store || etcd_directory::find(data_dir).is_some()
 }
 

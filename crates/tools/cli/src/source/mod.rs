@@ -16,6 +16,7 @@ use std::pin::pin;
 use clap::Args;
 use futures_util::TryStreamExt;
 use raftkv_backup::fetch::{Archived, Fetch};
+use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{BackupStatus, HistoryId, Identities, LocalBackup, Location, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range, Status};
@@ -249,13 +250,13 @@ impl BackupAccess {
     }
 
     fn read_if_data_directory(&self, location: &Location, at: Option<&MomentArg>) -> Result<Option<State>> {
-        match location {
-            Location::Path(path) if path.join(offline::IDENTITY).exists() => {
-                self.identities()?.accept_plaintext(path)?;
-                read_data_directory(path, at).map(Some)
-            }
-            Location::Path(_) | Location::S3(_) => Ok(None),
+        let Location::Path(path) = location else { return Ok(None) };
+        let store = find_store(path).map_err(CommandError::File)?;
+        if !store.join(offline::IDENTITY).exists() {
+            return Ok(None);
         }
+        self.identities()?.accept_plaintext(path)?;
+        read_data_directory(&store, at).map(Some)
     }
 }
 

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::{Args, FromArgMatches};
+use raftkv_backup::member_directory::find_store;
 use raftkv_store::backup::{State, Store};
 use serde_json::json;
 
@@ -19,7 +20,7 @@ fn restore(file: &Path, directory: &str, flags: &str) -> Result<State> {
     let line = format!("restore {} --data-dir {} {flags}", file.display(), data_dir.display());
     let matches = Restore::augment_args(clap::Command::new("restore")).try_get_matches_from(line.split_whitespace());
     Restore::from_arg_matches(&matches.unwrap()).unwrap().run()?;
-    Ok(raftkv_log::offline::salvage::<Store>(&data_dir).unwrap().state.expect_loaded().clone())
+    Ok(raftkv_log::offline::salvage::<Store>(&find_store(&data_dir).unwrap()).unwrap().state.expect_loaded().clone())
 }
 
 #[test]

@@ -1,0 +1,148 @@
+//! Keeps the store of `raftkv etcd` inside `member/`, which etcd's runbooks copy, move and delete.
+//!
+//! ```text
+//! member/snap/db/README   the marker: etcd refuses to start, and `cp` refuses to copy `db`
+//! member/raftkv/          the store
+//! member/wal/             empty; as in etcd, it shows that the member has had a store
+//! ```
+//!
+//! A *flat* store is directly in the data directory. `raftkv serve` creates one, as did 0.3.
+
+use std::path::{Path, PathBuf};
+
+use raftkv_log::offline::{IDENTITY, LOG_DIR, NEW_CLUSTER, SNAPSHOT_DIR};
+use raftkv_wal::disk::{Disk, DiskError, RealDisk, replace_file};
+use raftkv_wal::identity::{LOCK, Lock};
+use raftkv_wal::mark::{Mark, RELOADED};
+use raftkv_wal::set_aside::{self, SET_ASIDE};
+
+use super::etcd_directory::{self, DATABASE, MEMBER, README, WAL};
+
+/// The directory of the store within `member`.
+const STORE: &str = "raftkv";
+
+/// The file of a store in which the server records its protections.
+pub const SECURED: &str = "secured";
+
+const EXPLANATION: &str = "This marker holds no data. It keeps etcd from starting in a data directory of raftkv.\n\
+                           To take a backup, run `etcdctl snapshot save`.\n\
+                           To go back to etcd, see `raftkv export --help`.\n";
+
+/// Returns the directory of the store, for a data directory or a copy of its `member`.
+pub fn find_store(path: &Path) -> Result<PathBuf, String> {
+    if path.join(DATABASE).is_dir() {
+        return Ok(path.join(STORE));
+    }
+    let nested = nested_store(path);
+    if !has_flat_store(path) {
+        return Ok(if path.join(MEMBER).is_dir() { nested } else { path.to_owned() });
+    }
+    if nested.exists() {
+        return Err(format!(
+            "both {} and {} are directories of a store; start the member, which completes a conversion or says what \
+             to move away",
+            path.display(),
+            nested.display()
+        ));
+    }
+    Ok(path.to_owned())
+}
+
+/// Returns the path `member/raftkv` in a data directory.
+pub fn nested_store(data_dir: &Path) -> PathBuf {
+    data_dir.join(MEMBER).join(STORE)
+}
+
+/// Fails if the path is `member` or its store, where a second `member` would hide the data.
+pub fn check_is_outside(path: &Path) -> Result<(), String> {
+    // An existing data directory may have such a name by coincidence.
+    let is_unrelated = has_flat_store(path) && !path.with_file_name(DATABASE).exists();
+    let is_store = path.ends_with(Path::new(MEMBER).join(STORE)) && !is_unrelated;
+    if is_store || path.join(DATABASE).exists() {
+        return Err(format!("{} is inside a data directory; use the parent of `{MEMBER}`", path.display()));
+    }
+    Ok(())
+}
+
+/// Returns whether a directory has a flat store or its remains, or is unreadable.
+pub fn has_flat_store(data_dir: &Path) -> bool {
+    data_dir.join(IDENTITY).exists()
+        || RealDisk.list(&data_dir.join(SET_ASIDE)).is_ok_and(|files| !files.is_empty())
+        || raftkv_log::owner(data_dir).is_err()
+        || Mark::list(&RealDisk, data_dir).is_ok_and(|marks| !marks.is_empty())
+}
+
+/// Returns the files and directories of a flat store. The identity is last.
+pub fn flat_files(data_dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
+    let marks = Mark::list(&RealDisk, data_dir)?.into_iter().map(Mark::file_name);
+    let names = marks.chain([SECURED, RELOADED, NEW_CLUSTER, SNAPSHOT_DIR, LOG_DIR, IDENTITY]);
+    let mut files = set_aside::list(&RealDisk, data_dir)?;
+    files.extend(names.map(|name| data_dir.join(name)));
+    files.retain(|path| path.symlink_metadata().is_ok());
+    Ok(files)
+}
+
+/// Returns false if the log or the snapshots of a flat store have a volume of their own.
+pub fn is_movable(data_dir: &Path) -> bool {
+    set_aside::mount_point(&RealDisk, data_dir).is_none()
+}
+
+/// Creates `member` with its marker. Fails if `db` is a file, which stays unchanged.
+pub fn create(data_dir: &Path) -> Result<(), DiskError> {
+    let member = data_dir.join(MEMBER);
+    let marker = member.join(DATABASE);
+    if marker.join(README).exists() {
+        return Ok(());
+    }
+    for dir in [data_dir, &member, &marker] {
+        create_durably(dir)?;
+    }
+    replace_file(&RealDisk, &marker, README, EXPLANATION.as_bytes())
+}
+
+/// Moves a flat store into `member`, or completes an interrupted move.
+///
+/// The identity moves last, so a crash never leaves a part that passes for a whole store.
+pub fn convert(data_dir: &Path) -> Result<(), raftkv_wal::Error> {
+    let store = nested_store(data_dir);
+    let _flat_lock = Lock::take(data_dir)?;
+    create(data_dir)?;
+    create_durably(&store)?;
+    for file in flat_files(data_dir)? {
+        RealDisk.rename(&file, &store.join(file.file_name().expect("each file has a name")))?;
+        RealDisk.sync_dir(&store)?;
+        RealDisk.sync_dir(data_dir)?;
+    }
+    Ok(RealDisk.remove(&data_dir.join(LOCK))?)
+}
+
+/// Records that the directory has a store. If the store is lost later, its member only joins.
+///
+/// A flat store gets a plain file named `member`, on which etcd refuses to start, too. Version 0.3
+/// would take a directory for etcd's data.
+pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
+    let member = data_dir.join(MEMBER);
+    if member.is_file() {
+        Ok(())
+    } else if member.is_dir() {
+        create_durably(&member.join(WAL))
+    } else {
+        replace_file(&RealDisk, data_dir, MEMBER, EXPLANATION.as_bytes())
+    }
+}
+
+/// Returns a path that shows that the directory has had a store: a renamed `member`, or one that
+/// [`record_store`] has written to.
+pub fn find_earlier_store(data_dir: &Path) -> Option<PathBuf> {
+    let member = data_dir.join(MEMBER);
+    let is_recorded = member.is_file() || member.join(WAL).exists();
+    etcd_directory::renamed(data_dir).next().or(is_recorded.then_some(member))
+}
+
+fn create_durably(dir: &Path) -> Result<(), DiskError> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    RealDisk.create_dir(dir)?;
+    RealDisk.sync_dir(&dir.join(".."))
+}
