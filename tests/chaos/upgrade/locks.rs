@@ -95,8 +95,7 @@ async fn wait_for_turn(run: &Run, client: &Client, lease: u64) -> anyhow::Result
         match client.lock(CONTENDED_LOCK, lease, "contender", WAIT_TIME).await {
             Ok(Some(lock)) => return Ok(lock),
             Ok(None) => {}
-            // This request has no idempotency key. If its member stops, and the lock is still taken
-            // at the next one, the outcome stays unknown. `raftkv lock` then retries, too.
+            // The cluster was unavailable at the end of the wait. The call is safe to repeat.
             Err(Error::Unknown(_)) => run.count("unknown lock requests", 1),
             Err(error) => return Err(error).context("wait for the lock"),
         }
