@@ -49,7 +49,7 @@ pub struct Handle<S: StateMachine> {
     pub(crate) view: View<S>,
     pub(crate) own_urls: Arc<[PeerUrl]>,
     pub(crate) tls: Tls,
-    /// Shared with the node. See [`Handle::report_watchers`].
+    /// Shared with the node. See [`crate::internal::report_watchers`].
     pub(crate) has_watchers: Arc<AtomicBool>,
     pub(crate) in_flight_bytes_max: u64,
     pub(crate) request_timeout: Duration,
@@ -178,12 +178,6 @@ impl<S: StateMachine> Handle<S> {
     /// Returns a receiver that sees a change after each batch of writes that was applied here.
     pub fn watch_state(&self) -> watch::Receiver<()> {
         self.view.changes()
-    }
-
-    /// Sets whether clients wait for changes of this member's state. If so, the leader sends each
-    /// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
-    pub fn report_watchers(&self, has_watchers: bool) {
-        self.has_watchers.store(has_watchers, Ordering::Relaxed);
     }
 
     /// Changes the membership or the leader. Returns the ID of the affected member.

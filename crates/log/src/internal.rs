@@ -1,5 +1,5 @@
-//! What raftkv's own server needs for its memory control and its status. This module is not part of
-//! the supported interface.
+//! What raftkv's own server needs for its memory control, its watchers and its status. This module
+//! is not part of the supported interface.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -57,6 +57,12 @@ impl<S: StateMachine> Memory<'_, S> {
 /// Returns how long the member's reads and writes wait for their outcome.
 pub fn request_timeout<S: StateMachine>(handle: &Handle<S>) -> Duration {
     handle.request_timeout
+}
+
+/// Sets whether clients wait for changes of this member's state. If so, the leader sends each
+/// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
+pub fn report_watchers<S: StateMachine>(handle: &Handle<S>, has_watchers: bool) {
+    handle.has_watchers.store(has_watchers, Ordering::Relaxed);
 }
 
 /// Returns how far each member is behind the leader, or `None` if no leader responds.

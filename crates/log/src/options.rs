@@ -84,6 +84,7 @@ pub struct Startup {
     /// Whether the other fields come from etcd's flags. The list may then be partial, so a restored
     /// member calls the former members. With `join`, a machine that the cluster does not list waits
     /// until an operator adds it.
+    #[doc(hidden)]
     pub replaces_etcd: bool,
 }
 

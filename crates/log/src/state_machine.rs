@@ -109,6 +109,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///
     /// A voter does not restart with a lower cap for
     /// [`HISTORY_BYTES`](raftkv_cluster::settings::HISTORY_BYTES), unless its operator accepts that.
+    #[doc(hidden)]
     fn history_bytes(&self) -> u64 {
         0
     }

@@ -50,7 +50,7 @@ impl<S: StateMachine> Handle<S> {
         self.propose_channel.clone()
     }
 
-    /// Returns the value of the last [`Handle::report_watchers`].
+    /// Returns the value of the last [`crate::internal::report_watchers`].
     pub fn has_watchers(&self) -> bool {
         self.has_watchers.load(std::sync::atomic::Ordering::Relaxed)
     }

@@ -9,7 +9,7 @@ async fn follower_reports_whether_it_has_watchers() {
     leader.commit();
     sleep(TICK).await;
     for (has_watchers, context) in [(true, "w"), (false, "")] {
-        node.handle.report_watchers(has_watchers);
+        internal::report_watchers(&node.handle, has_watchers);
         leader.resend_last();
         sleep(TICK).await;
         let response = node.others.state().last_sent.take().unwrap();

@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Handle;
+use raftkv_log::internal::report_watchers;
 use raftkv_memory_budget::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -498,7 +499,7 @@ impl Drop for Watcher {
     fn drop(&mut self) {
         let mut interests = self.watchers.interests.lock();
         interests.remove(self.id);
-        self.log.report_watchers(!interests.watchers.is_empty());
+        report_watchers(&self.log, !interests.watchers.is_empty());
     }
 }
 
@@ -525,7 +526,7 @@ impl Watcher {
         let id = {
             let mut interests = watchers.interests.lock();
             backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
-            log.report_watchers(true);
+            report_watchers(&log, true);
             interests.add(&keys, newest, signal.clone())
         };
         watchers.arrived.notify_one();
