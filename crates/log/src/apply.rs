@@ -34,6 +34,8 @@ pub type View<S> = Arc<SharedState<S>>;
 #[derive(Debug)]
 pub struct SharedState<S> {
     state: RwLock<S>,
+    /// Whether the state has made room for a snapshot. It changes only under the write lock.
+    is_unloaded: AtomicBool,
     cluster_id: OnceLock<ClusterId>,
     is_joining: AtomicBool,
     changes: watch::Receiver<()>,
@@ -49,6 +51,12 @@ impl<S> SharedState<S> {
         // A poisoned lock means that `apply` panicked, which ends the process. Until then, readers
         // see whole commands.
         self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Like [`SharedState::state`], but returns `None` after [`StateMachine::unload`].
+    pub(crate) fn loaded_state(&self) -> Option<RwLockReadGuard<'_, S>> {
+        let state = self.state();
+        if self.is_unloaded.load(Ordering::Relaxed) { None } else { Some(state) }
     }
 
     /// Returns the cluster ID, which is committed before the first write.
@@ -68,6 +76,13 @@ impl<S> SharedState<S> {
 
     pub(crate) fn state_mut(&self) -> RwLockWriteGuard<'_, S> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the state, and returns the old one.
+    fn replace(&self, new: S) -> S {
+        let mut state = self.state_mut();
+        self.is_unloaded.store(false, Ordering::Relaxed);
+        std::mem::replace(&mut state, new)
     }
 }
 
@@ -102,6 +117,7 @@ impl<S: StateMachine> Applier<S> {
         let cluster_id = OnceLock::new();
         let view = Arc::new(SharedState {
             state,
+            is_unloaded: AtomicBool::new(false),
             cluster_id,
             is_joining,
             changes,
@@ -141,8 +157,7 @@ impl<S: StateMachine> Applier<S> {
             let mut commits = batch.drain(..).peekable();
             while let Some(next) = commits.next() {
                 if let Commit::Restore { index, cluster_id, mut data } = next {
-                    let unloading = applier.view.state_mut().unload();
-                    unloading.await;
+                    applier.unload().await;
                     let restoring = applier.clone();
                     blocking::run(move || restoring.restore(index, &mut data)).await?;
                     if let Some(cluster_id) = cluster_id {
@@ -165,6 +180,13 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
+    /// Lets the state free its memory before a restore.
+    pub(crate) fn unload(&self) -> impl Future<Output = ()> {
+        let mut state = self.view.state_mut();
+        self.view.is_unloaded.store(true, Ordering::Relaxed);
+        state.unload()
+    }
+
     /// Replaces the state with a snapshot. Readers see the new state only after the whole snapshot
     /// is read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
@@ -176,7 +198,7 @@ impl<S: StateMachine> Applier<S> {
         self.view.clock.on_applied(0, state.last_entry_time());
         self.record(index, &state);
         // The old state is freed after the lock is released. That takes long for a million keys.
-        let old = std::mem::replace(&mut *self.view.state_mut(), state);
+        let old = self.view.replace(state);
         self.changed.send_replace(());
         drop(old);
         Ok(())
@@ -225,7 +247,7 @@ impl<S: StateMachine> Applier<S> {
         let mut responses = Vec::new();
         // This is already the copy, so the closure never asks for another one.
         self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _, _| None)?;
-        let old = std::mem::replace(&mut *self.view.state_mut(), copy);
+        let old = self.view.replace(copy);
         self.notify(responses);
         // Neither readers nor clients wait while the old state is freed.
         drop(old);

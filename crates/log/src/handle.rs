@@ -100,10 +100,12 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// # Errors
     ///
-    /// Fails if [`Handle::barrier`] does.
+    /// Fails if [`Handle::barrier`] does, and with [`Rejection::Behind`] if the member has since
+    /// begun to restore a snapshot.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Rejection> {
         self.barrier().await?;
-        Ok(self.read_stale(read))
+        let state = self.view.loaded_state().ok_or(Rejection::Behind)?;
+        Ok(read(&state))
     }
 
     /// Reads this member's local state, which may lack the newest writes.

@@ -156,9 +156,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// holds two states. By default, the state stays until the new one replaces it.
     ///
     /// This call blocks reads, so leave slow work to the returned future, which the member awaits.
-    /// No command runs on an unloaded state, but [`Handle::read`](crate::Handle::read) and
-    /// [`Handle::read_stale`](crate::Handle::read_stale) still see it. They must be able to tell it
-    /// from an empty one.
+    /// Neither a command nor [`Handle::read`](crate::Handle::read) runs on an unloaded state. Only
+    /// [`Handle::read_stale`](crate::Handle::read_stale), which cannot fail, still sees it.
     fn unload(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async {})
     }

@@ -30,7 +30,7 @@ pub async fn send_requests(world: Shared, host: u64, handle: Handle<Store>) {
 pub async fn check_read(world: &Shared, host: u64, handle: &Handle<Store>) -> Result<(), Rejection> {
     let count = lock(world).oracle.permanent_keys.len();
     let check = |state: &_| lock(world).oracle.read_permanent_keys(host, count, state);
-    handle.read(|store| store.loaded().map(check)).await?.map_err(|_| Rejection::Behind)
+    handle.read(|store| check(store.expect_loaded())).await
 }
 
 /// Keeps the directory's view of the cluster up to date.

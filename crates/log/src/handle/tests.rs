@@ -77,6 +77,24 @@ async fn single_client_skips_the_batcher() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn read_of_unloaded_state_is_rejected() {
+    let applier = Applier::new(Empty);
+    let (handle, mut node) = connect();
+    let handle = Handle { view: applier.view(), ..handle };
+
+    // A snapshot arrives after the barrier, before the reader's task runs again.
+    let (read, ()) = tokio::join!(handle.read(|_| ()), async {
+        confirm(node.recv().await.unwrap());
+        applier.unload().await;
+    });
+    assert_eq!(read, Err(Rejection::Behind));
+
+    applier.restore(5, &mut &[0; 8][..]).unwrap();
+    let (read, ()) = tokio::join!(handle.read(|_| ()), async { confirm(node.recv().await.unwrap()) });
+    assert_eq!(read, Ok(()));
+}
+
 /// The server's scheduler runs a task right after the one that has woken it. So this test fails if
 /// the batcher does not yield.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
