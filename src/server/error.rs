@@ -112,17 +112,7 @@ fn hint(error: &StartError) -> String {
             }
         },
         StartError::Wal(error) if error.mark() == Some(Mark::Corrupt) => RECOVER.to_owned(),
-        StartError::InvalidOptions(_)
-        | StartError::NotEmpty { .. }
-        | StartError::Copy { .. }
-        | StartError::NothingToResume { .. }
-        | StartError::OwnUrls(_)
-        | StartError::Separated(_)
-        | StartError::JoinRejected { .. }
-        | StartError::Bind { .. }
-        | StartError::Wal(_)
-        | StartError::Replay(_)
-        | StartError::Apply(_) => String::new(),
+        _ => String::new(),
     }
 }
 
@@ -189,12 +179,6 @@ fn start_exit_code(error: &StartError) -> u8 {
         | StartError::TooSmall(_)
         | StartError::LessMemory(_)
         | StartError::OwnUrls(_) => USAGE,
-        StartError::NotEmpty { .. }
-        | StartError::Copy { .. }
-        | StartError::NothingToResume { .. }
-        | StartError::Bind { .. }
-        | StartError::Wal(_)
-        | StartError::Replay(_)
-        | StartError::Apply(_) => FAULT,
+        _ => FAULT,
     }
 }

@@ -183,6 +183,7 @@ pub enum Failure {
 /// The order of the variants is part of the peer protocol, so add new ones at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
+#[non_exhaustive]
 pub enum Rejection {
     #[error("no leader within the request timeout")]
     NoLeader,

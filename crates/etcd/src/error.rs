@@ -145,9 +145,9 @@ fn rejection(rejection: Rejection) -> Status {
         Rejection::DiskHung | Rejection::Behind | Rejection::Diverged => {
             etcd(Code::Unavailable, "request timed out, waiting for the applied index took too long")
         }
-        Rejection::NotUnderstood { .. } => etcd(Code::FailedPrecondition, "not capable"),
         Rejection::Stopping => stopped(),
         Rejection::TooLarge => too_large(),
+        _ => etcd(Code::FailedPrecondition, "not capable"),
     }
 }
 

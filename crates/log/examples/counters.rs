@@ -68,10 +68,12 @@ async fn start(members: &[Member], position: usize, root: &Path) -> Result<Repli
     // Only all members together can bootstrap a cluster, so lost disks never lead to a second one.
     // The members share this machine, so `advertise` says which entry of the list is ours.
     let advertise = Some(members[position].urls.clone());
-    let startup = Startup { members: members.to_vec(), advertise, ..Startup::default() };
+    let mut startup = Startup::new(members.to_vec());
+    startup.advertise = advertise;
     // Members that share a secret authenticate each other and encrypt their traffic.
     let tls = Tls::load(TlsSources { secret: Some(SecretSource::File(root.join("secret"))), ..TlsSources::default() })?;
-    let options = Options { tls, ..Options::new(startup, root.join(position.to_string())) };
+    let mut options = Options::new(startup, root.join(position.to_string()));
+    options.tls = tls;
     // A real service would export these Prometheus metrics.
     let metrics = Arc::default();
     Ok(Replica::start(options, metrics).await?)

@@ -53,7 +53,7 @@
 //! # let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
 //! # let url = format!("http://127.0.0.1:{port}");
 //! let member = Member { id: 1, urls: vec![PeerUrl::parse(&url)?] };
-//! let startup = Startup { members: vec![member], ..Startup::default() };
+//! let startup = Startup::new(vec![member]);
 //! let options = Options::new(startup, dir.path().join("data"));
 //! let mut replica = Replica::<Total>::start(options, Arc::default()).await?;
 //! let log = replica.handle();

@@ -22,8 +22,9 @@ use raftkv_wal::{SEGMENT_BYTES_MIN, Wal};
 use crate::apply::ApplyStopped;
 use crate::disk_usage::DiskUsage;
 
-/// How to start a member. [`Options::new`] provides defaults.
+/// How to start a member. Call [`Options::new`], and then set the fields that you need.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Options {
     /// How the member finds its address and its cluster.
     pub startup: Startup,
@@ -60,6 +61,7 @@ pub struct Options {
 /// others first: it joins their cluster if they have one, and replaces the member that previously
 /// had its address. Otherwise it bootstraps a new cluster.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Startup {
     /// The member list, the same on all machines. An empty list stands for this member alone.
     pub members: Vec<Member>,
@@ -89,6 +91,11 @@ pub struct Startup {
 }
 
 impl Startup {
+    /// Returns the startup of a member that finds its own entry in `members`.
+    pub fn new(members: Vec<Member>) -> Self {
+        Startup { members, ..Startup::default() }
+    }
+
     /// Returns the startup of the member with entry `id` in `members`.
     ///
     /// A majority of the list can then bootstrap a cluster. If that majority later loses its disks
@@ -170,6 +177,7 @@ impl Options {
 /// Why a member cannot start, or its data directory cannot be restored.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
+#[non_exhaustive]
 pub enum StartError {
     #[error("invalid options: {0}")]
     InvalidOptions(String),

@@ -64,8 +64,10 @@ fn member() -> Member {
 }
 
 fn options(dir: &TempDir) -> Options {
-    let startup = Startup { listen: Some(vec!["127.0.0.1:0".to_owned()]), ..Startup::cluster(1, vec![member()]) };
-    Options { segment_bytes: raftkv_log::SEGMENT_BYTES_MIN, ..Options::new(startup, dir.path().join("data")) }
+    let mut options = Options::new(Startup::cluster(1, vec![member()]), dir.path().join("data"));
+    options.startup.listen = Some(vec!["127.0.0.1:0".to_owned()]);
+    options.segment_bytes = raftkv_log::SEGMENT_BYTES_MIN;
+    options
 }
 
 /// Starts a member and waits until it is the leader.
@@ -111,7 +113,9 @@ async fn backup_restores_into_new_cluster() {
     let restore = || offline::restore(&file, offline::Trailer::Forbidden, &data_dir, member(), append);
     restore().unwrap();
     assert!(matches!(restore(), Err(raftkv_log::StartError::NotEmpty { .. })));
-    let new = start(Options { data_dir, ..options(&dir) }).await;
+    let mut restored = options(&dir);
+    restored.data_dir = data_dir;
+    let new = start(restored).await;
     assert_eq!(new.handle().read(|text| text.0.clone()).await.unwrap(), "saved!");
     assert_ne!(new.handle().cluster_id(), old.handle().cluster_id());
 }
@@ -119,15 +123,16 @@ async fn backup_restores_into_new_cluster() {
 #[tokio::test]
 async fn invalid_options_create_no_directory() {
     let dir = tempfile::tempdir().unwrap();
-    for (options, reason) in [
-        (Options { segment_bytes: 1, ..options(&dir) }, "segment_bytes is 1"),
-        (Options { tick: Duration::ZERO, ..options(&dir) }, "tick is 0"),
-        (Options { election_ticks: 1, ..options(&dir) }, "election_ticks is 1"),
-        (Options { startup: Startup::cluster(1, vec![member(); 2]), ..options(&dir) }, "member 1 needs a unique"),
-    ] {
+    let check = async |reason: &str, change: fn(&mut Options)| {
+        let mut options = options(&dir);
+        change(&mut options);
         let error = Replica::<Text>::start(options, Arc::default()).await.err().unwrap().to_string();
         assert!(error.contains(reason), "{error}");
-    }
+    };
+    check("segment_bytes is 1", |options| options.segment_bytes = 1).await;
+    check("tick is 0", |options| options.tick = Duration::ZERO).await;
+    check("election_ticks is 1", |options| options.election_ticks = 1).await;
+    check("member 1 needs a unique", |options| options.startup.members.push(member())).await;
     assert!(!options(&dir).data_dir.exists());
 }
 

@@ -46,14 +46,16 @@ impl World {
         if let Some(Mistake::Flags(flags)) = &self.hosts[&host].mistake {
             return Startup::clone(flags);
         }
-        let listed = Startup { members: list(self.member_hosts()), ..Startup::default() };
-        let flags = match self.deployment.style {
-            Style::List | Style::Aliases => listed,
-            Style::ListWithId => Startup { id: Some(host), ..listed },
-            Style::Join if host == 1 => Startup { advertise: Some(vec![name_url(1)]), ..Startup::default() },
-            Style::Join => Startup { join: Some(listed.seeds()), ..Startup::default() },
-        };
-        Startup { rejoins_manually: self.hosts[&host].rejoins_manually, ..flags }
+        let members = list(self.member_hosts());
+        let mut flags = Startup::default();
+        match self.deployment.style {
+            Style::List | Style::Aliases => flags.members = members,
+            Style::ListWithId => flags = Startup::cluster(host, members),
+            Style::Join if host == 1 => flags.advertise = Some(vec![name_url(1)]),
+            Style::Join => flags.join = Some(Startup::new(members).seeds()),
+        }
+        flags.rejoins_manually = self.hosts[&host].rejoins_manually;
+        flags
     }
 
     /// Returns the URL that the log should list for a host.
@@ -64,28 +66,36 @@ impl World {
 
     /// Returns a mistake for a host with data.
     pub fn member_mistake(&mut self, host: u64, other: u64) -> Mistake {
-        let flags = self.flags(host);
-        let flags = match self.rng.u32(0..5) {
+        let mut flags = self.flags(host);
+        match self.rng.u32(0..5) {
             0 => return Mistake::OldVersion,
-            1 => Startup { advertise: Some(vec![name_url(NOWHERE)]), ..flags },
-            2 => Startup { advertise: Some(vec![self.advertised_url(other)]), ..flags },
-            3 => Startup { id: Some(other), ..flags },
-            _ => Startup { members: list([NOWHERE, NOWHERE + 1]), join: None, ..flags },
-        };
+            1 => flags.advertise = Some(vec![name_url(NOWHERE)]),
+            2 => flags.advertise = Some(vec![self.advertised_url(other)]),
+            3 => flags.id = Some(other),
+            _ => {
+                flags.members = list([NOWHERE, NOWHERE + 1]);
+                flags.join = None;
+            }
+        }
         Mistake::Flags(flags.into())
     }
 
     /// Returns flags for an empty visitor that refer to `member` by mistake.
     pub fn visitor_mistake(&mut self, member: u64) -> Mistake {
         let loopback = Member { id: 2, urls: vec![PeerUrl::default()] };
-        let join = Some(vec![self.hosts[&member].urls[0].clone()]);
+        let join_as = |own_url| {
+            let mut flags = Startup::default();
+            flags.advertise = Some(vec![own_url]);
+            flags.join = Some(vec![self.hosts[&member].urls[0].clone()]);
+            flags
+        };
         let choices = [
             // The list of another cluster, with one wrong URL.
-            Startup { members: list([VISITOR, member, NOWHERE]), ..Startup::default() },
-            Startup { members: list([VISITOR]).into_iter().chain([loopback]).collect(), ..Startup::default() },
-            Startup { members: list([member, NOWHERE]), ..Startup::default() },
-            Startup { advertise: Some(vec![self.advertised_url(member)]), join: join.clone(), ..Startup::default() },
-            Startup { advertise: Some(vec![name_url(NOWHERE)]), join, ..Startup::default() },
+            Startup::new(list([VISITOR, member, NOWHERE])),
+            Startup::new(list([VISITOR]).into_iter().chain([loopback]).collect()),
+            Startup::new(list([member, NOWHERE])),
+            join_as(self.advertised_url(member)),
+            join_as(name_url(NOWHERE)),
         ];
         Mistake::Flags(pick(&mut self.rng, &choices.each_ref()).clone().into())
     }

@@ -104,8 +104,8 @@ fn tls(secret_file: PathBuf) -> Result<Tls, Error> {
 }
 
 async fn start(members: Vec<Member>, data_dir: PathBuf, tls: Tls) -> Result<Replica<Workers>, Error> {
-    let startup = Startup { members, ..Startup::default() };
-    let options = Options { tls, ..Options::new(startup, data_dir) };
+    let mut options = Options::new(Startup::new(members), data_dir);
+    options.tls = tls;
     let metrics = Arc::default();
     let replica = Replica::<Workers>::start(options, metrics).await?;
 
@@ -129,9 +129,11 @@ async fn member_joins_with_tls_and_is_removed() -> Result<(), Error> {
     let first = start(members, dir.path().join("1"), tls(secret_file.clone())?).await?;
 
     let own_url = free_url()?;
-    let join = Some(vec![member_url]);
-    let startup = Startup { join, advertise: Some(vec![own_url]), ..Startup::default() };
-    let options = Options { tls: tls(secret_file)?, ..Options::new(startup, dir.path().join("2")) };
+    let mut startup = Startup::default();
+    startup.advertise = Some(vec![own_url]);
+    startup.join = Some(vec![member_url]);
+    let mut options = Options::new(startup, dir.path().join("2"));
+    options.tls = tls(secret_file)?;
     let second = Replica::<Workers>::start(options, Arc::default()).await?;
     assert_eq!(second.handle().read(|workers| workers.deadlines.len()).await?, 1);
 

@@ -198,9 +198,7 @@ impl<A> Proposals<A> {
             Rejection::Busy | Rejection::NoLeader | Rejection::Stopping | Rejection::DiskHung | Rejection::Diverged => {
                 self.pending.not_proposed(std::slice::from_ref(proposed))
             }
-            Rejection::DiskFull { .. } | Rejection::Behind | Rejection::NotUnderstood { .. } | Rejection::TooLarge => {
-                self.pending.rejected(proposed, rejection)
-            }
+            _ => self.pending.rejected(proposed, rejection),
         }
     }
 

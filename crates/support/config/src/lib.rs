@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
 pub use raftkv_front_end::http::origin::Origin;
-use raftkv_log::settings::MemberSettings;
 pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
@@ -431,39 +430,37 @@ impl Config {
 
     /// Returns the options for the replicated log, which may keep `memory_bytes_max` in memory.
     pub fn log_options(&self, memory_bytes_max: u64, tls: Tls) -> Options {
-        Options {
-            startup: Startup {
-                members: if self.has_member_list() { self.cluster.clone() } else { Vec::new() },
-                id: self.id,
-                join: match &self.join {
-                    Join::No => None,
-                    Join::Listed => Some(Vec::new()),
-                    Join::Through(urls) => Some(urls.clone()),
-                },
-                advertise: self.advertise_peer.clone(),
-                moved_from: self.moved_from.clone().unwrap_or_default(),
-                listen: self.listen_peer.clone(),
-                rejoins_manually: !self.auto_rejoin,
-                has_seen_cluster: false,
-                replaces_etcd: self.etcd.drop_in.is_some(),
-            },
-            data_dir: self.data_dir(),
-            durability: if self.temporary { Durability::Temporary } else { Durability::Durable },
-            segment_bytes: self.wal_segment_bytes,
-            tick: self.tick,
-            election_ticks: self.election_ticks,
-            request_timeout: self.request_timeout,
-            is_last_resort: self.last_resort,
-            settings: MemberSettings::new(),
-            snapshots: SnapshotPolicy {
-                writes: self.snapshot_count,
-                log_bytes: self.snapshot_log_bytes,
-                files: self.snapshot_keep,
-                memory_bytes_max,
-            },
-            tls,
-            peer_listener: None,
-        }
+        let mut options = Options::new(self.startup(), self.data_dir());
+        options.durability = if self.temporary { Durability::Temporary } else { Durability::Durable };
+        options.segment_bytes = self.wal_segment_bytes;
+        options.tick = self.tick;
+        options.election_ticks = self.election_ticks;
+        options.request_timeout = self.request_timeout;
+        options.is_last_resort = self.last_resort;
+        options.snapshots = SnapshotPolicy {
+            writes: self.snapshot_count,
+            log_bytes: self.snapshot_log_bytes,
+            files: self.snapshot_keep,
+            memory_bytes_max,
+        };
+        options.tls = tls;
+        options
+    }
+
+    fn startup(&self) -> Startup {
+        let mut startup = Startup::new(if self.has_member_list() { self.cluster.clone() } else { Vec::new() });
+        startup.id = self.id;
+        startup.join = match &self.join {
+            Join::No => None,
+            Join::Listed => Some(Vec::new()),
+            Join::Through(urls) => Some(urls.clone()),
+        };
+        startup.advertise = self.advertise_peer.clone();
+        startup.moved_from = self.moved_from.clone().unwrap_or_default();
+        startup.listen = self.listen_peer.clone();
+        startup.rejoins_manually = !self.auto_rejoin;
+        startup.replaces_etcd = self.etcd.drop_in.is_some();
+        startup
     }
 }
 

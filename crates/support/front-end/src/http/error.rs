@@ -168,13 +168,7 @@ impl ApiError {
         let advice = match rejection {
             Rejection::NoLeader => "try again, or read keys from this member's own state with ?consistency=stale",
             Rejection::Diverged => "try another member",
-            Rejection::Busy
-            | Rejection::DiskFull { .. }
-            | Rejection::DiskHung
-            | Rejection::Behind
-            | Rejection::NotUnderstood { .. }
-            | Rejection::Stopping
-            | Rejection::TooLarge => "try again",
+            _ => "try again",
         };
         ApiError::of(error, format!("not read: {rejection}; {advice}"))
     }
@@ -231,7 +225,7 @@ fn write_hint(rejection: Rejection) -> &'static str {
         Rejection::NoLeader | Rejection::Busy => "; try again",
         Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung => "; try another member",
         Rejection::DiskFull { .. } => "; free space there, or try another member. `raftkv status` checks all disks",
-        Rejection::NotUnderstood { .. } | Rejection::TooLarge => "",
+        _ => "",
     }
 }
 
