@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_log::{Error, LogPosition, StateMachine, WriteSnapshot};
+use raftkv_log::{Error, LogPosition, StateMachine, Timestamp, WriteSnapshot};
 use raftkv_log::{Failure, Handle, Member, Options, PeerUrl, Rejection, Replica, Startup};
 use raftkv_log::{SecretSource, Tls, TlsSources};
 use rpds::RedBlackTreeMapSync;
@@ -45,7 +45,7 @@ impl StateMachine for Counters {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn apply(&mut self, _position: LogPosition, add: Add) {
+    fn apply(&mut self, _position: LogPosition, add: Add, _now: Timestamp) {
         if self.sequences.get(&add.client).is_none_or(|last| add.sequence > *last) {
             let total = self.totals.get(&add.counter).unwrap_or(&0).wrapping_add(add.amount);
             self.totals.insert_mut(add.counter, total);

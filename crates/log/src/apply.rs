@@ -424,6 +424,7 @@ mod tests {
 
     use bytes::Bytes;
     use raftkv_channels::RequestId;
+    use raftkv_channels::clock::Timestamp;
     use raftkv_cluster::LogPosition;
 
     use super::*;
@@ -464,7 +465,7 @@ mod tests {
             (commands == ["long"]).then(|| self.clone())
         }
 
-        fn apply(&mut self, position: LogPosition, command: &str) {
+        fn apply(&mut self, position: LogPosition, command: &str, _: Timestamp) {
             if command == "long" {
                 self.check_readers();
             }
@@ -644,7 +645,7 @@ mod tests {
             Ok(())
         }
 
-        fn apply(&mut self, _: LogPosition, (): ()) -> Arc<()> {
+        fn apply(&mut self, _: LogPosition, (): (), _: Timestamp) -> Arc<()> {
             assert_eq!(Arc::strong_count(&self.0), 1, "an earlier output is still in memory");
             self.0.clone()
         }

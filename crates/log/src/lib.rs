@@ -13,7 +13,7 @@
 //! use std::io::Read;
 //! use std::sync::Arc;
 //!
-//! use raftkv_log::{Error, LogPosition, StateMachine, WriteSnapshot};
+//! use raftkv_log::{Error, LogPosition, StateMachine, Timestamp, WriteSnapshot};
 //! use raftkv_log::{Member, Options, PeerUrl, Replica, Startup};
 //!
 //! struct Total(u64);
@@ -30,7 +30,7 @@
 //!         Ok(u64::from_le_bytes(bytes.try_into()?))
 //!     }
 //!
-//!     fn apply(&mut self, _position: LogPosition, amount: u64) -> u64 {
+//!     fn apply(&mut self, _position: LogPosition, amount: u64, _now: Timestamp) -> u64 {
 //!         self.0 = self.0.wrapping_add(amount);
 //!         self.0
 //!     }

@@ -14,8 +14,7 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 /// A replicated state. Every member applies the same commands in the same order.
 ///
 /// All changes must be deterministic: they may depend on the state and the log, but never on a
-/// system clock, randomness or local settings. Otherwise the members diverge. [`Entry::time`] is a
-/// deterministic source of time.
+/// system clock, randomness or local settings. Otherwise the members diverge.
 pub trait StateMachine: Sized + Send + Sync + 'static {
     /// A decoded command. It may borrow from the log entry.
     type Command<'a>;
@@ -49,7 +48,10 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///
     /// Commands that share a log entry have the same `position`. If a command can fail, make the
     /// output a `Result`. Do not panic: that would stop every member at the same entry.
-    fn apply(&mut self, position: LogPosition, command: Self::Command<'_>) -> Self::Output;
+    ///
+    /// `now` is the cluster's time at which the leader appended the entry. A state that uses it
+    /// must also implement [`last_entry_time`](Self::last_entry_time).
+    fn apply(&mut self, position: LogPosition, command: Self::Command<'_>, now: Timestamp) -> Self::Output;
 
     /// Returns a function that writes the current state.
     ///
@@ -146,8 +148,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Runs after the commands of each entry, before readers see their effects.
     fn after_entry(&mut self) {}
 
-    /// Returns the time of the last entry. A state that uses [`Entry::time`] stores it with
-    /// [`Timestamp::advance_to`], so that the cluster's time continues from there after a restart.
+    /// Returns the last `now` that [`apply`](Self::apply) has received. Keep it in your snapshots.
+    ///
+    /// The cluster's time continues from there. By default, it can run backward after a restart.
     fn last_entry_time(&self) -> Timestamp {
         Timestamp::default()
     }
@@ -218,9 +221,11 @@ pub fn apply_entry<S: StateMachine>(
     commands: Vec<S::Command<'_>>,
     mut on_output: impl FnMut(S::Output),
 ) {
+    let previous = state.last_entry_time();
+    let now = entry.time().map_or(previous, |time| previous.advance_to(time));
     state.before_entry(entry, &commands);
     for command in commands {
-        on_output(state.apply(LogPosition { term: entry.term, index: entry.index }, command));
+        on_output(state.apply(LogPosition { term: entry.term, index: entry.index }, command, now));
     }
     state.after_entry();
 }

@@ -25,7 +25,7 @@ const SNAPSHOT_IS_LIVE: &str = "the snapshot includes a later write. The functio
 const INITIAL_DIFFERS: &str = "the states differ from the start. `initial` must return the same state on every \
     member. Pass random seeds and settings in a command";
 const APPLY_DIFFERS: &str = "the states differ after the same commands. `apply` must not depend on a system clock \
-    (use `Entry::time`), randomness, the order of a `HashMap`, or data that the snapshot omits";
+    (use its argument `now`), randomness, the order of a `HashMap`, or data that the snapshot omits";
 
 /// Formats two states if they differ.
 pub type Difference<S> = Box<dyn Fn(&S, &S) -> Option<[String; 2]> + Send>;

@@ -406,7 +406,7 @@ mod tests {
     use std::sync::atomic::{AtomicU8, Ordering};
 
     use super::*;
-    use crate::{Error, LogPosition, WriteSnapshot};
+    use crate::{Error, LogPosition, Timestamp, WriteSnapshot};
 
     /// Appends its commands. An empty one appends a byte that differs between the members.
     #[derive(Debug, PartialEq)]
@@ -424,7 +424,7 @@ mod tests {
             Ok(bytes)
         }
 
-        fn apply(&mut self, _: LogPosition, command: &[u8]) {
+        fn apply(&mut self, _: LogPosition, command: &[u8], _: Timestamp) {
             static LOCAL: AtomicU8 = AtomicU8::new(0);
             self.0.extend(command);
             self.0.extend(command.is_empty().then(|| LOCAL.fetch_add(1, Ordering::Relaxed)));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftkv_log::{
     COMMAND_BYTES_MAX, Error, Failure, LogPosition, Member, Options, PeerUrl, Rejection, Replica, Startup,
-    StateMachine, WriteSnapshot, offline, snapshot_round_trip,
+    StateMachine, Timestamp, WriteSnapshot, offline, snapshot_round_trip,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -43,7 +43,7 @@ impl StateMachine for Text {
         Ok(str::from_utf8(bytes)?)
     }
 
-    fn apply(&mut self, _: LogPosition, command: &str) -> usize {
+    fn apply(&mut self, _: LogPosition, command: &str, _: Timestamp) -> usize {
         self.0.push_str(command);
         self.0.len()
     }

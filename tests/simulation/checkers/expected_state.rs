@@ -71,7 +71,7 @@ impl ExpectedState {
         let auth_version = self.model.auth.version;
         let mut written = Vec::new();
         for envelope in envelopes {
-            let mut found = self.store.apply(position, envelope.clone());
+            let mut found = self.store.apply(position, envelope.clone(), self.store.last_entry_time());
             found.iter_mut().for_each(clear_expiries);
             self.copy_compacted();
             let expected = self.model.apply(&envelope, found.len());

@@ -28,7 +28,7 @@ impl StateMachine for Empty {
         Ok(())
     }
 
-    fn apply(&mut self, _: LogPosition, (): ()) {}
+    fn apply(&mut self, _: LogPosition, (): (), _: Timestamp) {}
 
     fn snapshot(&self) -> WriteSnapshot {
         Box::new(|_| Ok(()))

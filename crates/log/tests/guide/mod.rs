@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_log::{Change, Handle, Member, Options, PeerUrl, Replica, Startup, TestCluster};
-use raftkv_log::{Entry, Error, LogPosition, StateMachine, Timestamp, WriteSnapshot};
+use raftkv_log::{Error, LogPosition, StateMachine, Timestamp, WriteSnapshot};
 use raftkv_log::{SecretSource, Tls, TlsSources};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval, timeout};
@@ -46,8 +46,9 @@ impl StateMachine for Workers {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn apply(&mut self, _position: LogPosition, command: Command) {
-        let now = self.now.clock_millis;
+    fn apply(&mut self, _position: LogPosition, command: Command, now: Timestamp) {
+        self.now = now;
+        let now = now.clock_millis;
         match command {
             Command::Heartbeat(name) => _ = self.deadlines.insert(name, now + 10_000),
             Command::Expire => self.deadlines.retain(|_, deadline| *deadline > now),
@@ -62,12 +63,6 @@ impl StateMachine for Workers {
 
     fn restore(_index: u64, data: &mut dyn Read) -> Result<Self, Error> {
         Ok(serde_json::from_reader(data)?)
-    }
-
-    fn before_entry(&mut self, entry: &Entry<'_>, _commands: &[Command]) {
-        if let Some(time) = entry.time() {
-            self.now = self.now.advance_to(time);
-        }
     }
 
     fn last_entry_time(&self) -> Timestamp {

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftkv_log::{Change, Error, LogPosition, StateMachine, TestCluster, WriteSnapshot};
+use raftkv_log::{Change, Error, LogPosition, StateMachine, TestCluster, Timestamp, WriteSnapshot};
 
 const NONE: u8 = 0;
 const SNAPSHOT_FAILS: u8 = 1;
@@ -57,7 +57,7 @@ impl<const MISTAKE: u8> StateMachine for Register<MISTAKE> {
         Ok(*bytes.first().ok_or("the command is empty")?)
     }
 
-    fn apply(&mut self, _: LogPosition, value: u8) {
+    fn apply(&mut self, _: LogPosition, value: u8, _: Timestamp) {
         *self.value.lock() = if MISTAKE == APPLY_VARIES { varying() } else { value };
         self.writes += 1;
     }

@@ -31,7 +31,7 @@ use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::NodeStatus;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
 use raftkv_log::testing::{DataDir, WireOptions, Wired, wire};
-use raftkv_log::{Error, Handle, StateMachine, internal};
+use raftkv_log::{Error, Handle, StateMachine, Timestamp, internal};
 use raftkv_node::fake_peers::{FakePeers, Forwarded, WritesReply, member, response_to};
 use raftkv_node::formats::forward::Forward;
 use raftkv_node::formats::notice::Notice;
@@ -89,7 +89,7 @@ impl StateMachine for Counter {
         if bytes == b"malformed" { Err("malformed command".into()) } else { Ok(bytes) }
     }
 
-    fn apply(&mut self, _: LogPosition, command: &[u8]) -> u64 {
+    fn apply(&mut self, _: LogPosition, command: &[u8], _: Timestamp) -> u64 {
         match command {
             b"free" => self.kept.clear(),
             [b'k', b'e', b'e', b'p', ..] => self.kept.push(Bytes::copy_from_slice(command)),

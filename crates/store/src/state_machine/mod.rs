@@ -155,7 +155,7 @@ impl StateMachine for Store {
         state.before_entry(entry, envelopes, &observer);
     }
 
-    fn apply(&mut self, position: LogPosition, envelope: Envelope<'_>) -> Results {
+    fn apply(&mut self, position: LogPosition, envelope: Envelope<'_>, _: Timestamp) -> Results {
         let (state, observer) = self.for_apply();
         let results = state.apply(position, &envelope, &observer);
         if let [Command::Script(first), ..] = &envelope.commands[..] {
