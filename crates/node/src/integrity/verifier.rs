@@ -158,8 +158,9 @@ impl Verifier {
         };
         match memory {
             Ok(()) => self.faults.remove(&FindingKind::Memory),
-            // The state machine has needed the memory of its copy, so nothing was verified.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {
+            // Nothing was verified: the state machine has needed the memory of its copy, or cannot
+            // serialize its state.
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => {
                 info!(%error, "the verification was aborted; retrying");
                 let delay = self.inconclusive_backoff.next_delay();
                 self.retry_after(delay, now);

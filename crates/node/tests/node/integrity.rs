@@ -258,6 +258,15 @@ async fn rejected_snapshot_makes_the_sender_verify() {
     assert_eq!(node.handle.write("x".into()).await.map(drop), Ok(()), "no other member could serve");
 }
 
+#[tokio::test(start_paused = true)]
+async fn serialization_error_is_not_a_memory_fault() {
+    let node = single_node().await;
+    node.handle.write(NOT_SERIALIZABLE).await.unwrap();
+    node.others.emit(Event::SnapshotRejected);
+    sleep(50 * TICK).await;
+    assert_eq!(node.findings().await, []);
+}
+
 #[test]
 fn received_snapshot_must_be_restorable() {
     let data_dir = data_dir(&MemoryDisk::new(), Policy::default(), &Arc::default());

@@ -58,6 +58,9 @@ const CORRUPTION: Bytes = Bytes::from_static(b"keep a flipped bit");
 /// While [`Counter`] retains this write, it aborts each snapshot.
 const ABORT: Bytes = Bytes::from_static(b"keep too much");
 
+/// While [`Counter`] retains this write, it cannot serialize its state.
+const NOT_SERIALIZABLE: Bytes = Bytes::from_static(b"keep an unsupported value");
+
 /// While [`Counter`] retains this write, replacing it by a snapshot takes [`SLOW_LOAD`].
 const LARGE_STATE: Bytes = Bytes::from_static(b"keep a large state");
 const SLOW_LOAD: Duration = Duration::from_secs(8);
@@ -105,6 +108,9 @@ impl StateMachine for Counter {
         }
         if self.kept.contains(&ABORT) {
             return Box::new(|_| Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if self.kept.contains(&NOT_SERIALIZABLE) {
+            return Box::new(|_| Err(io::Error::other("unsupported value")));
         }
         let state = serde_json::to_vec(self).unwrap();
         Box::new(move |out| out.write_all(&state))
