@@ -34,7 +34,7 @@ impl Parts {
         };
         match outcome {
             Ok(()) => info!("stopped"),
-            Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::Removed)) => {
+            Err(stopped) if stopped.is_removed() => {
                 info!("{stopped}");
                 // The client that requested the removal through this member still gets its
                 // response.

@@ -19,7 +19,7 @@ use crate::Rejection;
 pub enum Change {
     /// Adds a learner, which becomes a voter when it has caught up.
     ///
-    /// For a known ID, this changes the member's URLs.
+    /// For a known ID, this changes the member's URLs, unlike `Handle::add_member`.
     Add(Member),
     /// Records the URLs at which an existing member already listens. The log may still list another
     /// member there, because machines can swap their addresses.
@@ -166,6 +166,9 @@ pub enum Conflict {
     TooOld { newest: u32, used: u32 },
     #[error("member {id} is too small to vote: {why}")]
     TooSmall { id: u64, why: TooSmall },
+    /// Only `Handle::add_member` reports this. It is never sent to a peer.
+    #[error("member {0} already exists at another URL; choose an unused ID")]
+    IdInUse(u64),
 }
 
 /// How well a voter would lead, from worst to best. A leader transfers leadership to a fitter

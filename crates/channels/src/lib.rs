@@ -207,6 +207,9 @@ pub enum Rejection {
     Stopping,
     #[error("the command is larger than {COMMAND_BYTES_MAX} bytes")]
     TooLarge,
+    /// Only the member that receives a typed command reports this. It is never sent to a peer.
+    #[error("the command cannot be serialized and read back; check its serde attributes, and see the logged cause")]
+    NotSerializable,
 }
 
 /// Writes the service's state at one index, in the service's own format.

@@ -160,6 +160,7 @@ pub fn change(failure: ChangeFailure) -> Status {
         ChangeFailure::Unknown => status(Error::Unknown),
         ChangeFailure::Conflict(conflict) => match conflict {
             Conflict::NoMember(_) | Conflict::RemovedId(_) => etcd(Code::NotFound, "member not found"),
+            Conflict::IdInUse(_) => precondition("member ID already exist"),
             Conflict::AddressInUse { .. } => precondition("Peer URLs already exists"),
             Conflict::NotALearner(_) => precondition("can only promote a learner member"),
             Conflict::Behind(_) => precondition("can only promote a learner member which is in sync with leader"),

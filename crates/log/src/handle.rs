@@ -12,12 +12,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{
-    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, ProposeSender, Rejection, Request,
+    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Failure, Leadership, ProposeSender, Rejection, Request,
 };
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::status::{NodeStatus, Verification};
-use raftkv_cluster::{ClusterId, PeerUrl};
+use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -75,7 +75,8 @@ impl<S: StateMachine> Clone for Handle<S> {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// Replicates a command, and returns its result once this member has applied it.
+    /// Replicates an encoded command, and returns its result once this member has applied it. For a
+    /// [`Typed`](crate::Typed) state, call [`Handle::propose`] instead.
     ///
     /// Concurrent commands are applied in any order. If the caller drops the future, the command
     /// may still be applied, even after later ones.
@@ -192,6 +193,21 @@ impl<S: StateMachine> Handle<S> {
         let (reply, response) = oneshot::channel();
         self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
         response.await.unwrap_or(Err(ChangeFailure::Unknown))
+    }
+
+    /// Adds a learner, which becomes a voter once it has started and caught up. Returns its ID.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Handle::reconfigure`]. If a member had this ID and other URLs before the call, it
+    /// fails with [`Conflict::IdInUse`], whereas [`Change::Add`] would move that member.
+    pub async fn add_member(&self, new: Member) -> Result<u64, ChangeFailure> {
+        self.barrier().await.map_err(ChangeFailure::Rejected)?;
+        let members = self.status().await.map_err(ChangeFailure::Rejected)?.members;
+        if members.iter().any(|member| member.id == new.id && member.urls != new.urls) {
+            return Err(Conflict::IdInUse(new.id).into());
+        }
+        self.reconfigure(Change::Add(new)).await
     }
 
     /// Returns this member's status.

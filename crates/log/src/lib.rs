@@ -1,72 +1,71 @@
 //! A replicated log: raft, a write-ahead log and an HTTP transport.
 //!
 //! Your service supplies a state and the commands that change it. Every member of the cluster
-//! applies the same commands in the same order, so every member holds the same state. Commands are
-//! opaque bytes to the log.
+//! applies the same commands in the same order, so every member holds the same state.
 //!
-//! # Replicate your own service
+//! # Replicate your own type
 //!
-//! Implement [`StateMachine`] and start a [`Replica`] on each machine. Here, the state is a number,
-//! each command adds to it, and the cluster has one member:
+//! Derive serde's traits, write [`apply`](Replicated::apply), and start a [`Replica`] on each
+//! machine. Here, the state is a job queue, and the cluster has one member:
 //!
 //! ```
-//! use std::io::Read;
-//! use std::sync::Arc;
+//! use std::collections::VecDeque;
 //!
-//! use raftkv_log::{Error, LogPosition, StateMachine, Timestamp, WriteSnapshot};
-//! use raftkv_log::{Member, Options, PeerUrl, Replica, Startup};
+//! use raftkv_log::{Member, Options, PeerUrl, Replica, Replicated, Startup, Timestamp, Typed};
+//! use serde::{Deserialize, Serialize};
 //!
-//! struct Total(u64);
+//! #[derive(Default, Serialize, Deserialize)]
+//! struct Queue {
+//!     jobs: VecDeque<String>,
+//! }
 //!
-//! impl StateMachine for Total {
-//!     type Command<'a> = u64;
-//!     type Output = u64;
+//! #[derive(Serialize, Deserialize)]
+//! enum Command {
+//!     Push(String),
+//!     Pop,
+//! }
 //!
-//!     fn initial(_index: u64) -> Self {
-//!         Total(0)
-//!     }
+//! impl Replicated for Queue {
+//!     type Command = Command;
+//!     type Output = Option<String>;
 //!
-//!     fn decode(bytes: &[u8]) -> Result<u64, Error> {
-//!         Ok(u64::from_le_bytes(bytes.try_into()?))
-//!     }
-//!
-//!     fn apply(&mut self, _position: LogPosition, amount: u64, _now: Timestamp) -> u64 {
-//!         self.0 = self.0.wrapping_add(amount);
-//!         self.0
-//!     }
-//!
-//!     fn snapshot(&self) -> WriteSnapshot {
-//!         let total = self.0;
-//!         Box::new(move |file| file.write_all(&total.to_le_bytes()))
-//!     }
-//!
-//!     fn restore(_index: u64, data: &mut dyn Read) -> Result<Self, Error> {
-//!         let mut total = [0; 8];
-//!         data.read_exact(&mut total)?;
-//!         Ok(Total(u64::from_le_bytes(total)))
+//!     fn apply(&mut self, command: Command, _now: Timestamp) -> Option<String> {
+//!         match command {
+//!             Command::Push(job) => {
+//!                 self.jobs.push_back(job);
+//!                 None
+//!             }
+//!             Command::Pop => self.jobs.pop_front(),
+//!         }
 //!     }
 //! }
 //!
 //! # #[tokio::main]
-//! # async fn main() -> Result<(), Error> {
+//! # async fn main() -> Result<(), raftkv_log::Error> {
 //! # let dir = tempfile::tempdir()?;
 //! # let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
 //! # let url = format!("http://127.0.0.1:{port}");
-//! let member = Member { id: 1, urls: vec![PeerUrl::parse(&url)?] };
-//! let startup = Startup::new(vec![member]);
-//! let options = Options::new(startup, dir.path().join("data"));
-//! let mut replica = Replica::<Total>::start(options, Arc::default()).await?;
+//! # let data_dir = dir.path().join("data");
+//! let members = vec![Member { id: 1, urls: vec![PeerUrl::parse(&url)?] }];
+//! let options = Options::new(Startup::new(members), data_dir);
+//! let mut replica = Replica::<Typed<Queue>>::start(options).await?;
+//!
 //! let log = replica.handle();
-//! log.write(5u64.to_le_bytes().to_vec().into()).await?;
-//! assert_eq!(log.read(|total| total.0).await?, 5);
+//! log.propose(Command::Push("send mail".into())).await?;
+//! assert_eq!(log.read(|queue| queue.jobs.len()).await?, 1);
+//! assert_eq!(log.propose(Command::Pop).await?, Some("send mail".into()));
+//!
 //! replica.stop();
 //! replica.ended().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! `examples/counters.rs` runs three members with TLS, through a failover and a restart. The
-//! crate's `README.md` is a guide to time, leader tasks, joining, upgrades and testing.
+//! [`Replicated`] says how these types may change between versions. It is a thin layer over
+//! [`StateMachine`], which you can implement instead for a large state or your own encoding.
+//!
+//! `examples/raftexample.rs` in the repository is a complete key-value server. The crate's
+//! `README.md` is a guide to time, leader tasks, joining, upgrades and testing.
 //!
 //! A [`Handle`] writes, reads, changes the membership and reports the leader. A write has one of
 //! three outcomes: applied, not applied ([`Failure::Rejected`]), or unknown ([`Failure::Unknown`]).
@@ -76,7 +75,7 @@
 //! # Time
 //!
 //! A state machine must not read a system clock. Instead, each entry with writes carries the
-//! leader's [`Timestamp`], and [`Handle::now`] returns the current one.
+//! leader's [`Timestamp`], which `apply` receives. [`Handle::now`] returns the current one.
 //!
 //! # Members and snapshots
 //!
@@ -135,6 +134,7 @@ mod seen;
 mod snapshot_files;
 mod startup;
 mod state_machine;
+mod typed;
 mod wiring;
 
 #[cfg(any(debug_assertions, feature = "testing"))]
@@ -174,3 +174,4 @@ pub use self::startup::{ListenError, listen_for_peers};
 pub use self::state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::test_cluster::TestCluster;
+pub use self::typed::{Replicated, Typed};

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use raftkv_base::blocking;
-use raftkv_cluster::metrics::Metrics;
 use raftkv_node as node;
 use raftkv_wal as wal;
 use tokio::task::JoinHandle;
@@ -31,6 +30,13 @@ pub enum Stopped {
     Apply(#[from] ApplyStopped),
 }
 
+impl Stopped {
+    /// Returns whether the member was removed from its cluster, which is not a fault.
+    pub fn is_removed(&self) -> bool {
+        matches!(self, Stopped::Node(node::Stopped::Removed))
+    }
+}
+
 /// A running member. Dropping this value stops the member.
 pub struct Replica<S: StateMachine> {
     handle: Handle<S>,
@@ -48,7 +54,7 @@ impl<S: StateMachine> Drop for Replica<S> {
 
 impl<S: StateMachine> Replica<S> {
     /// Starts a member. The first start bootstraps or joins a cluster, and later starts resume from
-    /// the data directory.
+    /// the data directory. To export the member's metrics, start it with [`Prepared`] instead.
     ///
     /// # Errors
     ///
@@ -57,8 +63,8 @@ impl<S: StateMachine> Replica<S> {
     /// # Panics
     ///
     /// Panics outside of a Tokio runtime with I/O and timers enabled.
-    pub async fn start(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
-        Prepared::new(options, metrics).await?.start()
+    pub async fn start(options: Options) -> Result<Self, StartError> {
+        Prepared::new(options, Arc::default()).await?.start()
     }
 
     /// Supervises the two tasks of a member. `replaced` is as for [`run`].

@@ -13,6 +13,9 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// A replicated state. Every member applies the same commands in the same order.
 ///
+/// This trait gives you control over the encoding and the snapshots. For types that implement
+/// serde's traits, [`Replicated`](crate::Replicated) needs only one method.
+///
 /// All changes must be deterministic: they may depend on the state and the log, but never on a
 /// system clock, randomness or local settings. Otherwise the members diverge.
 pub trait StateMachine: Sized + Send + Sync + 'static {

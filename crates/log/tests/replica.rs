@@ -6,10 +6,11 @@
 mod guide;
 #[cfg(any(debug_assertions, feature = "testing"))]
 mod test_cluster;
+#[cfg(any(debug_assertions, feature = "testing"))]
+mod typed;
 
 use std::io::Read;
 use std::panic;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -72,7 +73,7 @@ fn options(dir: &TempDir) -> Options {
 
 /// Starts a member and waits until it is the leader.
 async fn start(options: Options) -> Replica<Text> {
-    let replica = Replica::start(options, Arc::default()).await.unwrap();
+    let replica = Replica::start(options).await.unwrap();
     replica.handle().watch_leadership().wait_for(|now| now.leader == 1).await.unwrap();
     replica
 }
@@ -126,7 +127,7 @@ async fn invalid_options_create_no_directory() {
     let check = async |reason: &str, change: fn(&mut Options)| {
         let mut options = options(&dir);
         change(&mut options);
-        let error = Replica::<Text>::start(options, Arc::default()).await.err().unwrap().to_string();
+        let error = Replica::<Text>::start(options).await.err().unwrap().to_string();
         assert!(error.contains(reason), "{error}");
     };
     check("segment_bytes is 1", |options| options.segment_bytes = 1).await;

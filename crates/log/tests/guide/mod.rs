@@ -1,24 +1,20 @@
 //! The code of `README.md`: a registry of workers, which expire unless they send heartbeats.
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raftkv_log::{Change, Handle, Member, Options, PeerUrl, Replica, Startup, TestCluster};
-use raftkv_log::{Error, LogPosition, StateMachine, Timestamp, WriteSnapshot};
+use raftkv_log::{Error, Replicated, Timestamp, Typed};
 use raftkv_log::{SecretSource, Tls, TlsSources};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval, timeout};
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Workers {
     /// When each worker expires, on the cluster's clock.
     deadlines: BTreeMap<String, u64>,
-    now: Timestamp,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -28,67 +24,36 @@ enum Command {
     Leave(String),
 }
 
-impl Command {
-    fn encode(&self) -> Bytes {
-        serde_json::to_vec(self).expect("a command is valid JSON").into()
-    }
-}
-
-impl StateMachine for Workers {
-    type Command<'a> = Command;
+impl Replicated for Workers {
+    type Command = Command;
     type Output = ();
 
-    fn initial(_index: u64) -> Self {
-        Workers::default()
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Command, Error> {
-        Ok(serde_json::from_slice(bytes)?)
-    }
-
-    fn apply(&mut self, _position: LogPosition, command: Command, now: Timestamp) {
-        self.now = now;
-        let now = now.clock_millis;
+    fn apply(&mut self, command: Command, now: Timestamp) {
         match command {
-            Command::Heartbeat(name) => _ = self.deadlines.insert(name, now + 10_000),
-            Command::Expire => self.deadlines.retain(|_, deadline| *deadline > now),
+            Command::Heartbeat(name) => _ = self.deadlines.insert(name, now.clock_millis + 10_000),
+            Command::Expire => self.deadlines.retain(|_, deadline| *deadline > now.clock_millis),
             Command::Leave(name) => _ = self.deadlines.remove(&name),
         }
     }
 
-    fn snapshot(&self) -> WriteSnapshot {
-        let copy = self.clone();
-        Box::new(move |file| Ok(serde_json::to_writer(file, &copy)?))
-    }
+    const VERSION: u32 = 2;
 
-    fn restore(_index: u64, data: &mut dyn Read) -> Result<Self, Error> {
-        Ok(serde_json::from_reader(data)?)
-    }
-
-    fn last_entry_time(&self) -> Timestamp {
-        self.now
-    }
-
-    fn newest_format() -> u32 {
-        2
-    }
-
-    fn format(bytes: &[u8]) -> Option<u32> {
-        match Self::decode(bytes).ok()? {
-            Command::Heartbeat(_) | Command::Expire => Some(1),
-            Command::Leave(_) => Some(2),
+    fn required_version(command: &Command) -> u32 {
+        match command {
+            Command::Heartbeat(_) | Command::Expire => 1,
+            Command::Leave(_) => 2,
         }
     }
 }
 
-async fn expire_workers(log: &Handle<Workers>) {
+async fn expire_workers(log: &Handle<Typed<Workers>>) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
         let first = log.read_stale(|workers| workers.deadlines.values().min().copied());
         if first.is_some_and(|deadline| deadline <= log.now().clock_millis) {
             // If this write fails, the next tick retries it.
-            log.write(Command::Expire.encode()).await.ok();
+            log.propose(Command::Expire).await.ok();
         }
     }
 }
@@ -98,14 +63,13 @@ fn tls(secret_file: PathBuf) -> Result<Tls, Error> {
     Ok(Tls::load(TlsSources { secret, ..TlsSources::default() })?)
 }
 
-async fn start(members: Vec<Member>, data_dir: PathBuf, tls: Tls) -> Result<Replica<Workers>, Error> {
+async fn start(members: Vec<Member>, data_dir: PathBuf, tls: Tls) -> Result<Replica<Typed<Workers>>, Error> {
     let mut options = Options::new(Startup::new(members), data_dir);
     options.tls = tls;
-    let metrics = Arc::default();
-    let replica = Replica::<Workers>::start(options, metrics).await?;
+    let replica = Replica::<Typed<Workers>>::start(options).await?;
 
     let log = replica.handle();
-    log.write(Command::Heartbeat("mailer".into()).encode()).await?;
+    log.propose(Command::Heartbeat("mailer".into())).await?;
     assert!(log.read(|workers| workers.deadlines.contains_key("mailer")).await?);
     Ok(replica)
 }
@@ -129,7 +93,7 @@ async fn member_joins_with_tls_and_is_removed() -> Result<(), Error> {
     startup.join = Some(vec![member_url]);
     let mut options = Options::new(startup, dir.path().join("2"));
     options.tls = tls(secret_file)?;
-    let second = Replica::<Workers>::start(options, Arc::default()).await?;
+    let second = Replica::<Typed<Workers>>::start(options).await?;
     assert_eq!(second.handle().read(|workers| workers.deadlines.len()).await?, 1);
 
     let (log, id) = (first.handle(), second.handle().id());
@@ -140,13 +104,13 @@ async fn member_joins_with_tls_and_is_removed() -> Result<(), Error> {
 
 #[tokio::test(start_paused = true)]
 async fn next_leader_expires_a_silent_worker() {
-    let mut cluster = TestCluster::<Workers>::start(3);
+    let mut cluster = TestCluster::<Typed<Workers>>::start(3);
     for log in [1, 2, 3].map(|id| cluster.handle(id)) {
         tokio::spawn(async move { log.while_leading(|_term| expire_workers(&log)).await });
     }
     let leader = cluster.leader().await;
     let (log, began) = (cluster.handle(leader % 3 + 1), Instant::now());
-    log.write(Command::Heartbeat("mailer".into()).encode()).await.unwrap();
+    log.propose(Command::Heartbeat("mailer".into())).await.unwrap();
     cluster.crash(leader).await;
 
     let mut changes = log.watch_state();
@@ -157,13 +121,13 @@ async fn next_leader_expires_a_silent_worker() {
 
 #[tokio::test(start_paused = true)]
 async fn workers_survive_faults() {
-    let mut cluster = TestCluster::<Workers>::start(3);
+    let mut cluster = TestCluster::<Typed<Workers>>::start(3);
     let old_leader = cluster.leader().await;
 
     // The majority elects another leader, and continues without the old one.
     cluster.isolate(old_leader);
     let leader = cluster.leader().await;
-    cluster.handle(leader).write(Command::Heartbeat("mailer".into()).encode()).await.unwrap();
+    cluster.handle(leader).propose(Command::Heartbeat("mailer".into())).await.unwrap();
     cluster.reconnect(old_leader);
 
     // A crash loses everything that the member has not synced.
