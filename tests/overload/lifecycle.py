@@ -174,7 +174,6 @@ class Lifecycle:
     def download(self, pace, writer):
         """Saves a backup. Returns the error if the member aborts the download."""
         with self.connect_as_root() as http, open(self.run.directory / "download", "wb") as file:
-            # The member returns 503 during a scheduled backup.
             response = self.dataset.retry(http.request, "GET", "/v1/backup")
             began_at = writer.progress if writer else 0
             if pace == Download.STALLED:

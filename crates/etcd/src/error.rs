@@ -71,7 +71,7 @@ pub fn status(error: Error) -> Status {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
         Error::StoreFull => no_space(),
-        Error::BackupRuns | Error::TooManyLogins => busy(),
+        Error::TooManyLogins => busy(),
         Error::EmptyRange => invalid("invalid auth management"),
         Error::InvalidName | Error::InvalidPassword { .. } => invalid(&error.to_string()),
         Error::OverBudget { .. } | Error::DeletionTooLarge { .. } => etcd(Code::ResourceExhausted, &error.to_string()),

@@ -45,7 +45,6 @@ pub fn error_reply(error: PipelineError) -> Frame {
         | Error::ValueTooLarge { .. }
         | Error::TxnTooLarge
         | Error::OverBudget { .. }
-        | Error::BackupRuns
         | Error::AnotherCluster
         | Error::BeforeHistory(_)
         | Error::FutureTime { .. }

@@ -3,6 +3,7 @@
 mod archive;
 mod checks;
 mod clones;
+mod concurrent;
 mod disaster_recovery;
 mod from_0_2;
 mod large_deletions;

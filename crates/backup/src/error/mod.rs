@@ -96,8 +96,6 @@ pub enum LeaderError {
     Deposed,
     #[error("the cluster has begun a new history meanwhile")]
     NewTimeline,
-    #[error("a client is downloading a backup from the leader")]
-    ClientDownloads,
     #[error("the unarchived changes exceeded --history-bytes, or a leader had no --backup-to")]
     JournalStopped,
     #[error(transparent)]

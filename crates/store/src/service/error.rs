@@ -38,8 +38,6 @@ pub enum Error {
     DeletionTooLarge { keys_max: u64 },
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]
     OverBudget { max: usize },
-    #[error("another backup of this member is in progress; use another member, or retry later")]
-    BackupRuns,
     #[error(
         "the position belongs to another cluster: the cluster was re-created, or this address now belongs to a \
          different one; retry without the position"
@@ -103,7 +101,6 @@ impl Error {
         match self {
             Error::Unknown => Outcome::Unknown,
             Error::StoreFull
-            | Error::BackupRuns
             | Error::TooManyLogins
             | Error::NotApplied(_)
             | Error::Apply(NoSpace | TooManyResults | TooManyLargeResults) => Outcome::Unavailable,

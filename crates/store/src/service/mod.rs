@@ -89,8 +89,9 @@ const LONG_READS_MAX: usize = 2;
 /// Concurrent long commands. Every other write waits behind them on all members.
 const LONG_WRITES_MAX: usize = 1;
 
-/// Concurrent backups. Each holds a copy of the state.
-const BACKUPS_MAX: usize = 1;
+/// Concurrent downloads of a backup. Each holds a copy of the state. Further ones wait, as many as
+/// the limits of the client port admit.
+const DOWNLOADS_MAX: usize = 1;
 
 /// Returns the hashes of the store, or `None` if the caller lacks the role `root`.
 fn hashes_for(caller: &Caller, store: &Store) -> Option<Hashes> {
@@ -127,7 +128,7 @@ pub struct Service {
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
     large_writes: Arc<LargeWrites>,
-    backups: Arc<Semaphore>,
+    downloads: Arc<Semaphore>,
     scheduler: Arc<operations::script::Scheduler>,
 }
 
@@ -160,7 +161,7 @@ impl Service {
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
             large_writes,
-            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             scheduler: Arc::default(),
         }
     }

@@ -6,14 +6,17 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Incoming;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
-use crate::http::Client;
+use crate::http::{Client, LONG_TIMEOUT};
 use crate::request::Request;
 
 /// The download fails if the member sends nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a request that waits for its turn checks that the member still responds.
+const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A backup download. It is complete once [`Backup::next`] returns `None`.
 #[derive(Debug)]
@@ -28,11 +31,14 @@ pub struct Backup {
 impl Client {
     /// Requests a backup from each member in turn, until one sends it.
     ///
+    /// A member sends one backup at a time. The request waits for its turn for up to an hour, as
+    /// long as the member responds to probes.
+    ///
     /// # Errors
     ///
     /// [`Error::Unauthenticated`] or [`Error::Forbidden`] as soon as a member rejects the
     /// credentials. Otherwise the error of the last member, typically [`Error::NotApplied`] because
-    /// that member is unreachable or already sends a backup.
+    /// that member is unreachable or has no leader.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let request = Request::new(Method::GET, "/v1/backup");
         let first = self.current();
@@ -40,10 +46,12 @@ impl Client {
         let mut last = None;
         for nth in 0..self.endpoints().len() {
             let connect_by = Instant::now() + connect_timeout;
-            let opening = self.open((first + nth) % self.endpoints().len(), &request, connect_by);
-            let opened = match timeout(IDLE_TIMEOUT, opening).await {
-                Ok(opened) => opened.map_err(Error::from),
-                Err(_) => Err(request.not_sent("request timed out")),
+            let endpoint = (first + nth) % self.endpoints().len();
+            let opened = tokio::select! {
+                biased;
+                opened = self.open(endpoint, &request, connect_by) => opened.map_err(Error::from),
+                error = self.probe_until_failure(endpoint) => Err(error),
+                () = sleep(LONG_TIMEOUT) => Err(request.not_sent("the backup did not begin within an hour; look for a slow download from the same member")),
             };
             match opened {
                 Ok((headers, body)) => {
@@ -56,6 +64,16 @@ impl Client {
             }
         }
         Err(last.expect("a client has an endpoint"))
+    }
+
+    /// Returns an error once a member no longer responds.
+    async fn probe_until_failure(&self, endpoint: usize) -> Error {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if let Err(error) = self.send_to(endpoint, Request::new(Method::GET, "/livez")).await {
+                return error;
+            }
+        }
     }
 }
 

@@ -31,7 +31,7 @@ use crate::retry::{Attempts, Failure, LastErrors};
 /// delayed retry is not applied twice.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Timeout for a request whose duration depends on the size of the store.
-const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Pause after each member was tried once.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// No attempt starts with less time left, unless the whole timeout is short: the minimum is at most

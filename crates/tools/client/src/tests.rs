@@ -184,3 +184,27 @@ async fn silent_member_costs_a_third_of_a_second() {
     };
     assert_eq!(found.unwrap().value, "5");
 }
+
+#[tokio::test]
+async fn backup_waits_only_for_a_member_that_responds() {
+    for responds in [true, false] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap();
+        let backup = tokio::spawn(async move { client.backup().await });
+        let (mut waiting, _) = listener.accept().await.unwrap();
+        waiting.read_u8().await.unwrap();
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(600)).await;
+        tokio::time::resume();
+
+        let (mut probe, _) = timeout(Duration::from_secs(60), listener.accept()).await.unwrap().unwrap();
+        probe.read_u8().await.unwrap();
+        if responds {
+            probe.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
+            probe.read_to_end(&mut Vec::new()).await.unwrap();
+            waiting.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
+        }
+        drop(probe);
+        assert_eq!(timeout(Duration::from_secs(60), backup).await.unwrap().unwrap().is_ok(), responds);
+    }
+}

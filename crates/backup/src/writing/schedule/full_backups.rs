@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::Backoff;
-use raftkv_store::backup::{JournalChange, JournalPosition, ServiceError};
+use raftkv_store::backup::{JournalChange, JournalPosition};
 use raftkv_store::moment::Time;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -248,11 +248,7 @@ impl FullBackups<'_> {
             leader.record.lock().has_diverged = false;
         }
 
-        let (parts, copy) = match source.snapshot().await {
-            Ok(snapshot) => snapshot,
-            Err(ServiceError::BackupRuns) => return Err(leader.backup_error(LeaderError::ClientDownloads)),
-            Err(error) => return Err(leader.backup_error(error)),
-        };
+        let (parts, copy) = source.snapshot().await.map_err(|error| leader.backup_error(error))?;
         let time = leader.now();
         let journal = &copy.journal;
         if !journal.is_recording() {

@@ -2,9 +2,11 @@
 //!
 //! Clients download it through [`Session::backup`], and scheduled backups use the same code. The
 //! copy is a copy-on-write clone, so writes continue while another thread encodes it.
+//!
+//! Downloads take turns. A scheduled backup runs beside them, so a slow client never delays the
+//! schedule, and a slow backup target never delays a client.
 
 use std::io::{self, Write};
-use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::blocking::WriteFn;
@@ -12,7 +14,6 @@ use raftkv_log::WriteSnapshot;
 use raftkv_log::status::MemberStatus;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Result, Revisioned, Service, Session};
 use crate::state::{JournalCopy, Requirement, SnapshotCopy};
@@ -31,7 +32,6 @@ pub struct Backup {
     write: WriteSnapshot,
     /// Approximate size of the file.
     pub about_bytes: u64,
-    permit: OwnedSemaphorePermit,
     /// `None` for a scheduled backup.
     download: Option<Download>,
 }
@@ -40,38 +40,38 @@ pub struct Backup {
 struct Download {
     service: Service,
     caller: Caller,
+    _turn: OwnedSemaphorePermit,
 }
 
-/// How long a backup waits for the previous one, whose client may receive the last byte just before
-/// the permit is released.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
-
 impl Session<'_> {
-    /// Returns a copy of the store with every write that was acknowledged before. Fails with
-    /// [`Error::BackupRuns`] if another one is still running after 1 s.
+    /// Returns a copy of the store with every write that was acknowledged before. Waits until the
+    /// earlier downloads from this member have ended.
     ///
     /// The copy has the revision in the header, and no history.
     pub async fn backup(&self) -> Result<Backup> {
-        self.authorize(Requirement::Root).await?;
-        let (backup, _) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
-        self.begin_download(backup).await
+        self.download(async { Ok(self.service.begin_backup().await?.0) }).await
     }
 
     /// Like [`Session::backup`], for this member's own state with its history, in another format.
     /// It needs no quorum, so the copy may lack acknowledged writes.
     pub async fn export(&self, encode: Encoder) -> Result<Backup> {
         self.wait_for(Consistency::Stale).await?;
-        self.authorize(Requirement::Root).await?;
-        let backup = self.service.begin_export(encode).await.map_err(|error| self.reject(error))?;
-        self.begin_download(backup).await
+        self.download(self.service.begin_export(encode)).await
     }
 
-    async fn begin_download(&self, mut backup: Revisioned<Backup>) -> Result<Backup> {
+    /// Waits for the caller's turn, and only then copies the store with `begin`.
+    async fn download(
+        &self,
+        begin: impl Future<Output = std::result::Result<Revisioned<Backup>, Error>>,
+    ) -> Result<Backup> {
+        self.authorize(Requirement::Root).await?;
+        let _turn = self.service.downloads.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let mut backup = begin.await.map_err(|error| self.reject(error))?;
         // The member may have applied a revocation meanwhile.
         self.authorize(Requirement::Root).await?;
 
         self.record(AuditEvent::Backup, AuditOutcome::Ok, format_args!("download a backup"));
-        backup.value.download = Some(Download { service: self.service.clone(), caller: self.caller.clone() });
+        backup.value.download = Some(Download { service: self.service.clone(), caller: self.caller.clone(), _turn });
         Ok(backup)
     }
 }
@@ -79,7 +79,6 @@ impl Session<'_> {
 impl Service {
     /// Returns a backup, and the journal at the same position.
     pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, JournalCopy), Error> {
-        let permit = self.backup_permit().await?;
         self.caught_up().await?;
         let (header, journal, about_bytes, content) = self.log.read_stale(|store| {
             let state = store.loaded()?;
@@ -94,11 +93,10 @@ impl Service {
         let copy = self.log.backup().await.map_err(Error::NotApplied)?;
         let copy = copy.with_state(header.index, Box::new(move |out| content.write(out)));
         let write = Box::new(|out: &mut dyn Write| copy.write(out).map_err(io::Error::other));
-        Ok((Revisioned { header, value: Backup { write, about_bytes, permit, download: None } }, journal))
+        Ok((Revisioned { header, value: Backup { write, about_bytes, download: None } }, journal))
     }
 
     async fn begin_export(&self, encode: Encoder) -> std::result::Result<Revisioned<Backup>, Error> {
-        let permit = self.backup_permit().await?;
         let members = self.node_status().await?.members;
         let (header, about_bytes, copy) = self.log.read_stale(|store| {
             let state = store.loaded()?;
@@ -109,12 +107,7 @@ impl Service {
             copy.write(&mut io::sink())?;
             encode(&copy, &members, out)
         });
-        Ok(Revisioned { header, value: Backup { write, about_bytes, permit, download: None } })
-    }
-
-    async fn backup_permit(&self) -> std::result::Result<OwnedSemaphorePermit, Error> {
-        let permit = timeout(PERMIT_TIMEOUT, self.backups.clone().acquire_owned()).await;
-        Ok(permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed"))
+        Ok(Revisioned { header, value: Backup { write, about_bytes, download: None } })
     }
 }
 
@@ -123,7 +116,7 @@ impl Backup {
     /// has lost its access.
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-        let Backup { write, permit, download, .. } = self;
+        let Backup { write, download, .. } = self;
         // The simulation has only one thread, so the writer cannot wait for the reader.
         #[cfg(any(debug_assertions, feature = "testing"))]
         if raftkv_base::blocking::is_in_place() {
@@ -135,7 +128,7 @@ impl Backup {
         spawn_blocking(move || {
             let mut denial = None;
             let outcome = write(&mut WriteFn(|bytes| {
-                if let Some(Download { service, caller }) = &download {
+                if let Some(Download { service, caller, .. }) = &download {
                     let checked = service.session(caller).check(Requirement::Root);
                     if let Err(denied) = checked {
                         denial.get_or_insert(denied);
@@ -154,7 +147,7 @@ impl Backup {
                 // The client may have disconnected.
                 chunks.blocking_send(Err(error)).ok();
             }
-            drop((download, permit));
+            drop(download);
         });
         receiver
     }

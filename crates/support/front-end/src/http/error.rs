@@ -149,7 +149,6 @@ impl ApiError {
             | store::Error::ValueTooLarge { .. }
             | store::Error::TxnTooLarge
             | store::Error::OverBudget { .. }
-            | store::Error::BackupRuns
             | store::Error::AnotherCluster
             | store::Error::BeforeHistory(_)
             | store::Error::FutureTime { .. }
@@ -278,7 +277,7 @@ fn status(error: store::Error) -> StatusCode {
         store::Error::NotApplied(Rejection::DiskFull { .. }) | store::Error::StoreFull => {
             StatusCode::INSUFFICIENT_STORAGE
         }
-        store::Error::NotApplied(_) | store::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
+        store::Error::NotApplied(_) => StatusCode::SERVICE_UNAVAILABLE,
         store::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
     }
 }
