@@ -9,6 +9,7 @@ mod from_0_2;
 mod large_deletions;
 mod lost_files;
 mod s3;
+mod s3_certificates;
 mod timer;
 mod voters;
 

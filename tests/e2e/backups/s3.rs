@@ -43,6 +43,8 @@ struct Faults {
     throttled_requests: AtomicU32,
     /// Each connection breaks after 6 MiB in one direction.
     breaks: AtomicBool,
+    /// The server rejects the checksum headers, instead of requiring them.
+    rejects_checksums: AtomicBool,
 }
 
 impl S3 {
@@ -163,8 +165,14 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, is_respons
         if find(b"DELETE /").or(find(b"?delete")).is_some() && faults.refuses_deletes.load(Relaxed) {
             return Ok(0);
         }
-        // Amazon's S3 has this rule for a bucket with Object Lock.
-        if find(b"PUT /") == Some(0) && find(b"x-amz-checksum-").or(find(b"x-amz-copy-source")).is_none() {
+        let has_checksum = find(b"x-amz-checksum-").is_some();
+        let is_rejected = if faults.rejects_checksums.load(Relaxed) {
+            has_checksum && !is_response
+        } else {
+            // Amazon's S3 has this rule for a bucket with Object Lock.
+            find(b"PUT /") == Some(0) && !has_checksum && find(b"x-amz-copy-source").is_none()
+        };
+        if is_rejected {
             return from.write_all(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").map(|()| 0);
         }
         if !is_response && faults.throttled_requests.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
@@ -415,4 +423,11 @@ fn commands_take_s3_urls_and_explain_errors() {
     ] {
         check(&["inspect", URL], changes, false, message);
     }
+
+    // This backup has several parts.
+    (0..6).for_each(|key| cluster.nodes[0].must_put(&format!("key-{key}"), vec![key; 1 << 20]));
+    s3.faults.rejects_checksums.store(true, Relaxed);
+    let backup = ["backup", "s3://bucket/friday", &endpoint];
+    check(&backup, &[], false, "AWS_REQUEST_CHECKSUM_CALCULATION=when_required");
+    check(&backup, &[("AWS_REQUEST_CHECKSUM_CALCULATION", "WHEN_REQUIRED")], true, "s3://bucket/friday: ");
 }

@@ -18,7 +18,7 @@ use super::{Damage, HistoryId, Name};
 pub enum Error {
     #[error("cannot {operation} {}: {source}", path.display())]
     File { operation: &'static str, path: PathBuf, source: io::Error },
-    #[error("cannot {operation} {url}: {source}")]
+    #[error("cannot {operation} {url}: {source}{}", source.checksum_advice(operation))]
     S3 { operation: &'static str, url: String, source: S3Error },
 
     /// The content of a file has ended with an error. The target may be fine.

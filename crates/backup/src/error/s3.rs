@@ -21,7 +21,7 @@ pub enum S3Error {
     InvalidSettings(String),
     #[error("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the machine a role")]
     NoCredentials,
-    #[error("{}{cause}; install ca-certificates, or set SSL_CERT_FILE to a file with the server's CA", prefix(host))]
+    #[error("{}{cause}; {}", prefix(host), certificate_advice(cause))]
     Certificate { host: Option<String>, cause: String },
     #[error("{}{cause}; check the S3 server, AWS_ENDPOINT_URL and AWS_REGION", prefix(host))]
     Unreachable { host: Option<String>, cause: String },
@@ -29,11 +29,25 @@ pub enum S3Error {
     #[error("the server responded with {code:.64}; it is overloaded or failing")]
     Unavailable { code: String },
     /// `code` is S3's error code, or else the HTTP status.
-    #[error("the server responded with {code:.64}; {}", advice(code))]
+    #[error("the server responded with {code:.64}; {}", advice(code).unwrap_or("check the S3 server and AWS_ENDPOINT_URL"))]
     Rejected { code: String },
     /// The response has neither an error code nor a failed status.
     #[error("{}the server responded with an error; check its log", prefix(host))]
     RejectedWithoutCode { host: Option<String> },
+}
+
+impl S3Error {
+    /// Returns a sentence to append if the checksum headers may be why an operation has failed.
+    /// Servers have no common code for that, so it covers each unexplained rejection of a write.
+    pub(super) fn checksum_advice(&self, operation: &str) -> &'static str {
+        match self {
+            S3Error::Rejected { code } if operation == "write" && advice(code).is_none() => {
+                ". Set AWS_REQUEST_CHECKSUM_CALCULATION=when_required if the server does not support checksum \
+                 headers, or unset it if the bucket has Object Lock"
+            }
+            _ => "",
+        }
+    }
 }
 
 impl From<object_store::Error> for S3Error {
@@ -87,8 +101,25 @@ fn prefix(host: &Option<String>) -> String {
     host.as_ref().map(|host| format!("{host}: ")).unwrap_or_default()
 }
 
-fn advice(code: &str) -> &'static str {
-    match code {
+/// Returns the remedy for a certificate that rustls has rejected with this message.
+fn certificate_advice(cause: &str) -> &'static str {
+    let is_unfit = ["CaUsedAsEndEntity", "UnsupportedCertVersion", "not valid for any names"];
+    if is_unfit.iter().any(|text| cause.contains(text)) {
+        "the S3 server needs a certificate that is not a CA and has a subjectAltName. Create one with `openssl req \
+         -x509 -noenc -days 3650 -subj /CN=HOST -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:HOST \
+         -keyout s3.key -out s3.crt`, using IP: for an address, and restart raftkv with SSL_CERT_FILE set to s3.crt"
+    } else if cause.contains("not valid for name") {
+        "use one of its names in AWS_ENDPOINT_URL, or add this host to its subjectAltName"
+    } else if cause.contains("expired") || cause.contains("not valid yet") {
+        "renew the S3 server's certificate, or correct this machine's clock"
+    } else {
+        "install ca-certificates, or set SSL_CERT_FILE to a readable file with the server's CA or its self-signed \
+         certificate, and restart raftkv"
+    }
+}
+
+fn advice(code: &str) -> Option<&'static str> {
+    Some(match code {
         "NoSuchBucket" => "create the bucket, or correct its name",
         "NoSuchKey" => "check the URL",
         "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID",
@@ -97,8 +128,8 @@ fn advice(code: &str) -> &'static str {
         "AccessDenied" | "403 Forbidden" => "check the credentials, and that they may list, read, write and delete",
         "AuthorizationHeaderMalformed" | "PermanentRedirect" => "check AWS_REGION",
         "RequestTimeTooSkewed" => "correct this machine's clock",
-        _ => "check the S3 server and AWS_ENDPOINT_URL",
-    }
+        _ => return None,
+    })
 }
 
 #[cfg(test)]

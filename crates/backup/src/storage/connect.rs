@@ -1,5 +1,6 @@
 //! Builds an S3 client from the `AWS_*` variables.
 
+use std::env;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
@@ -35,8 +36,7 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         // Some S3 servers lack bulk deletion.
         .with_disable_bulk_delete(true)
         .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() });
-    if !has_checksum {
-        // A bucket with Object Lock rejects uploads without one.
+    if !has_checksum && wants_checksums() {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
 
@@ -46,6 +46,12 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
     let http = http_client::Client::new(!is_plain).map_err(|error| S3Error::InvalidSettings(error.to_string()))?;
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     Ok(builder.with_credentials(credentials).with_http_connector(http).with_retry(no_retries).build()?)
+}
+
+/// Whether uploads get checksum headers. Object Lock requires them, and some older servers reject
+/// them. The AWS SDKs read the same variable.
+fn wants_checksums() -> bool {
+    !env::var_os("AWS_REQUEST_CHECKSUM_CALCULATION").is_some_and(|when| when.eq_ignore_ascii_case("when_required"))
 }
 
 /// Rejects values that do not fit into a URL or a header, because `object_store` panics on them.
