@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::{files, history, text, wait_archived, wait_last_gap, wait_status};
-use crate::harness::{Cluster, Node, command, copy_dir, stdout_of, wait_for};
+use crate::harness::{Cluster, Node, binary, command, copy_dir, stdout_of, wait_for};
 use crate::requirements::require_program;
 use crate::shell::{PASSWORD, Shell};
 
@@ -203,6 +203,11 @@ fn encrypted_backups_need_the_private_key() {
     assert!(shell.must_run("restore backups --data-dir new --identity key").starts_with("2 keys"));
     shell.must_run(&format!("backup manual --recipients {public}"));
     assert_eq!(shell.must_run("get second --from manual --identity key"), "plaintext");
+    for line in ["undo 3 --dry-run", "revert --all --to 2 --dry-run", "history", "export"] {
+        let script = format!("cat key | \"$0\" {line} --from backups --identity /dev/stdin --endpoints $1");
+        let args = ["-c", &script, &binary(), &cluster.nodes[0].endpoint()];
+        assert!(stdout_of(command("sh").args(args).current_dir(&cluster.root)).contains("second"), "{line}");
+    }
     shell.must_run("backup plain");
     shell.must_fail("get second --from plain --identity key", 3, &["--allow-plaintext"]);
     shell.must_run("get second --from plain --identity key --allow-plaintext");

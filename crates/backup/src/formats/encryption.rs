@@ -164,6 +164,12 @@ impl Identities {
     }
 }
 
+impl fmt::Debug for Identities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} identities", self.keys.len())
+    }
+}
+
 /// Returns whether an encrypted file is intact, or `None` if it has a valid header for other keys.
 pub fn check(file: impl BufRead, identities: &Identities) -> Option<bool> {
     let keys = identities.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);

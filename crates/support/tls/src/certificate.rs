@@ -30,9 +30,12 @@ pub struct KeyFiles {
 impl KeyFiles {
     /// Reads both files, and checks that they belong together.
     pub(crate) fn read(&self) -> Result<Arc<CertifiedKey>, Error> {
-        let chain = read_certificates(&self.certificate)?;
+        let pem = read(&self.certificate)?;
+        let chain = parse_certificates(&pem, &self.certificate)?;
+        // A file with both may be a pipe, which can be read only once.
+        let pem = if self.key == self.certificate { pem } else { read(&self.key)? };
         // The parser's error could quote the key.
-        let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
+        let key = PrivateKeyDer::from_pem_slice(&pem)
             .map_err(|_| invalid(&self.key, "has no private key in PEM format without a passphrase"))?;
         CertifiedKey::from_der(chain, key, &provider()).map(Arc::new).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {
@@ -52,7 +55,11 @@ pub fn read(path: &Path) -> Result<Vec<u8>, Error> {
 
 /// Reads one or more certificates.
 pub fn read_certificates(path: &Path) -> Result<Certificates, Error> {
-    match CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Certificates, _>>() {
+    parse_certificates(&read(path)?, path)
+}
+
+fn parse_certificates(pem: &[u8], path: &Path) -> Result<Certificates, Error> {
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Certificates, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(invalid(path, "has no certificate in PEM format")),
         Err(_) => Err(invalid(path, "is truncated or not in PEM format")),

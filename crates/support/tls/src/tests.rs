@@ -162,6 +162,16 @@ fn secret_from_pipe_is_read_once() {
 }
 
 #[test]
+fn certificate_and_key_may_share_a_pipe() {
+    let own = rcgen::generate_simple_self_signed(["ann".to_owned()]).unwrap();
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    write!(writer, "{}{}", own.cert.pem(), own.signing_key.serialize_pem()).unwrap();
+    drop(writer);
+    let path = format!("/dev/fd/{}", reader.as_raw_fd());
+    KeyFiles { certificate: path.clone().into(), key: path.into() }.read().unwrap();
+}
+
+#[test]
 fn secret_in_place_of_path_is_not_repeated() {
     let error = SecretSource::File(ONE.into()).read().unwrap_err().to_string();
     assert!(error.contains("RAFTKV_SECRET") && !error.contains(ONE), "{error}");

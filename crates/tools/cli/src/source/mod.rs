@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::OnceLock;
 
 use clap::Args;
 use futures_util::TryStreamExt;
@@ -149,6 +150,10 @@ pub struct BackupAccess {
     /// running cluster. A cluster ID is enough if the cluster has only one.
     #[arg(long, value_name = "ID")]
     history: Option<HistoryId>,
+
+    // The keys in `identity`. That file may be a pipe, which can be read only once.
+    #[arg(skip)]
+    identities: OnceLock<Identities>,
 }
 
 impl BackupAccess {
@@ -194,10 +199,12 @@ impl BackupAccess {
     }
 
     fn identities(&self) -> Result<Identities> {
-        match &self.identity {
-            Some(path) => Ok(Identities::read(path, self.allow_plaintext)?),
-            None => Ok(Identities::default()),
+        let Some(path) = &self.identity else { return Ok(Identities::default()) };
+        if let Some(identities) = self.identities.get() {
+            return Ok(identities.clone());
         }
+        let identities = Identities::read(path, self.allow_plaintext)?;
+        Ok(self.identities.get_or_init(|| identities).clone())
     }
 
     /// Reads backups, a data directory, a snapshot of etcd or JSON lines. The URL `-` means JSON
