@@ -61,7 +61,7 @@ pub use self::listing::coverage::{Coverage, DamagedFiles, Gap, Span};
 pub use self::listing::restore_point::RestorePoint;
 pub use self::listing::scan::Scan;
 pub use self::reading::catalog::Catalog;
-pub use self::reading::local::LocalBackup;
+pub use self::reading::local::{LocalBackup, LocalChain};
 pub use self::reading::{fetch, histories, inspect, restore};
 pub use self::storage::bucket::Bucket;
 pub use self::storage::location::{Location, S3Url};

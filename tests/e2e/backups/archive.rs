@@ -222,6 +222,8 @@ fn encrypted_backups_need_the_private_key() {
     let whole = fs::read(&archived).unwrap();
     fs::write(copy.join(Path::new(&archived).strip_prefix(&target).unwrap()), &whole[..whole.len() - 1]).unwrap();
     shell.must_fail("revert --all --from copy --identity key", 3, &[".archive.age was truncated"]);
+    let (_, _, warnings) = shell.run("history --from copy --identity key");
+    assert!(warnings.contains("the archive lacks revisions 3 to 3"), "{warnings}");
 
     let first = wait_status(&cluster.nodes[0], "last", Value::is_object);
     schedule(&mut cluster, &["--backup-recipients", &other]);

@@ -1,9 +1,10 @@
 //! Tests backups against SeaweedFS, through a proxy that injects faults.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread;
@@ -15,8 +16,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{files, is_metadata, text, wait_archived, wait_backup, wait_status};
-use crate::harness::{Cluster, KillOnDrop, Node, StopOnDrop, block_on, command, free_port, must_run, raftkv, wait_for};
-use crate::requirements::require_program;
+use crate::harness::{
+    Cluster, KillOnDrop, Node, StopOnDrop, binary, block_on, command, free_port, must_run, raftkv, wait_for,
+};
+use crate::requirements::{require_path, require_program};
 use crate::undo::keys;
 
 const URL: &str = "s3://bucket/prefix";
@@ -369,6 +372,43 @@ fn transfers_outlast_broken_links_and_throttling() {
     s3.faults.throttled_requests.store(5, Relaxed);
     let (is_restored, printed) = s3.run(&["restore", URL, "--data-dir", text(&cluster.nodes[0].dir)], &[]);
     assert!(is_restored && printed.contains("retrying") && printed.contains("13 keys"), "{printed}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn memory_does_not_grow_with_the_archive() {
+    if !require_path("/proc/self/status") {
+        return;
+    }
+    let Some(s3) = S3::start() else { return };
+    let mut cluster = Cluster::start(1);
+    s3.schedule(&mut cluster, &["--backup-interval=30days"]);
+    let node = &cluster.nodes[0];
+    wait_backup(node);
+    // The leader archives 4 MiB without delay.
+    let add_archive_file = || {
+        (0..4).for_each(|_| node.must_put("key", vec![b'v'; 1 << 20]));
+        wait_archived(node);
+    };
+
+    (0..2).for_each(|_| add_archive_file());
+    let short_mib = peak_memory_mib(&s3, "history --limit 1 --from");
+    (0..18).for_each(|_| add_archive_file());
+    for line in ["history --limit 1 --from", "history --since 80 --from", "get key --from", "inspect --keys"] {
+        let long_mib = peak_memory_mib(&s3, line);
+        assert!(long_mib < short_mib + 48, "{line}: {long_mib} MiB instead of {short_mib} MiB");
+    }
+}
+
+/// Runs a command on the target until it blocks on its output. A temporary file may have 32 MiB.
+fn peak_memory_mib(s3: &S3, line: &str) -> u64 {
+    let mut shell = command("sh");
+    shell.args(["-c", &format!("ulimit -f 65536; exec \"$0\" {line} {URL}"), &binary()]);
+    let mut child = KillOnDrop(shell.env_clear().envs(s3.variables()).stdout(Stdio::piped()).spawn().unwrap());
+    child.0.stdout.as_mut().unwrap().read_exact(&mut [0; 4096]).expect(line);
+    let status = fs::read_to_string(format!("/proc/{}/status", child.0.id())).unwrap();
+    let peak_kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
+    peak_kib.parse::<u64>().unwrap() >> 10
 }
 
 #[test]

@@ -173,8 +173,9 @@ fn restore(directory: &Path, history: Option<HistoryId>, until: Option<Moment>) 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("build a runtime");
         let fetch = Fetch { until, history, identities: Identities::default(), directory, notify: drop };
         let location = Location::Path(directory.to_owned());
-        let backup = runtime.block_on(fetch.run(&location)).map_err(|error| error.to_string())?;
-        Ok(Restored { state: backup.load()?, has_replayed: backup.archive_files() > 0 })
+        let chain = runtime.block_on(fetch.run(&location)).map_err(|error| error.to_string())?;
+        let state = chain.load().map_err(|error| error.to_string())?;
+        Ok(Restored { state, has_replayed: chain.backup.archive_files() > 0 })
     };
     thread::scope(|scope| scope.spawn(run).join().expect("a restore does not panic"))
 }

@@ -349,7 +349,7 @@ fn check_replay(backup: &State, state: &State, model: &StoreModel, times: &BTree
     let restore = |until| {
         let mut restored = backup.clone();
         restored
-            .replay([journal.start(), journal.end()], &records, until, &|_| false, &mut Vec::new())
+            .replay([journal.start(), journal.end()], &records, until, &|_| false, &mut drop)
             .expect("the journal continues the backup");
         restored
     };

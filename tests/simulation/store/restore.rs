@@ -190,7 +190,8 @@ fn replay(restored: &mut State, from: &State, to: &State, until: Option<Moment>)
     let records = Vec::from_iter(to.journal().blocks()).concat();
     let records = &records[from.journal().size_bytes() as usize..];
     let mut changes = Vec::new();
-    restored.replay([from.journal().end(), to.journal().end()], records, until, &|_| true, &mut changes).unwrap();
+    let visit = &mut |change| changes.push(change);
+    restored.replay([from.journal().end(), to.journal().end()], records, until, &|_| true, visit).unwrap();
     changes
 }
 

@@ -49,7 +49,7 @@ impl Archive {
                 let restore = |until: Option<Moment>| {
                     let (mut state, records) = (base.clone(), Vec::from_iter(journal.blocks()).concat());
                     let replayed =
-                        state.replay([journal.start(), journal.end()], &records, until, &|_| false, &mut Vec::new());
+                        state.replay([journal.start(), journal.end()], &records, until, &|_| false, &mut drop);
                     let mut world = lock(world);
                     let expected = world.oracle.model().all_at(state.revision());
                     let is_exact = until.is_none_or(|until| until == Moment::Revision(state.revision()))

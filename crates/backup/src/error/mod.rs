@@ -61,6 +61,9 @@ pub enum Error {
     /// A file is unreadable, corrupt, renamed, or encrypted for another key.
     #[error("cannot use {}: {why}", url.display())]
     Unusable { url: PathBuf, why: String },
+    /// A full backup cannot be loaded. The message names it.
+    #[error("{0}")]
+    Unreadable(String),
     #[error("{} has only one moment; to choose another, give the directory or the prefix of --backup-to", .0.display())]
     OneMoment(PathBuf),
     #[error("{} is not encrypted, but --identity is set; if you trust it, add --allow-plaintext", .0.display())]

@@ -1,6 +1,6 @@
 //! A backup and its archive files on this machine, and the state that they lead to.
 //!
-//! [`Fetch`](super::fetch::Fetch) returns a [`LocalBackup`]. A command then loads the full backup,
+//! A [`Fetch`](super::fetch::Fetch) finds a [`LocalBackup`]. A command then loads the full backup,
 //! and replays the archive files on it up to the wanted revision or time.
 
 use std::fmt::Display;
@@ -20,19 +20,25 @@ use super::restore;
 use crate::files::name::{Hash, Name};
 use crate::formats::encryption::Identities;
 use crate::formats::{archive, etcd_snapshot};
-use crate::{ARCHIVE_OF_0_2, Error, FLAT_TARGET};
+use crate::{ARCHIVE_OF_0_2, Error, FLAT_TARGET, ListedFile};
 
-/// A backup in a local file, with the archive files that lead from there to a moment.
+/// A backup in a local file, with a list of the archive files that lead from there to a moment.
 pub struct LocalBackup {
     pub(crate) file: LocalFile,
     /// Its name, if it was chosen from a listing.
     pub(crate) name: Option<Name>,
     /// Whether that listing has scheduled backups at its top level, where no archive file is read.
     pub(crate) is_from_flat_target: bool,
-    pub(crate) archives: Vec<(Name, LocalFile)>,
+    pub(crate) archives: Vec<ListedFile>,
     pub(crate) until: Option<Moment>,
     pub(crate) identities: Identities,
     pub(crate) notify: fn(String),
+}
+
+/// A backup whose archive files are all on this machine, too.
+pub struct LocalChain {
+    pub backup: LocalBackup,
+    pub(crate) archives: Vec<(Name, LocalFile)>,
 }
 
 /// A backup or an archive file that can be read on this machine.
@@ -47,6 +53,24 @@ pub(crate) struct LocalFile {
 pub(crate) struct TemporaryCopy {
     pub(crate) file: Arc<NamedTempFile>,
     pub(crate) range: Range<u64>,
+}
+
+impl LocalChain {
+    /// Returns the state at the moment.
+    pub fn load(&self) -> Result<State, Error> {
+        let mut state = self.backup.read()?;
+        self.replay(&mut state)?;
+        Ok(state)
+    }
+
+    /// Applies the archive files to the state of the backup, up to the moment.
+    pub fn replay(&self, state: &mut State) -> Result<(), Error> {
+        self.backup.check_name(state)?;
+        for (name, file) in &self.archives {
+            self.backup.apply(state, *name, file, &|_| false, &mut drop)?;
+        }
+        self.backup.warn_of_ignored_archive()
+    }
 }
 
 impl LocalBackup {
@@ -68,22 +92,12 @@ impl LocalBackup {
         self.archives.len()
     }
 
-    /// Returns the state at the moment. The error is a complete message.
-    pub fn load(&self) -> Result<State, String> {
-        let mut state = restore::read_backup(self.path()).map_err(|error| self.explain(&error))?;
-        self.replay(&mut state).map_err(|error| error.to_string())?;
-        Ok(state)
+    /// Returns the state in the full backup.
+    pub(crate) fn read(&self) -> Result<State, Error> {
+        restore::read_backup(self.path()).map_err(|error| Error::Unreadable(self.explain(&error)))
     }
 
-    /// Returns the archived changes of the wanted keys, from old to new.
-    pub(crate) fn changes(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Vec<PastChange>, Error> {
-        let mut state = restore::read_backup(self.path()).map_err(|error| self.file.unusable(self.explain(&error)))?;
-        self.replay_with_changes(&mut state, is_wanted)
-    }
-
-    /// Applies the archive files to the state of the backup, up to the moment.
-    pub fn replay(&self, state: &mut State) -> Result<(), Error> {
-        self.replay_with_changes(state, &|_| false)?;
+    pub(crate) fn warn_of_ignored_archive(&self) -> Result<(), Error> {
         let url = self.url();
         if self.open()?.is_from_0_2 {
             (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {ARCHIVE_OF_0_2}"));
@@ -98,7 +112,7 @@ impl LocalBackup {
     }
 
     /// Checks that the backup, which has this state, is what its name says.
-    fn check_name(&self, state: &State) -> Result<(), Error> {
+    pub(crate) fn check_name(&self, state: &State) -> Result<(), Error> {
         let Some(name) = self.file.name() else { return Ok(()) };
         let cluster_id = self.open()?.cluster_id;
         let end = state.journal().end();
@@ -116,31 +130,31 @@ impl LocalBackup {
         Ok(())
     }
 
-    fn replay_with_changes(
+    /// Applies the next archive file, up to the moment. Visits its changes of the wanted keys, from
+    /// old to new.
+    pub(crate) fn apply(
         &self,
         state: &mut State,
+        name: Name,
+        file: &LocalFile,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Vec<PastChange>, Error> {
-        self.check_name(state)?;
-        let mut changes = Vec::new();
-        for (nth, (name, file)) in self.archives.iter().enumerate() {
-            let unusable = |why: String| {
-                file.unusable(format_args!("{why}. The moments up to revision {} do not need it", state.revision()))
-            };
-            let content = file.read(&self.identities)?;
-            let (header, records) = archive::decode(name, &content).map_err(unusable)?;
-            // The moment is in the last file. Earlier ones may have later times, from a wrong
-            // clock.
-            let is_last = nth + 1 == self.archives.len();
-            let until = if is_last { self.until } else { None };
-            let replayed = state.replay([header.start, header.end], records, until, is_wanted, &mut changes);
-            replayed.map_err(|why| file.unusable(why))?;
-        }
-        if !self.archives.is_empty() {
+        visit: &mut dyn FnMut(PastChange),
+    ) -> Result<(), Error> {
+        let unusable = |why: String| {
+            file.unusable(format_args!("{why}. The moments up to revision {} do not need it", state.revision()))
+        };
+        let content = file.read(&self.identities)?;
+        let (header, records) = archive::decode(&name, &content).map_err(unusable)?;
+        // The moment is in the last file. Earlier ones may have later times, from a wrong clock.
+        let is_last = self.archives.last().is_some_and(|last| last.name == name);
+        let until = if is_last { self.until } else { None };
+        let replayed = state.replay([header.start, header.end], records, until, is_wanted, visit);
+        replayed.map_err(|why| file.unusable(why))?;
+        if is_last {
             // The archive lacks the renewals of leases, so each granted lease gets its full TTL.
             state.renew_granted_leases();
         }
-        Ok(changes)
+        Ok(())
     }
 
     /// Returns the message for an error about this backup, with its URL.

@@ -139,8 +139,8 @@ impl Files {
 
     /// Returns the revisions of the backup and of the archive files that a restore uses.
     async fn plan(&self, fetch: Fetch<'_>) -> Result<Vec<u64>, String> {
-        let backup = fetch.run(&self.location()).await.map_err(|error| error.to_string())?;
-        let names = backup.name.into_iter().chain(backup.archives.iter().map(|(name, _)| *name));
+        let chain = fetch.run(&self.location()).await.map_err(|error| error.to_string())?;
+        let names = chain.backup.name.into_iter().chain(chain.archives.iter().map(|(name, _)| *name));
         Ok(names.map(|name| name.revision).collect())
     }
 

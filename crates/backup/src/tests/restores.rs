@@ -8,7 +8,6 @@ use super::timelines::claim;
 use super::*;
 use crate::Catalog;
 use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
-use crate::reading::fetch::Archived;
 
 const DAY_MINUTES: u64 = 24 * 60;
 
@@ -57,15 +56,16 @@ async fn files_of_a_run_need_only_its_hour() {
 #[tokio::test]
 async fn recent_history_lists_no_old_files() {
     let files = Files::new();
-    files.backup(9000);
-    // The history reports this gap before it reads the backup, which has no real content.
-    files.write(files.archives(9000..=9002)[1], "");
+    let backup = files.backup(9000);
+    files.archives(9000..=9002);
     announce_newest(&files, 9002).await;
     forbid_listing(&files, 10).await;
     let fetch = Fetch { history: Some(HistoryId::new(cluster_id(), TimelineId::default())), ..files.fetch(None) };
     let location = files.location();
-    let mut changes = pin!(fetch.changes(&location, Some(Moment::Revision(9000)), &|_| true));
-    assert!(matches!(changes.try_next().await.unwrap(), Some(Archived::Gap { first: 9002, last: 9002 })));
+    let mut changes = pin!(fetch.changes(&location, Some(Moment::Revision(9000)), usize::MAX, &|_| true));
+    // The history gets as far as loading the backup, which has no real content.
+    let error = changes.try_next().await.err().unwrap().to_string();
+    assert!(error.contains(&format!("{backup} is corrupt")), "{error}");
 }
 
 #[tokio::test]

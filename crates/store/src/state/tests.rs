@@ -439,6 +439,6 @@ fn replay_of_another_journal_is_rejected() {
     let mut state = three_keys();
     let start = state.journal().end();
     let other = command::JournalPosition { revision: 9, ..start };
-    assert_eq!(state.replay([other, other], &[], None, &|_| false, &mut Vec::new()), Err(ReplayError::Discontinuity));
-    assert_eq!(state.replay([start, other], &[], None, &|_| false, &mut Vec::new()), Err(ReplayError::StateMismatch));
+    assert_eq!(state.replay([other, other], &[], None, &|_| false, &mut drop), Err(ReplayError::Discontinuity));
+    assert_eq!(state.replay([start, other], &[], None, &|_| false, &mut drop), Err(ReplayError::StateMismatch));
 }

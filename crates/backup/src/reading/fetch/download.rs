@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tempfile::NamedTempFile;
 
@@ -15,10 +15,13 @@ use crate::reading::local::{LocalFile, TemporaryCopy};
 use crate::reading::verify;
 use crate::storage::content::Content;
 use crate::storage::partial_file::unnamed_file;
-use crate::{Bucket, Damage, Error, ListedFile, Target};
+use crate::{Bucket, Damage, Error, ListedFile, Name, Target};
 
 /// Concurrent downloads of archive files. An hour of changes has up to 720 small ones.
 pub const DOWNLOADS_MAX: usize = 16;
+
+/// The size of the archive files that wait for a replay. A larger file is a batch of its own.
+const BATCH_BYTES_MAX: u64 = 16 << 20;
 
 impl Fetch<'_> {
     /// Downloads and verifies files, and fails with [`Error::Damaged`] at the first that is not
@@ -26,16 +29,47 @@ impl Fetch<'_> {
     ///
     /// S3 objects go into one temporary file, because a file for each could exceed the descriptor
     /// limit. Files in a directory are used in place.
-    pub(super) async fn download(&self, target: &Target, files: &[ListedFile]) -> Result<Vec<LocalFile>, Error> {
+    pub(super) async fn download(
+        &self,
+        target: &Target,
+        files: &[ListedFile],
+    ) -> Result<Vec<(Name, LocalFile)>, Error> {
+        self.download_batch(target, files, &reading_progress(files)).await
+    }
+
+    /// Like [`Fetch::download`], but downloads further files only once the caller has taken the
+    /// earlier ones. No request is open in between, so a slow caller causes no timeout.
+    pub(super) fn download_in_batches(
+        &self,
+        target: &Target,
+        mut files: &[ListedFile],
+    ) -> impl Stream<Item = Result<(Name, LocalFile), Error>> + Unpin {
+        Box::pin(async_stream::try_stream! {
+            let progress = reading_progress(files);
+            while !files.is_empty() {
+                let (batch, rest) = files.split_at(batch_length(files));
+                files = rest;
+                for file in self.download_batch(target, batch, &progress).await? {
+                    yield file;
+                }
+            }
+        })
+    }
+
+    async fn download_batch(
+        &self,
+        target: &Target,
+        files: &[ListedFile],
+        progress: &ProgressBar,
+    ) -> Result<Vec<(Name, LocalFile)>, Error> {
         let shared = &if matches!(target, Target::Bucket(_)) { Some(self.temporary_file()?) } else { None };
-        let progress = &progress("reading", files.iter().map(|file| file.size_bytes).sum());
         let download = |file: ListedFile| async move {
             match self.download_file(target, file, shared.as_ref(), progress).await {
                 Err(error) if verify::is_fault_of_file(target, file, &error).await => {
                     (self.notify)(error.to_string());
                     Err(Error::Damaged { name: Box::new(file.name), damage: Damage::Corrupt })
                 }
-                other => other,
+                other => Ok((file.name, other?)),
             }
         };
         stream::iter(files.iter().copied()).map(download).buffered(DOWNLOADS_MAX).try_collect().await
@@ -43,8 +77,8 @@ impl Fetch<'_> {
 
     /// Like [`Fetch::download`], for one file.
     pub(super) async fn download_one(&self, target: &Target, file: ListedFile) -> Result<LocalFile, Error> {
-        let mut files = self.download(target, &[file]).await?;
-        Ok(files.remove(0))
+        let (_, local) = self.download(target, &[file]).await?.remove(0);
+        Ok(local)
     }
 
     async fn download_file(
@@ -123,6 +157,20 @@ impl Fetch<'_> {
     fn temporary_file(&self) -> Result<Arc<NamedTempFile>, Error> {
         unnamed_file(self.directory).map(Arc::new).map_err(|error| self.write_error(error))
     }
+}
+
+/// Returns how many of these files form the first batch.
+fn batch_length(files: &[ListedFile]) -> usize {
+    let mut total_bytes = 0;
+    let fitting = files.iter().take_while(|file| {
+        total_bytes += file.size_bytes;
+        total_bytes <= BATCH_BYTES_MAX
+    });
+    fitting.count().max(1)
+}
+
+fn reading_progress(files: &[ListedFile]) -> ProgressBar {
+    progress("reading", files.iter().map(|file| file.size_bytes).sum())
 }
 
 /// Returns a progress bar that shows on a terminal until it is dropped.

@@ -6,7 +6,9 @@
 //!
 //! [`fetch`](super) defines a base, and [`listing`](crate::listing) explains runs and orphans.
 
-use futures_util::Stream;
+use std::collections::VecDeque;
+
+use futures_util::{Stream, TryStreamExt};
 use raftkv_store::backup::{Journal, PastChange};
 use raftkv_store::moment::Moment;
 
@@ -17,7 +19,7 @@ use crate::listing::file_run::FileRun;
 use crate::reading::histories;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, ListedFile, Retries};
+use crate::{Error, Retries};
 
 /// A part of the archive's history.
 pub enum Archived {
@@ -38,12 +40,13 @@ struct Stop {
 }
 
 impl Fetch<'_> {
-    /// Returns the archived changes of the wanted keys after a moment, from new to old. It replays
-    /// one backup interval at a time.
+    /// Returns up to `limit` archived changes of the wanted keys after a moment, from new to old. It
+    /// replays one backup interval at a time.
     pub fn changes(
         &self,
         location: &Location,
         since: Option<Moment>,
+        mut limit: usize,
         is_wanted: &dyn Fn(&[u8]) -> bool,
     ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
@@ -59,7 +62,7 @@ impl Fetch<'_> {
             let mut replayed = Vec::new();
 
             let mut bases = Vec::from_iter(listing.backup_names());
-            while let Some(base) = bases.pop() {
+            while limit > 0 && let Some(base) = bases.pop() {
                 if base.kind == Kind::Manual {
                     // A manual backup has no archive, but proves that its revision has existed.
                     if replayed.is_empty() {
@@ -70,8 +73,9 @@ impl Fetch<'_> {
                 let chain = catalog.listing.chain(&base).take_while(|run| !replayed.contains(&run.previous()));
                 let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
                 let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
-                let local = match self.download_plan(&catalog, Plan { base, archives }).await {
-                    Ok(local) => local,
+                let plan = Plan { base, archives };
+                let changes = match self.last_changes(&catalog, plan, after, limit, is_wanted).await {
+                    Ok(changes) => changes,
                     Err(error) => {
                         self.avoid_damage(&mut catalog, error).await?;
                         self.list_since(&mut catalog, Moment::Revision(after)).await?;
@@ -82,8 +86,8 @@ impl Fetch<'_> {
                 if reached < next {
                     yield Archived::Gap { first: reached + 1, last: next };
                 }
-                let changes = local.changes(is_wanted)?;
-                for change in changes.into_iter().rev().take_while(|change| change.revision > after) {
+                limit -= changes.len();
+                for change in changes {
                     yield Archived::Change(change);
                 }
                 replayed.push(base.hash());
@@ -92,10 +96,32 @@ impl Fetch<'_> {
                     break;
                 }
             }
-            if after < next {
+            if limit > 0 && after < next {
                 yield Archived::Gap { first: after + 1, last: next };
             }
         }
+    }
+
+    /// Replays a plan, and returns its last `limit` changes of the wanted keys after a revision,
+    /// from new to old.
+    async fn last_changes(
+        &self,
+        catalog: &Catalog<'_>,
+        plan: Plan,
+        after: u64,
+        limit: usize,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<VecDeque<PastChange>, Error> {
+        let backup = self.download_base(catalog, plan).await?;
+        let mut changes = VecDeque::new();
+        let keep = |change: PastChange| {
+            if change.revision > after {
+                changes.push_front(change);
+                changes.truncate(limit);
+            }
+        };
+        self.replay(catalog.scan.target, &backup, &mut backup.read()?, is_wanted, keep).await?;
+        Ok(changes)
     }
 
     /// Visits the keys that have changed after a revision, each with the revision of its change.
@@ -134,10 +160,10 @@ impl Fetch<'_> {
         };
         for run in catalog.listing.chain(&base).filter(|run| run.last.name.revision > after) {
             let listed = catalog.scan.files_of(&[run]).await?;
-            for (ListedFile { name, .. }, file) in listed.iter().zip(self.download(catalog.scan.target, &listed).await?)
-            {
+            let mut files = self.download_in_batches(catalog.scan.target, &listed);
+            while let Some((name, file)) = files.try_next().await? {
                 let content = file.read(&self.identities)?;
-                let (_, records) = archive::decode(name, &content).map_err(|why| file.unusable(why))?;
+                let (_, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
                 Journal::visit_keys(records, &mut visit_if_later)
                     .ok_or_else(|| file.unusable("it has an invalid record"))?;
             }

@@ -1,9 +1,12 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
 //!
-//! The commands that read backups, such as `raftkv restore`, start with [`Fetch::run`]. It lists
-//! the target in a [`Catalog`], and makes a `Plan`: a full backup, called the *base*, and the
-//! chain of archive files that leads from there to the wanted moment. If a file turns out to be
-//! damaged, it plans again without that file.
+//! A [`Fetch`] lists the target in a [`Catalog`], and makes a `Plan`: a full backup, called the
+//! *base*, and the chain of archive files that leads from there to the wanted moment. If a file
+//! turns out to be damaged, it plans again without that file.
+//!
+//! `raftkv restore` has the disk of the data directory, and downloads the whole chain with
+//! [`Fetch::run`]. The other commands have only a temporary directory, which may be in memory. So
+//! [`Fetch::load`] replays the archive files as they arrive.
 
 mod download;
 mod history;
@@ -11,6 +14,8 @@ mod verification;
 
 use std::path::Path;
 
+use futures_util::TryStreamExt;
+use raftkv_store::backup::{PastChange, State};
 use raftkv_store::moment::{self, Moment};
 
 pub use self::download::progress;
@@ -18,7 +23,7 @@ pub use self::history::Archived;
 pub use self::verification::Verification;
 use super::catalog::Catalog;
 use super::histories;
-use super::local::{LocalBackup, LocalFile};
+use super::local::{LocalBackup, LocalChain, LocalFile};
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
 use crate::formats::encryption::Identities;
@@ -40,6 +45,14 @@ pub struct Fetch<'a> {
     pub directory: &'a Path,
     /// Shows the operator which files were chosen, and which requests are retried.
     pub notify: fn(String),
+}
+
+/// The result of [`Fetch::load`].
+pub enum Fetched {
+    /// The state that a directory or a prefix of backups has for the moment.
+    State(Box<State>),
+    /// A single file, which may have any format.
+    File(Box<LocalChain>),
 }
 
 /// What a location names.
@@ -72,9 +85,52 @@ struct Plan {
 impl Fetch<'_> {
     /// Returns the file at `location`. For a directory or a prefix, returns what is needed to
     /// restore the moment.
-    pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
-        match Source::resolve(location, self.notify).await? {
-            Source::Target(target) => self.fetch_chain(&mut histories::choose(&target, self.history).await?).await,
+    pub async fn run(self, location: &Location) -> Result<LocalChain, Error> {
+        self.download_all(Source::resolve(location, self.notify).await?).await
+    }
+
+    /// Returns the file at `location`. For a directory or a prefix, returns the state at the moment.
+    pub async fn load(self, location: &Location) -> Result<Fetched, Error> {
+        let source = Source::resolve(location, self.notify).await?;
+        let Source::Target(target) = &source else {
+            return Ok(Fetched::File(Box::new(self.download_all(source).await?)));
+        };
+        let load = async |backup: LocalBackup| {
+            let mut state = backup.read()?;
+            self.replay(target, &backup, &mut state, &|_| false, drop).await?;
+            backup.warn_of_ignored_archive()?;
+            Ok(Fetched::State(Box::new(state)))
+        };
+        self.read_chain(&mut histories::choose(target, self.history).await?, load).await
+    }
+
+    /// Downloads the archive files of a backup, and applies them to its state. Visits the changes
+    /// of the wanted keys, from old to new.
+    async fn replay(
+        &self,
+        target: &Target,
+        backup: &LocalBackup,
+        state: &mut State,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        mut visit: impl FnMut(PastChange),
+    ) -> Result<(), Error> {
+        backup.check_name(state)?;
+        let mut files = self.download_in_batches(target, &backup.archives);
+        while let Some((name, file)) = files.try_next().await? {
+            backup.apply(state, name, &file, is_wanted, &mut visit)?;
+        }
+        Ok(())
+    }
+
+    async fn download_all(&self, source: Source<'_>) -> Result<LocalChain, Error> {
+        match source {
+            Source::Target(target) => {
+                let download = async |backup: LocalBackup| {
+                    let archives = self.download(&target, &backup.archives).await?;
+                    Ok(LocalChain { backup, archives })
+                };
+                self.read_chain(&mut histories::choose(&target, self.history).await?, download).await
+            }
             Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             Source::Object(bucket, key) => {
                 let file = self.download_object(&bucket, &key).await?;
@@ -100,12 +156,20 @@ impl Fetch<'_> {
         Ok(())
     }
 
-    /// Returns a backup from the target, and the archive files that lead from it to the moment. It
-    /// lists older files only if the newer ones do not suffice, and avoids damaged files if it can.
-    async fn fetch_chain(&self, catalog: &mut Catalog<'_>) -> Result<LocalBackup, Error> {
+    /// Finds a backup and the archive files that lead from it to the moment, and passes them to
+    /// `read`. It lists older files only if the newer ones do not suffice, and starts over if `read`
+    /// finds a damaged file.
+    async fn read_chain<T>(
+        &self,
+        catalog: &mut Catalog<'_>,
+        read: impl AsyncFn(LocalBackup) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         loop {
-            match self.try_fetch_chain(catalog).await {
-                Ok(Some(backup)) => return Ok(backup),
+            match self.find_chain(catalog).await {
+                Ok(Some(backup)) => match read(backup).await {
+                    Ok(output) => return Ok(output),
+                    Err(error) => self.avoid_damage(catalog, error).await?,
+                },
                 Ok(None) if catalog.is_complete() => {
                     let moment = self.until.map_or_else(|| "any moment".to_owned(), moment::describe);
                     let why = self.explain(catalog).await?;
@@ -129,7 +193,7 @@ impl Fetch<'_> {
     }
 
     /// Returns `None` if the files that are listed so far do not cover the moment.
-    async fn try_fetch_chain(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
+    async fn find_chain(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
         let plan = match self.until {
             Some(Moment::UnixMillis(millis)) => self.plan_to_time(catalog, millis).await?,
             Some(Moment::Revision(_)) | None => self.plan_to_revision(catalog).await?,
@@ -143,7 +207,7 @@ impl Fetch<'_> {
         }
 
         self.report_base(catalog, base);
-        self.download_plan(catalog, plan).await.map(Some)
+        self.download_base(catalog, plan).await.map(Some)
     }
 
     /// Tells the operator which backup was chosen, and which other files may have later writes.
@@ -188,12 +252,10 @@ impl Fetch<'_> {
         Ok(Some(Plan { base, archives }))
     }
 
-    async fn download_plan(&self, catalog: &Catalog<'_>, Plan { base, archives }: Plan) -> Result<LocalBackup, Error> {
+    async fn download_base(&self, catalog: &Catalog<'_>, Plan { base, archives }: Plan) -> Result<LocalBackup, Error> {
         let target = catalog.scan.target;
         let stored = self.download_one(target, catalog.listing.backup(base)).await?;
         let file = self.decrypt(stored)?;
-        let files = self.download(target, &archives).await?;
-        let archives = archives.iter().map(|file| file.name).zip(files).collect();
         Ok(LocalBackup {
             file,
             name: Some(base),
@@ -205,7 +267,7 @@ impl Fetch<'_> {
         })
     }
 
-    fn single_file(self, file: LocalFile) -> Result<LocalBackup, Error> {
+    fn single_file(&self, file: LocalFile) -> Result<LocalChain, Error> {
         if self.until.is_some() {
             return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
         }
@@ -215,16 +277,16 @@ impl Fetch<'_> {
         }
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
-        let Fetch { until, identities, notify, .. } = self;
-        Ok(LocalBackup {
+        let backup = LocalBackup {
             file,
             name: None,
             is_from_flat_target: false,
             archives: Vec::new(),
-            until,
-            identities,
-            notify,
-        })
+            until: None,
+            identities: self.identities.clone(),
+            notify: self.notify,
+        };
+        Ok(LocalChain { backup, archives: Vec::new() })
     }
 
     /// Fails if a file after the chain of `base` is damaged, or lacks its predecessor.

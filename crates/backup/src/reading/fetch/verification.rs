@@ -2,12 +2,16 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use raftkv_base::counted;
+use raftkv_store::backup::State;
 
 use super::download::DOWNLOADS_MAX;
 use super::{Fetch, Source, progress};
 use crate::files::file::Condition;
+use crate::reading::inspect::{Findings, inspect};
+use crate::reading::restore::summarize;
 use crate::reading::{histories, verify};
-use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Name, Scan, Span, Target};
+use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, LocalChain, Location, Name, Scan, Span, Target};
 
 /// The header of an encrypted file takes at most 2 KiB for each recipient.
 const HEADER_BYTES_MAX: usize = 64 << 10;
@@ -26,9 +30,8 @@ pub struct Verification {
     pub expired_spans: Vec<Span>,
     /// The retained backups of which only a marker exists.
     pub absent: Vec<Name>,
-    /// The files for the newest moment, or `None` if they are encrypted and there is no private
-    /// key.
-    pub newest: Option<Result<LocalBackup, Error>>,
+    /// The newest moment, or `None` if its files are encrypted and there is no private key.
+    pub newest: Option<Result<Findings, Error>>,
 }
 
 impl Fetch<'_> {
@@ -66,9 +69,24 @@ impl Fetch<'_> {
         let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
         let cannot_decrypt = base.is_some_and(|file| file.name.is_encrypted) && self.identities.is_empty();
         if !cannot_decrypt {
-            verification.newest = Some(self.fetch_chain(&mut catalog).await);
+            let inspect = async |backup| self.inspect_chain(target, &backup).await;
+            verification.newest = Some(self.read_chain(&mut catalog, inspect).await);
         }
         Ok(Some(verification))
+    }
+
+    /// Verifies and loads the single file at `location`.
+    pub async fn verify_file(self, location: &Location) -> Result<Findings, Error> {
+        let chain @ LocalChain { backup, .. } = &self.run(location).await?;
+        inspect_backup(backup, async |state| chain.replay(state)).await
+    }
+
+    async fn inspect_chain(&self, target: &Target, backup: &LocalBackup) -> Result<Findings, Error> {
+        let replay = async |state: &mut State| {
+            self.replay(target, backup, state, &|_| false, drop).await?;
+            backup.warn_of_ignored_archive()
+        };
+        inspect_backup(backup, replay).await
     }
 
     async fn check_file(&self, target: &Target, file: ListedFile) -> Result<Outcome, Error> {
@@ -77,6 +95,32 @@ impl Fetch<'_> {
         let damage = verify::find_damage_and_visit(target, file, &self.identities, keep_start).await?;
         Ok(Outcome { file, damage, lacks_key: damage.is_none() && self.identities.lacks_key_for(&start) })
     }
+}
+
+/// Loads a backup, and applies its archive files with `replay`.
+async fn inspect_backup(
+    backup: &LocalBackup,
+    replay: impl AsyncFnOnce(&mut State) -> Result<(), Error>,
+) -> Result<Findings, Error> {
+    let mut findings = inspect(backup.path()).map_err(|error| Error::Unreadable(backup.explain(&error)))?;
+    if !findings.is_corrupt
+        && let Some(state) = &mut findings.state
+    {
+        let files = backup.archive_files();
+        match replay(state).await {
+            Ok(()) if files == 0 => {}
+            Ok(()) => {
+                findings.lines.push(format!("intact after {}: {}", counted(files, "archive file"), summarize(state)))
+            }
+            // Another chain may do without the file.
+            Err(error @ Error::Damaged { .. }) => return Err(error),
+            Err(error) => {
+                findings.lines.push(error.to_string());
+                findings.is_corrupt = true;
+            }
+        }
+    }
+    Ok(findings)
 }
 
 /// The result of reading one file.

@@ -116,8 +116,8 @@ impl State {
     }
 
     /// Applies the `records` that a journal had between two positions to a backup, and stops at the
-    /// moment `until`. Appends the changes of the wanted keys to `changes`. Returns whether it has
-    /// applied all records.
+    /// moment `until`. Visits the changes of the wanted keys. Returns whether it has applied all
+    /// records.
     ///
     /// The result has no history, and lacks the renewals of leases.
     pub fn replay(
@@ -126,7 +126,7 @@ impl State {
         mut records: &[u8],
         until: Option<Moment>,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-        changes: &mut Vec<PastChange>,
+        visit: &mut dyn FnMut(PastChange),
     ) -> Result<bool, ReplayError> {
         if self.journal.end() != start {
             return Err(ReplayError::Discontinuity);
@@ -160,7 +160,7 @@ impl State {
             if let Some((key, before)) = wanted {
                 let revision = self.revision;
                 let origin = Origin { first: revision, unix_millis: self.log_time.unix_millis, author: author.clone() };
-                changes.push(PastChange { revision, origin, key: key.to_vec().into(), before, after: self.get(key) });
+                visit(PastChange { revision, origin, key: key.to_vec().into(), before, after: self.get(key) });
             }
         }
 

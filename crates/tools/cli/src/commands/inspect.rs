@@ -11,8 +11,7 @@ use clap::Args;
 use raftkv_backup::fetch::Verification;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::member_directory::find_store;
-use raftkv_backup::restore::summarize;
-use raftkv_backup::{Coverage, LocalBackup, Location, Name, is_hour_directory};
+use raftkv_backup::{Coverage, Location, Name, is_hour_directory};
 use raftkv_base::counted;
 
 use crate::client::block_on;
@@ -73,8 +72,7 @@ impl Inspect {
         let directory = env::temp_dir();
         let fetch = self.access.prepare(None, &directory)?;
         let Some(verification) = fetch.verify_all(location).await? else {
-            // The location is a single file.
-            return replay(&fetch.run(location).await?);
+            return Ok(fetch.verify_file(location).await?);
         };
 
         let Verification {
@@ -107,7 +105,7 @@ impl Inspect {
         // `is_corrupt` makes the command fail. So encrypted files set it, too, if `--keys` asks for
         // keys that cannot be decrypted.
         let without_state = |line: String, is_corrupt| Findings { lines: vec![line], state: None, is_corrupt };
-        let newest = match newest.map(|newest| replay(&newest?)) {
+        let newest = match newest {
             Some(Ok(findings)) => findings,
             Some(Err(error)) => without_state(format!("the newest moment: {error}"), true),
             None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
@@ -115,23 +113,6 @@ impl Inspect {
         lines.extend(newest.lines);
         Ok(Findings { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt })
     }
-}
-
-/// Loads a backup, and applies its archive files.
-fn replay(backup: &LocalBackup) -> Result<Findings> {
-    let mut findings = inspect(backup.path()).map_err(|error| CommandError::Failed(backup.explain(&error)))?;
-    if !findings.is_corrupt
-        && let Some(state) = &mut findings.state
-    {
-        let files = backup.archive_files();
-        if let Err(error) = backup.replay(state) {
-            findings.lines.push(error.to_string());
-            findings.is_corrupt = true;
-        } else if files > 0 {
-            findings.lines.push(format!("intact after {}: {}", counted(files, "archive file"), summarize(state)));
-        }
-    }
-    Ok(findings)
 }
 
 /// Whether `path` is a directory with a member's identity, or without any backup.

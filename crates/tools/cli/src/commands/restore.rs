@@ -9,7 +9,7 @@ use clap::Args;
 use raftkv_backup::etcd_directory::{MEMBER, RENAMED};
 use raftkv_backup::etcd_snapshot::{self, Loaded};
 use raftkv_backup::restore::{self, FirstRevision};
-use raftkv_backup::{LocalBackup, Location, etcd_directory, member_directory};
+use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
 use raftkv_config::CLUSTER_DEFAULT;
 use raftkv_log::{Member, PeerUrl};
 use raftkv_store::backup::State;
@@ -124,19 +124,20 @@ impl Restore {
             raftkv_log::offline::begin_restore(&target).map_err(CommandError::failed)?;
         }
 
-        let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
-        let source = source.map_err(CommandError::failed)?;
+        let chain = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
+        let chain = chain.map_err(CommandError::failed)?;
+        let source = &chain.backup;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
         // A *listed* source was chosen from a directory or a prefix of raftkv's own backups.
         let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
         let summary = if is_etcd_snapshot {
-            self.restore_etcd(&source, &target, own)?
+            self.restore_etcd(source, &target, own)?
         } else {
             if has_only_etcd_data {
                 // `restore_backup` sets the mark even if the file is missing or corrupt.
                 restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
             }
-            self.restore_backup(&source, &target, own)?
+            self.restore_backup(&chain, &target, own)?
         };
 
         let member = self.data_dir.join(MEMBER);
@@ -210,10 +211,11 @@ impl Restore {
     }
 
     /// Restores a backup of raftkv with its archive files, and returns a summary.
-    fn restore_backup(&self, source: &LocalBackup, target: &Path, own: Member) -> Result<String> {
+    fn restore_backup(&self, chain: &LocalChain, target: &Path, own: Member) -> Result<String> {
+        let source = &chain.backup;
         let failed = |error: restore::Error| CommandError::Failed(source.explain(&error));
         let replay = |state: &mut State| {
-            source.replay(state)?;
+            chain.replay(state)?;
             warn(restore::describe_reached(state));
             Ok(())
         };

@@ -16,9 +16,9 @@ use std::sync::OnceLock;
 
 use clap::Args;
 use futures_util::TryStreamExt;
-use raftkv_backup::fetch::{Archived, Fetch};
+use raftkv_backup::fetch::{Archived, Fetch, Fetched};
 use raftkv_backup::member_directory::find_store;
-use raftkv_backup::{BackupStatus, HistoryId, Identities, LocalBackup, Location, etcd_snapshot, restore};
+use raftkv_backup::{BackupStatus, HistoryId, Identities, LocalChain, Location, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range, Status};
 use raftkv_config::kind::Declare;
@@ -158,7 +158,7 @@ pub struct BackupAccess {
 
 impl BackupAccess {
     /// Finds the files for a moment. Downloads and decrypted files go to `directory`.
-    pub async fn fetch(&self, location: &Location, until: Option<&MomentArg>, directory: &Path) -> Result<LocalBackup> {
+    pub async fn fetch(&self, location: &Location, until: Option<&MomentArg>, directory: &Path) -> Result<LocalChain> {
         Ok(self.prepare(until, directory)?.run(location).await?)
     }
 
@@ -180,16 +180,10 @@ impl BackupAccess {
         let location = Location::parse(url).map_err(CommandError::Usage)?;
         let directory = std::env::temp_dir();
         let fetch = self.prepare(None, &directory)?;
-        let mut history = pin!(fetch.changes(&location, since, is_wanted));
-        let mut visited = 0;
-        while visited < limit
-            && let Some(archived) = history.try_next().await?
-        {
+        let mut history = pin!(fetch.changes(&location, since, limit, is_wanted));
+        while let Some(archived) = history.try_next().await? {
             match archived {
-                Archived::Change(change) => {
-                    visit(change)?;
-                    visited += 1;
-                }
+                Archived::Change(change) => visit(change)?,
                 Archived::Gap { first, last } => {
                     warn(format_args!("the archive lacks revisions {first} to {last}; see `raftkv list-backups`"));
                 }
@@ -220,16 +214,16 @@ impl BackupAccess {
             return Ok(Contents::of(&state, is_wanted));
         }
 
-        let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
+        let fetched = self.load(&location, at).await?;
+        let Fetched::File(chain) = &fetched else { return Ok(Contents::of(&into_state(fetched)?, is_wanted)) };
+        let local = &chain.backup;
         let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
         let mut file = File::open(local.path()).map_err(unreadable)?;
         // The file may be a pipe, so its start can be read only once.
         let mut start = Vec::new();
         file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
-        // A backup of raftkv is recognized by its first bytes, or because it is *listed*: chosen
-        // from a directory or a prefix of backups.
-        if start == SNAPSHOT_MAGIC || local.is_listed() {
-            Ok(Contents::of(&load_backup(&local)?, is_wanted))
+        if start == SNAPSHOT_MAGIC {
+            Ok(Contents::of(&into_state(fetched)?, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let etcd_snapshot::Keys { revision, keys, has_checksum } =
                 etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
@@ -252,8 +246,12 @@ impl BackupAccess {
         let location = Location::parse(url).map_err(CommandError::Usage)?;
         match self.read_if_data_directory(&location, at)? {
             Some(state) => Ok(state),
-            None => load_backup(&self.fetch(&location, at, &std::env::temp_dir()).await?),
+            None => into_state(self.load(&location, at).await?),
         }
+    }
+
+    async fn load(&self, location: &Location, at: Option<&MomentArg>) -> Result<Fetched> {
+        Ok(self.prepare(at, &std::env::temp_dir())?.load(location).await?)
     }
 
     fn read_if_data_directory(&self, location: &Location, at: Option<&MomentArg>) -> Result<Option<State>> {
@@ -267,8 +265,12 @@ impl BackupAccess {
     }
 }
 
-fn load_backup(local: &LocalBackup) -> Result<State> {
-    let state = local.load().map_err(CommandError::File)?;
+/// Returns the state, and tells the operator its moment. A file must be a backup of raftkv.
+fn into_state(fetched: Fetched) -> Result<State> {
+    let state = match fetched {
+        Fetched::State(state) => *state,
+        Fetched::File(chain) => chain.load()?,
+    };
     warn(restore::describe_reached(&state));
     Ok(state)
 }
