@@ -22,6 +22,11 @@ app.kubernetes.io/name: raftkv
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
+{{- define "raftkv.commandSelector" -}}
+app.kubernetes.io/name: raftkv-command
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
 {{- define "raftkv.labels" -}}
 {{ include "raftkv.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}

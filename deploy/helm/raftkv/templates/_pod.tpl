@@ -1,4 +1,4 @@
-{{/* The parts that the members and the restore Job have in common. */}}
+{{/* The parts that the members, the restore Job and the pod of a command have in common. */}}
 
 {{- define "raftkv.pod" -}}
 serviceAccountName: {{ include "raftkv.name" . }}

@@ -23,6 +23,9 @@ spec:
         - port: 6379
         {{- end }}
       {{- with .Values.networkPolicy.clients }}
-      from: {{- toYaml . | nindent 8 }}
+      from:
+        {{- toYaml . | nindent 8 }}
+        - podSelector:
+            matchLabels: {{- include "raftkv.commandSelector" $ | nindent 14 }}
       {{- end }}
 {{- end }}
