@@ -359,6 +359,28 @@ async fn retried_request_gets_first_response() {
     }
 }
 
+#[tokio::test]
+async fn reverse_list_pages_back_at_one_revision() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    for key in ["a", "b/1", "b/2", "b/3", "b/4", "c", "d"] {
+        client.v1("PUT", &format!("kv/{key}"), "", "x").await;
+    }
+    let keys = |page: &Value| Value::from_iter(page["kvs"].as_array().unwrap().iter().map(|kv| kv["key"].clone()));
+    let target = "kv?prefix=b/&reverse=true&limit=2";
+    let after = |page: &Value| format!("{target}&cursor={}", page["cursor"].as_str().unwrap());
+    let first = client.json("GET", target, "").await;
+    assert_eq!((keys(&first), &first["count"]), (json!(["b/4", "b/3"]), &json!(4)));
+    client.v1("DELETE", "kv/b/2", "", "").await;
+    let second = client.json("GET", &after(&first), "").await;
+    assert_eq!((keys(&second), second.get("cursor")), (json!(["b/2", "b/1"]), None));
+
+    // The cursor of another list does not widen the range.
+    let other = client.json("GET", "kv?reverse&limit=1", "").await;
+    assert_eq!(keys(&client.json("GET", &after(&other), "").await), keys(&first));
+    assert_eq!(client.v1("GET", target, "accept: application/x-ndjson\r\n", "").await.status, 400);
+}
+
 /// Returns the ID of the `number`th change of a revision.
 fn event_id(revision: u64, number: u64) -> String {
     format!("{revision}.{number}.{CLUSTER_ID}")

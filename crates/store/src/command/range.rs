@@ -94,6 +94,12 @@ impl KeyRange<'_> {
         let start = if key < self.start() { self.start().to_vec() } else { [key, &[0]].concat() };
         KeyRange::Span { start: start.into(), end: self.end().map(Cow::Owned) }
     }
+
+    /// Returns the part of the range before a key, which need not be in the range.
+    pub fn before(&self, key: &[u8]) -> KeyRange<'static> {
+        let end = self.end().filter(|end| end.as_slice() < key).unwrap_or_else(|| key.to_vec());
+        KeyRange::Span { start: self.start().to_vec().into(), end: Some(end.into()) }
+    }
 }
 
 /// The text of an audit line.

@@ -7,7 +7,7 @@ use hyper::header::HeaderValue;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
 use raftkv_json_types::Page;
-use raftkv_store::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
+use raftkv_store::{ClusterId, KeyRange, List, Order, OrderBy, Parts, Query, Revisioned};
 
 use super::{HandlerResult, Request, Success, cursor, fields};
 
@@ -25,6 +25,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let cursor = parameters.bytes("cursor");
     let keys_only = parameters.flag("keys_only")?;
     let count_only = parameters.flag("count_only")?;
+    let order = Order { by: OrderBy::Key, descending: parameters.flag("reverse")? };
     let consistency = parameters.consistency()?;
     if cursor.is_some() {
         // The cursor already has the revision of the first page. A relative moment such as `10m`
@@ -34,7 +35,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let revision = request.revision(&keys).await?;
     request.parameters.reject_unused()?;
 
-    let query = |limit| Query { revision, limit, keys_only, count: true, ..Query::new(keys.clone()) };
+    let query = |limit| Query { revision, limit, order, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {
         let Revisioned { header, value: list } =
             request.kv.list(query(0), consistency).await.map_err(ApiError::read)?;
@@ -44,8 +45,10 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     }
 
     if request.headers.accepts("ndjson") {
-        if cursor.is_some() {
-            return Err(ApiError::bad_request("an NDJSON list does not accept a cursor"));
+        if cursor.is_some() || order.descending {
+            return Err(ApiError::bad_request(
+                "an NDJSON list does not accept a cursor or reverse=; ask for JSON pages",
+            ));
         }
         let query = Query { count: false, ..query(limit.unwrap_or(u64::MAX)) };
         let parts = request.kv.parts(query, consistency).await.map_err(ApiError::read)?;
@@ -62,7 +65,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             return Err(ApiError::bad_request("the cursor belongs to another revision"));
         }
         request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
-        query = Query { keys: keys.after(&last_key), revision: Some(first_revision), count: false, ..query };
+        let rest = if order.descending { keys.before(&last_key) } else { keys.after(&last_key) };
+        query = Query { keys: rest, revision: Some(first_revision), count: false, ..query };
         count_from_cursor = Some(count);
     }
 
