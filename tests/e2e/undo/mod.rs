@@ -82,6 +82,19 @@ fn history_names_time_and_user_within_permissions() {
 }
 
 #[test]
+fn history_since_fails_only_if_changes_are_gone() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.must_put("k", "one");
+    node.must_put("k", "two");
+    let ask =
+        || ["1h", "2001-01-01T00:00:00Z", "0"].map(|since| node.get(&format!("v1/history?since={since}")).unwrap());
+    assert_eq!(ask().map(|page| page.json()["changes"].as_array().map(Vec::len)), [Some(2); 3]);
+    block_on(node.client().compact(3)).unwrap();
+    assert_eq!(ask().map(|page| page.status), [410; 3]);
+}
+
+#[test]
 fn history_pages_notice_a_compaction() {
     let cluster = Cluster::start(1);
     let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));

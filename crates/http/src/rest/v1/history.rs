@@ -5,8 +5,8 @@
 
 use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_json_types::{Borrowed, Change, HistoryPage, KeyVersion, OldestMoment};
-use raftkv_store::moment::{self, Time};
-use raftkv_store::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
+use raftkv_store::moment::{self, Moment, Time};
+use raftkv_store::{Error, HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
 
 use super::fields::borrow;
 use super::{HandlerResult, Request, Success, cursor};
@@ -31,7 +31,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             cursor
         }
         None => {
-            let since = request.moment("since", &keys).await?;
+            let since = request.since(&keys).await?;
             let at = request.moment("at", &keys).await?;
             // The range ends after all changes of revision `at`, which defaults to the highest
             // possible revision. `after` is 0 without `since=`.
@@ -48,7 +48,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let is_start_compacted = after != 0 && after < oldest.revision;
     let is_end_compacted = before.revision < oldest.revision;
     if is_start_compacted || is_end_compacted {
-        return Err(ApiError::read_failed(raftkv_store::Error::BeforeHistory(oldest)).header(header));
+        return Err(ApiError::read_failed(Error::BeforeHistory(oldest)).header(header));
     }
 
     let response = HistoryPage {
@@ -104,16 +104,31 @@ impl Request<'_> {
     async fn moment(&mut self, name: &'static str, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.parameters.bytes(name) else { return Ok(None) };
         // Boxed, so that this rare case does not enlarge every request's future.
-        Box::pin(self.resolve(name, &text, keys)).await.map(Some)
+        let resolve = Box::pin(async {
+            let moment = self.parse_moment(name, &text).await?;
+            self.kv.revision_at(keys, moment).await.map_err(ApiError::read)
+        });
+        Ok(Some(resolve.await?.value))
     }
 
-    async fn resolve(&mut self, name: &str, text: &[u8], keys: &KeyRange<'_>) -> Result<u64, ApiError> {
+    /// Consumes `since=`, and returns the revision after which the changes begin.
+    async fn since(&mut self, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
+        let Some(text) = self.parameters.bytes("since") else { return Ok(None) };
+        let moment = self.parse_moment("since", &text).await?;
+        match self.kv.revision_at(keys, moment).await {
+            Ok(found) => Ok(Some(found.value)),
+            // The moment is older than the store, whose history still has every change.
+            Err(Revisioned { value: Error::BeforeHistory(oldest), .. }) if oldest.revision == 1 => Ok(Some(1)),
+            Err(error) => Err(ApiError::read(error)),
+        }
+    }
+
+    async fn parse_moment(&mut self, name: &str, text: &[u8]) -> Result<Moment, ApiError> {
         // A duration counts from the cluster's time, which a member knows after a read barrier.
         self.api.service.caught_up().await.map_err(ApiError::read_failed)?;
         let now = Time(self.api.service.now().unix_millis);
         let moment = str::from_utf8(text).ok().and_then(|text| moment::parse(text, now));
         let invalid = || ApiError::bad_request(format!("{name}= must be {}, not {}", moment::FORMS, quoted(text)));
-        let moment = moment.ok_or_else(invalid)?;
-        Ok(self.kv.revision_at(keys, moment).await.map_err(ApiError::read)?.value)
+        moment.ok_or_else(invalid)
     }
 }
