@@ -72,9 +72,9 @@ impl<'a> Parameters<'a> {
         self.parsed(name, "a whole number", |text| text.parse().ok())
     }
 
-    /// Consumes `name`, `name=true` or `name=false`.
+    /// Consumes `name`, `name=true` or `name=false`. Case is ignored, because Python sends `True`.
     pub fn flag(&mut self, name: &'static str) -> Result<bool, ApiError> {
-        let flag = self.parsed(name, "true or false", |text| match text {
+        let flag = self.parsed(name, "true or false", |text| match text.to_ascii_lowercase().as_str() {
             "" | "true" | "1" => Some(true),
             "false" | "0" => Some(false),
             _ => None,

@@ -381,6 +381,17 @@ async fn reverse_list_pages_back_at_one_revision() {
     assert_eq!(client.v1("GET", target, "accept: application/x-ndjson\r\n", "").await.status, 400);
 }
 
+#[tokio::test]
+async fn booleans_may_be_written_as_in_python() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    client.v1("PUT", "kv/k", "", "x").await;
+    let entry = &client.json("GET", "kv?keys_only=True&count_only=False", "").await["kvs"][0];
+    assert_eq!((&entry["key"], entry.get("value")), (&json!("k"), None));
+    assert_eq!(client.v1("DELETE", "kv?all=False", "", "").await.status, 400);
+    assert_eq!(client.json("DELETE", "kv?all=True", "").await["deleted"], 1);
+}
+
 /// Returns the ID of the `number`th change of a revision.
 fn event_id(revision: u64, number: u64) -> String {
     format!("{revision}.{number}.{CLUSTER_ID}")

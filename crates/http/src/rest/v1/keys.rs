@@ -120,7 +120,7 @@ async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
     // Unlike other flags, `all=` with an empty value is an error, because the value may come from
     // an unset shell variable.
-    let all = match request.parameters.bytes("all").as_deref() {
+    let all = match request.parameters.bytes("all").map(|text| text.to_ascii_lowercase()).as_deref() {
         None | Some(b"false") => false,
         Some(b"true") => true,
         Some(_) => return Err(ApiError::bad_request("all= must be true or false")),
