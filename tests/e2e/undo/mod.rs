@@ -141,6 +141,23 @@ fn small_revert_is_atomic_and_can_be_reverted() {
     assert_eq!(keys(&shell.must_run("export")), keys(&damaged));
 }
 
+#[test]
+fn import_names_only_leased_keys_it_would_change() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let file = cluster.root.path().join("export");
+    shell.must_run("put config/a 1");
+    std::fs::write(&file, shell.must_run("export config/ --prefix")).unwrap();
+    let keys = ["config/a", "config/new", "logins/1"];
+    for key in keys {
+        shell.must_run(&format!("put {key} 2 --ttl 1h"));
+    }
+    for (flags, named) in [("--yes", 1), ("--dry-run", 1), ("--delete --yes", 2)] {
+        let printed = shell.must_run(&format!("import {} {flags}", file.display()));
+        assert_eq!(Vec::from_iter(keys.into_iter().filter(|key| printed.contains(key))), keys[..named], "{flags}");
+    }
+}
+
 /// Another client writes while the user reads the differences.
 #[test]
 fn revert_never_overwrites_an_unseen_change() {

@@ -178,7 +178,11 @@ impl<'a> Reconcile<'a> {
             if self.options.excludes(difference.key()) {
                 plan.excluded.push(difference);
             } else if difference.has_lease() && !self.options.include_leased {
-                plan.leased.push(difference);
+                // The report names a key only if `--include-leased` would change it.
+                let may_delete = self.deletes && self.source.scope.contains(difference.key());
+                if may_delete || !difference.is_deletion() {
+                    plan.leased.push(difference);
+                }
             } else if difference.is_deletion() && !self.source.scope.contains(difference.key()) {
                 // The source says nothing about this key. That matters only to a deletion.
                 if self.deletes {
