@@ -33,6 +33,7 @@ async fn foreign_page_cannot_change_members_or_keys() {
         }
         let rebound = client.ask(request_with(method, target, "host: evil.example:9121")).await;
         rebound.rejects(421, "'evil.example' is not a name of this server");
+        rebound.rejects(421, "--allow-origin http://evil.example:9121");
     }
     assert_eq!(client.ask(get("k")).await.text(), "kept");
 }

@@ -81,7 +81,13 @@ pub enum OriginError {
     /// A page with an opaque origin, or a cross-site link.
     #[error("a web page from another site sent this request; open the address directly instead")]
     UnnamedPage,
-    #[error("{0} is not a name of this server; use localhost or an IP address, or permit the name with --allow-origin")]
+    /// Holds the host, with its port.
+    #[error(
+        "{} is not a name of this server; use localhost or an IP address, or start the server with \
+         --allow-origin http://{}",
+        quoted(split_port(.0).0.as_bytes()),
+        .0.escape_debug()
+    )]
     UnknownHost(String),
 }
 
@@ -139,7 +145,7 @@ impl OriginPolicy {
         if let Some(name) = name
             && !self.is_own_name(name)
         {
-            return Err(OriginError::UnknownHost(quoted(name.as_bytes())));
+            return Err(OriginError::UnknownHost(host.unwrap_or(name).to_owned()));
         }
         Ok(is_allowed)
     }
@@ -299,6 +305,6 @@ mod tests {
         let headers = HeaderMap::from_iter([(HOST, "localhost".parse().unwrap())]);
         let check = |uri| OriginPolicy::default().check(&headers, &Uri::from_static(uri), true);
         assert_eq!(check("http://localhost:9121/key"), Ok(false));
-        assert_eq!(check("http://evil.example/key"), Err(OriginError::UnknownHost("'evil.example'".to_owned())));
+        assert_eq!(check("http://evil.example/key"), Err(OriginError::UnknownHost("evil.example".to_owned())));
     }
 }
