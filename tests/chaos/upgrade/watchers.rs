@@ -62,9 +62,11 @@ fn record(run: &Run, counter: &str, value: &[u8]) -> anyhow::Result<()> {
 }
 
 async fn follow_http(run: &Run, client: &Client) -> anyhow::Result<()> {
-    let mut watch = client.watch(Range::Key(NUMBER_KEY.into()), Some(1));
+    let mut watch = client.watch(Range::Key(NUMBER_KEY.into()), Some(1)).await?;
     loop {
-        record(run, HTTP_COUNTER, &watch.next().await?.entry.value)?;
+        for event in watch.next().await?.events {
+            record(run, HTTP_COUNTER, &event.put.context("the number was deleted")?.value)?;
+        }
     }
 }
 

@@ -12,6 +12,7 @@ mod origins;
 mod requests;
 mod shutdown;
 mod v1;
+mod watches;
 mod writes;
 
 use std::net::SocketAddr;

@@ -43,4 +43,4 @@ pub use self::problem::Problem;
 pub use self::range::Range;
 pub use self::status::{Hashes, Health, MemoryStatus, SettingStatus, Status, Versions};
 pub use self::txn::{Compare, Keys, Op, OpAdd, OpAppend, OpPut, OpResult, PrevValue, Relation, Txn, TxnResult};
-pub use self::watch::Event;
+pub use self::watch::{Event, NewValue, Poll, PollEvent, WatchError, WatchMark, WatchMessage};

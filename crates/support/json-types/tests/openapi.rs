@@ -25,12 +25,8 @@ const AFTER: &str = ",\n  \"securitySchemes\": ";
 fn document_has_the_schemas_of_the_types() {
     let document = fs::read_to_string(DOCUMENT).unwrap();
     let (head, rest) = document.split_once(BEFORE).unwrap();
-    let (published, tail) = rest.split_once(AFTER).unwrap();
-    let mut schemas = schemas();
-    // The responses of a watch do not derive their schemas yet.
-    for name in ["Event", "Poll"] {
-        schemas.insert(name.to_owned(), serde_json::from_str::<Value>(published).unwrap()[name].take());
-    }
+    let (_, tail) = rest.split_once(AFTER).unwrap();
+    let schemas = schemas();
 
     let mut text = Vec::new();
     schemas.serialize(&mut Serializer::with_formatter(&mut text, PrettyFormatter::with_indent(b" "))).unwrap();
@@ -65,6 +61,7 @@ fn schemas() -> Map<String, Value> {
     generator.subschema_for::<types::LoginRequest>();
     generator.subschema_for::<types::MemberList>();
     generator.subschema_for::<types::Page>();
+    generator.subschema_for::<types::Poll>();
     generator.subschema_for::<types::PositionList>();
     generator.subschema_for::<types::Problem>();
     generator.subschema_for::<types::RoleList>();

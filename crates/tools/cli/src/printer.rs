@@ -175,16 +175,18 @@ impl Printer {
 
     /// Prints a watch event immediately. A watch has no last row, so it is never a table.
     pub fn event(&mut self, event: &Event) -> Result<()> {
-        let kind = if event.is_delete { "delete" } else { "put" };
+        let kind = event.kind();
+        // A deletion has the same fields as a put, with an empty value and zeros.
+        let put = event.put.clone().unwrap_or_default();
         if self.output == Output::Json {
-            let mut json = describe(&event.entry);
-            json["type"] = kind.into();
-            json["revision"] = event.revision.into();
+            let mut json =
+                json!(Event { revision: event.revision, key: event.key.clone(), put: Some(put), prev: None });
+            set_bytes(&mut json, "type", kind.as_bytes());
             self.json(&json)?;
         } else {
-            let [key, value] = [&event.entry.key, &event.entry.value].map(|bytes| escape_line(bytes));
+            let [key, value] = [&event.key, &put.value].map(|bytes| escape_line(bytes));
             let colored = self.is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-            let color = if event.is_delete { RED } else { GREEN };
+            let color = if event.put.is_none() { RED } else { GREEN };
             let kind = if colored { format!("{color}{kind}{RESET}") } else { kind.to_owned() };
             writeln!(self.out, "{}\t{kind}\t{key}\t{value}", event.revision)?;
         }

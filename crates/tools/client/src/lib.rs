@@ -37,6 +37,7 @@ mod cluster;
 mod credentials;
 mod error;
 mod etcd_gateway;
+mod event_source;
 mod http;
 mod keep_alive;
 mod keys;
@@ -60,7 +61,7 @@ pub use self::http::Client;
 pub use self::keep_alive::KeepAlive;
 pub use self::keys::{Condition, Found, Put};
 pub use self::pool::is_loopback;
-pub use self::watch::Watch;
+pub use self::watch::{Update, Watch};
 
 /// Compiles the examples of the guide.
 #[cfg(doctest)]

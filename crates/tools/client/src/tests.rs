@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::{Client, Credentials, Error, Range};
+use crate::{Client, Credentials, Error, Range, Watch};
 
 const OK: &str = "HTTP/1.1 200 OK\r\n";
 
@@ -83,38 +83,73 @@ async fn rejected_retry_of_user_change_is_unknown() {
     assert!(!requests.await.unwrap()[0].contains("idempotency-key"));
 }
 
-/// Nothing has changed before the connection broke, but something may have since.
+const ALL: Range = Range::Prefix(Vec::new());
+
+/// Returns the response to a watch at revision 4.
+fn stream(events: &[&str]) -> String {
+    format!("{OK}x-raft-revision: 4\r\n\r\n{}", events.concat())
+}
+
+fn put(revision: u64, key: &str) -> String {
+    let fields = format!(r#""value":"1","create_revision":2,"mod_revision":{revision},"version":1,"lease":0"#);
+    format!("event: put\nid: after{key}\ndata: {{\"revision\":{revision},\"key\":\"{key}\",{fields}}}\n\n")
+}
+
+fn mark(name: &str, revision: u64) -> String {
+    format!("event: {name}\nid: after{revision}\ndata: {{\"revision\":{revision}}}\n\n")
+}
+
+async fn next_events(watch: &mut Watch) -> Vec<String> {
+    let update = timeout(Duration::from_secs(20), watch.next()).await.unwrap().unwrap();
+    update.events.iter().map(|event| format!("{} {}", event.kind(), event.key.escape_ascii())).collect()
+}
+
+/// No change has arrived before the connection broke, but there may have been one since.
 #[tokio::test]
 async fn quiet_watch_continues_where_it_was() {
-    let stream = |events| format!("{OK}content-type: text/event-stream\r\n\r\n{events}\n\n");
-    let progress = stream("event: progress\nid: 7.0\ndata: {\"revision\":6}");
-    let put = stream("event: put\nid: 8.1\ndata: {\"revision\":8,\"key\":\"a\",\"value\":\"1\"}");
-    let (client, requests) = member([progress, put]).await;
-    let event = client.watch(Range::Prefix(Vec::new()), None).next().await.unwrap();
-    assert_eq!((event.revision, &event.entry.value[..]), (8, &b"1"[..]));
-    let requests = requests.await.unwrap();
-    assert!(requests[1].contains("last_event_id=7%2E0"), "{requests:?}");
+    let half_an_event = "event: put\nid: 8.1\ndata: {\"revi";
+    for (first, position) in [(&*mark("progress", 6), "last_event_id=after6 "), (half_an_event, "revision=5 ")] {
+        let (client, requests) = member([stream(&[first]), stream(&[&put(8, "a"), &mark("progress", 8)])]).await;
+        assert_eq!(next_events(&mut client.watch(ALL, None).await.unwrap()).await, ["put a"]);
+        let requests = requests.await.unwrap();
+        assert!(requests[1].contains(position), "{requests:?}");
+    }
 }
 
 /// A compaction overtakes a slow watcher, or its user loses a permission.
 #[tokio::test]
 async fn error_event_ends_watch_with_its_detail() {
-    let stream = |code| format!("{OK}\r\nevent: error\ndata: {{\"code\":\"{code}\",\"detail\":\"the reason\"}}\n\n");
-    let (client, _) = member(["compacted", "forbidden"].map(stream)).await;
-    let error = client.watch(Range::Prefix(Vec::new()), None).next().await.unwrap_err();
+    let failure =
+        |code| stream(&[&format!("event: error\ndata: {{\"code\":\"{code}\",\"detail\":\"the reason\"}}\n\n")]);
+    let (client, _) = member(["compacted", "forbidden"].map(failure)).await;
+    let error = client.watch(ALL, None).await.unwrap().next().await.unwrap_err();
     assert!(matches!(&error, Error::Compacted(why) if why == "the reason"), "{error:?}");
-    let error = client.watch(Range::Prefix(Vec::new()), None).next().await.unwrap_err();
+    let error = client.watch(ALL, None).await.unwrap().next().await.unwrap_err();
     assert!(matches!(&error, Error::Rejected(why) if why == "the reason"), "{error:?}");
 }
 
-/// The connection breaks within an event.
+/// Version 0.3 may send a progress event within a revision, and sends none at its end.
 #[tokio::test]
-async fn incomplete_event_is_dropped() {
-    let stream = |events| format!("{OK}content-type: text/event-stream\r\n\r\n{events}");
-    let half = stream("event: put\nid: 8.1\ndata: {\"revi");
-    let whole = stream("event: put\nid: 8.1\ndata: {\"revision\":8,\"key\":\"a\",\"value\":\"1\"}\n\n");
-    let (client, _) = member([half, whole]).await;
-    assert_eq!(client.watch(Range::Prefix(Vec::new()), None).next().await.unwrap().revision, 8);
+async fn watch_on_old_member_returns_whole_revisions() {
+    let first = stream(&[&put(8, "a"), &mark("progress", 7)]);
+    let (client, _) = member([first, stream(&[&put(8, "b"), &put(9, "c")])]).await;
+    assert_eq!(next_events(&mut client.watch(ALL, None).await.unwrap()).await, ["put a", "put b"]);
+}
+
+#[tokio::test]
+async fn reset_drops_half_a_revision_and_old_keys() {
+    let first = stream(&[&mark("reset", 4), &put(2, "a"), &put(3, "b"), &mark("progress", 4), &put(5, "c")]);
+    let (client, _) = member([first, stream(&[&mark("reset", 9), &put(3, "b"), &mark("progress", 9)])]).await;
+    let mut watch = client.watch_initial(ALL).await.unwrap();
+    assert_eq!(next_events(&mut watch).await, ["put a", "put b"]);
+    assert_eq!(next_events(&mut watch).await, ["put b", "delete a"]);
+}
+
+#[tokio::test]
+async fn initial_watch_skips_an_old_member() {
+    let rejection = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nunknown parameter 'initial'".to_owned();
+    let (client, _) = member([rejection, stream(&[&mark("reset", 4), &mark("progress", 4)])]).await;
+    assert!(next_events(&mut client.watch_initial(ALL).await.unwrap()).await.is_empty());
 }
 
 /// The member may have applied the write before it died.

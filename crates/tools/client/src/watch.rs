@@ -1,174 +1,121 @@
-//! Watches keys, and resumes on another member if the connection fails.
-//!
-//! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
-//! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
+//! Watches keys, and returns their changes in whole revisions.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use bytes::BytesMut;
-use http_body_util::BodyExt;
-use hyper::Method;
-use hyper::body::Incoming;
-use raftkv_json_types::{Event, Range};
-use tokio::time::{Instant, sleep, timeout};
+use raftkv_json_types::{Event, Range, WatchError, WatchMark, WatchMessage};
 
 use crate::error::Error;
+use crate::event_source::{EventSource, Start};
 use crate::http::Client;
-use crate::request::Request;
-use crate::retry::Attempts;
 
-/// A stream that is silent for this long is dead: the server sends progress events every 10 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
-const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-
-/// The changes to a range, in order, without gaps or duplicates.
+/// The changes to a range, in order. If its member fails, a watch resumes on another one.
 #[derive(Debug)]
 pub struct Watch {
-    client: Client,
-    range: Range,
-    /// The revision at which the watch starts, until it has a `last_event_id`.
-    revision: Option<u64>,
-    last_event_id: Option<String>,
-    endpoint: usize,
-    /// Consecutive failed attempts to open a stream.
-    attempts: Attempts,
-    stream: Option<Incoming>,
-    received: BytesMut,
-    /// How many bytes of `received` were already searched for the end of a message.
-    scanned: usize,
+    source: EventSource,
+    /// The events whose revision is not complete yet.
+    pending: Option<Update>,
+    /// The keys that the caller has, if the watch has begun with the current keys.
+    keys: Option<BTreeSet<Vec<u8>>>,
+}
+
+/// Events that belong together. After applying all of them, a copy of the range matches the store
+/// at `revision`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Update {
+    /// The revision to which the events lead.
+    pub revision: u64,
+    /// The changes of that revision, unless `is_reset` is set.
+    pub events: Vec<Event>,
+    /// Whether [`Client::watch_initial`] has started, or has started over. The events are then a
+    /// put for each current key, and a delete for each earlier key that is gone. They have no
+    /// `prev`.
+    pub is_reset: bool,
 }
 
 impl Client {
-    /// Watches a range, starting at `revision` or at the next change.
-    pub fn watch(&self, range: Range, revision: Option<u64>) -> Watch {
-        Watch {
-            client: self.clone(),
-            range,
-            revision,
-            last_event_id: None,
-            endpoint: self.current(),
-            attempts: self.attempts(),
-            stream: None,
-            received: BytesMut::new(),
-            scanned: 0,
-        }
+    /// Watches a range, starting at `revision` or at the next change. The watch has begun when this
+    /// returns, so it reports every later write. Retries indefinitely while no member is reachable.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Watch::next`] does.
+    pub async fn watch(&self, range: Range, revision: Option<u64>) -> Result<Watch, Error> {
+        let source = EventSource::open(self, range, revision.map_or(Start::NextChange, Start::Revision)).await?;
+        Ok(Watch { source, pending: None, keys: None })
+    }
+
+    /// Like [`Client::watch`], but the first update has the current keys. Use it to keep a copy of
+    /// a range.
+    ///
+    /// If changes were compacted before they arrived, or the cluster was re-created, the next
+    /// update [repairs the copy](Update::is_reset).
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Watch::next`] does.
+    pub async fn watch_initial(&self, range: Range) -> Result<Watch, Error> {
+        let source = EventSource::open(self, range, Start::CurrentKeys).await?;
+        Ok(Watch { source, pending: None, keys: Some(BTreeSet::new()) })
     }
 }
 
 impl Watch {
-    /// Waits for the next change. Retries indefinitely while no member is reachable.
+    /// Waits for the next revision that changes the range. Retries indefinitely while no member is
+    /// reachable. This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// - [`Error::Compacted`] if the history no longer has the next change. Read the keys again,
-    ///   and start a new watch.
+    /// - [`Error::Compacted`] if the history no longer has the next change, and [`Error::Rejected`]
+    ///   if the cluster was re-created. [`Client::watch_initial`] starts over in both cases.
     /// - [`Error::Handshake`], [`Error::Unauthenticated`] or [`Error::Forbidden`] if the members
     ///   reject this client when it connects.
-    /// - [`Error::Rejected`] if the user loses the permission during the watch, or the cluster was
-    ///   re-created.
+    /// - [`Error::Rejected`] if the user loses the permission during the watch.
     /// - [`Error::Unknown`] if an event cannot be parsed.
-    pub async fn next(&mut self) -> Result<Event, Error> {
+    pub async fn next(&mut self) -> Result<Update, Error> {
         loop {
-            while let Some(message) = self.take_message() {
-                if let Some(event) = self.handle_message(&message)? {
-                    return Ok(event);
-                }
-            }
-            let is_connected = self.receive().await?;
-            if !is_connected {
-                self.stream = None;
-                self.received.clear();
-                self.scanned = 0;
-                self.endpoint = (self.endpoint + 1) % self.client.endpoints().len();
-                sleep(RECONNECT_DELAY).await;
+            let message = self.source.next().await?;
+            if let Some(mut update) = self.collect(message)? {
+                self.track_keys(&mut update);
+                return Ok(update);
             }
         }
     }
 
-    /// Receives some bytes, and connects first if necessary. Returns false if the member is
-    /// unreachable or the connection is lost.
-    async fn receive(&mut self) -> Result<bool, Error> {
-        if self.stream.is_none() {
-            self.stream = self.connect().await?;
-        }
-        let Some(stream) = &mut self.stream else { return Ok(false) };
-        match timeout(IDLE_TIMEOUT, stream.frame()).await {
-            Ok(Some(Ok(frame))) => {
-                if let Some(data) = frame.data_ref() {
-                    self.received.extend_from_slice(data);
-                }
-                Ok(true)
-            }
-            // The stream has failed, has ended, or has timed out.
-            Ok(Some(Err(_)) | None) | Err(_) => Ok(false),
-        }
-    }
-
-    /// Opens a stream that resumes after the last event. Returns `None` if the watch should try the
-    /// next member.
-    async fn connect(&mut self) -> Result<Option<Incoming>, Error> {
-        let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
-        let request = match (&self.last_event_id, self.revision) {
-            (Some(id), _) => request.parameter("last_event_id", id),
-            (None, Some(revision)) => request.parameter("revision", &revision.to_string()),
-            (None, None) => request,
-        };
-        let connect_by = Instant::now() + self.attempts.connect_timeout;
-        let opening = self.client.open(self.endpoint, &request, connect_by);
-        let opened = match timeout(IDLE_TIMEOUT, opening).await {
-            Ok(opened) => opened.map_err(Error::from),
-            Err(_) => Err(Error::NotApplied("request timed out".to_owned())),
-        };
-
-        match opened {
-            Ok((_headers, body)) => {
-                self.attempts = self.client.attempts();
-                Ok(Some(body))
-            }
-            Err(error) => {
-                self.attempts.record_failure(&error);
-                if !self.attempts.may_retry(&error) {
-                    return Err(error);
-                }
-                self.client.report_outage(&self.attempts, &error);
+    /// Adds a message to the pending update. Returns that update once it is complete.
+    fn collect(&mut self, message: WatchMessage) -> Result<Option<Update>, Error> {
+        match message {
+            WatchMessage::Reset(WatchMark { revision }) => {
+                self.pending = Some(Update { revision, events: Vec::new(), is_reset: true });
                 Ok(None)
             }
+            WatchMessage::Change(event) => {
+                // Version 0.3 sends no progress event between two revisions.
+                let complete = self.pending.take_if(|update| update.revision < event.revision);
+                let empty = Update { revision: event.revision, events: Vec::new(), is_reset: false };
+                self.pending.get_or_insert(empty).events.push(event);
+                Ok(complete)
+            }
+            WatchMessage::Progress(mark) => Ok(self.pending.take_if(|update| update.revision <= mark.revision)),
+            WatchMessage::Error(WatchError { code, detail }) => {
+                Err(if code == "compacted" { Error::Compacted(detail) } else { Error::Rejected(detail) })
+            }
         }
     }
 
-    /// Takes a message, which ends with an empty line.
-    fn take_message(&mut self) -> Option<String> {
-        let start = self.scanned;
-        let Some(offset) = self.received[start..].windows(2).position(|pair| pair == b"\n\n") else {
-            // The last byte may be the first of the two line breaks.
-            self.scanned = self.received.len().saturating_sub(1);
-            return None;
-        };
-        let end = start + offset + 2;
-        let message = self.received.split_to(end);
-        self.scanned = 0;
-        Some(String::from_utf8_lossy(&message).into_owned())
-    }
-
-    /// Records the message's ID, and returns its change. A progress message has none.
-    fn handle_message(&mut self, message: &str) -> Result<Option<Event>, Error> {
-        let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-        if let Some(id) = field("id") {
-            self.last_event_id = Some(id.to_owned());
+    /// Records the keys that the caller has after an update. Adds deletes to a reset, so that the
+    /// caller can apply it like any other update.
+    fn track_keys(&mut self, update: &mut Update) {
+        let Some(keys) = &mut self.keys else { return };
+        let earlier = if update.is_reset { std::mem::take(keys) } else { BTreeSet::new() };
+        for event in &update.events {
+            if event.put.is_some() {
+                keys.insert(event.key.clone());
+            } else {
+                keys.remove(&event.key);
+            }
         }
-        let kind = field("event").unwrap_or_default();
-        let data = field("data").unwrap_or_default();
-        match kind {
-            "put" | "delete" => {
-                let event: Event = serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;
-                Ok(Some(Event { is_delete: kind == "delete", ..event }))
-            }
-            "error" => {
-                let problem: serde_json::Value = serde_json::from_str(data).unwrap_or_default();
-                let why = problem["detail"].as_str().unwrap_or(data).to_owned();
-                Err(if problem["code"] == "compacted" { Error::Compacted(why) } else { Error::Rejected(why) })
-            }
-            _ => Ok(None),
+        for key in earlier.difference(keys) {
+            update.events.push(Event { revision: update.revision, key: key.clone(), put: None, prev: None });
         }
     }
 }

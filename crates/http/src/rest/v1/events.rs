@@ -4,14 +4,15 @@
 
 use std::collections::VecDeque;
 use std::io::Write;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raftkv_json_types::{self as json, Borrowed, NewValue, Poll, PollEvent, WatchMark, WatchMessage};
 use raftkv_memory_budget::Account;
-use raftkv_store::{self as store, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
-use serde::Serialize;
+use raftkv_store::{self as store, ClusterId, Event, Events, KeyRange, KeyValue, Revisions, WatchPosition, Watcher};
 
-use super::fields::{self, Field, JsonEntry};
+use super::fields::{self, borrow};
 
 /// The limits of the cache. The newest part stays even if it exceeds the size limit.
 const CACHE_BYTES_MAX: usize = 2 << 20;
@@ -36,6 +37,8 @@ pub struct Encoded {
     pub text: Bytes,
     /// The last revision whose changes the watcher has returned completely.
     pub revision: u64,
+    /// The revisions of the first and the last event.
+    pub span: RangeInclusive<u64>,
 }
 
 /// A cache of recently encoded events.
@@ -93,14 +96,12 @@ impl SharedEvents {
         }
 
         let events = watcher.read()?.events;
-        if events.is_empty() {
-            return Ok(None);
-        }
+        let Some(span) = span(&events) else { return Ok(None) };
         // So far, the events share their large values with the store. Encoding copies them.
         let mut charge = account.charge(0);
         charge.grow(size_bytes(&events, prev)).await?;
         let revision = watcher.seen();
-        let encoded = Encoded { text: encode_stream(&events, cluster_id, prev).into(), revision };
+        let encoded = Encoded { text: encode_stream(&events, revision, cluster_id, prev).into(), revision, span };
 
         let part = Part { keys: watcher.keys().clone(), prev, from, next: watcher.position(), events: encoded.clone() };
         self.0.lock().keep(part);
@@ -117,7 +118,8 @@ async fn next_for_poll(
     account: &Account,
 ) -> Result<Option<Encoded>, store::Error> {
     let Events { mut events, mut continues, .. } = watcher.read()?;
-    let Some(last_revision) = events.last().map(|event| event.revision) else { return Ok(None) };
+    let Some(span) = span(&events) else { return Ok(None) };
+    let last_revision = *span.end();
     let mut bytes = size_bytes(&events, prev);
     while continues && bytes < POLL_BYTES_MAX {
         watcher.wait_for_turn().await;
@@ -131,7 +133,11 @@ async fn next_for_poll(
     charge.grow(bytes).await?;
     let revision = watcher.seen();
     let text = encode_poll(&events, revision, watcher.position(), cluster_id, prev);
-    Ok(Some(Encoded { text: text.into(), revision }))
+    Ok(Some(Encoded { text: text.into(), revision, span }))
+}
+
+fn span(events: &[Event]) -> Option<RangeInclusive<u64>> {
+    Some(events.first()?.revision..=events.last()?.revision)
 }
 
 /// Returns the size of events. Their previous values count only with `prev`.
@@ -163,61 +169,64 @@ impl Recent {
     }
 }
 
-#[derive(Serialize)]
-struct JsonEvent<'a> {
-    /// Server-sent events carry these fields outside the JSON.
-    #[serde(flatten)]
-    label: Option<Label>,
-    revision: u64,
-    #[serde(flatten)]
-    put: Option<JsonEntry<'a>>,
-    #[serde(flatten)]
-    deleted: Option<Field<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev: Option<JsonEntry<'a>>,
+/// Returns the event that writes this version of a key.
+pub fn put<'a>(key: &'a [u8], found: &'a KeyValue) -> json::Event<Borrowed<'a>> {
+    let Revisions { create, modify, version, lease } = found.revisions;
+    let value = borrow(&found.value);
+    let put = NewValue { value, create_revision: create, mod_revision: modify, version, lease };
+    json::Event { revision: modify, key: borrow(key), put: Some(put), prev: None }
 }
 
-#[derive(Serialize)]
-struct Label {
-    r#type: &'static str,
-    id: String,
+fn to_json(event: &Event, prev: bool) -> json::Event<Borrowed<'_>> {
+    let key = &event.key[..];
+    let prev = event.before.as_ref().filter(|_| prev).map(|before| fields::entry(key, before, true));
+    match &event.after {
+        Some(after) => json::Event { prev, ..put(key, after) },
+        None => json::Event { revision: event.revision, key: borrow(key), put: None, prev },
+    }
 }
 
-#[derive(Serialize)]
-struct LongPollResponse<'a> {
-    revision: u64,
-    events: Vec<JsonEvent<'a>>,
-    last_event_id: String,
-}
-
-fn to_json(event: &Event, label: Option<Label>, prev: bool) -> JsonEvent<'_> {
-    let entry = |found| fields::entry(&event.key, found, true);
-    let put = event.after.as_ref().map(entry);
-    let deleted = put.is_none().then(|| fields::key(&event.key));
-    let prev = if prev { event.before.as_ref().map(entry) } else { None };
-    JsonEvent { label, revision: event.revision, put, deleted, prev }
-}
-
-fn label(event: &Event, cluster_id: ClusterId) -> Label {
-    Label { r#type: if event.after.is_some() { "put" } else { "delete" }, id: id(event.position(), cluster_id) }
-}
-
-fn encode_stream(events: &[Event], cluster_id: ClusterId, prev: bool) -> Vec<u8> {
+/// Encodes events for a stream, and marks the end of each revision up to `complete`.
+fn encode_stream(events: &[Event], complete: u64, cluster_id: ClusterId, prev: bool) -> Vec<u8> {
     let mut text = Vec::new();
-    for event in events {
-        let Label { r#type: kind, id } = label(event, cluster_id);
-        write!(text, "event: {kind}\nid: {id}\ndata: ").expect("writing to a Vec succeeds");
-        fields::write_line(&mut text, &to_json(event, None, prev));
-        text.push(b'\n');
+    for changes in events.chunk_by(|one, next| one.revision == next.revision) {
+        for event in changes {
+            let id = id(event.position(), cluster_id);
+            write_message(&mut text, Some(&id), &WatchMessage::Change(to_json(event, prev)));
+        }
+        if changes[0].revision <= complete {
+            write_end_of(&mut text, changes[0].revision, cluster_id);
+        }
     }
     text
+}
+
+/// Appends the `progress` event that ends a revision.
+pub fn write_end_of(text: &mut Vec<u8>, revision: u64, cluster_id: ClusterId) {
+    let id = id(WatchPosition::start_of(revision + 1), cluster_id);
+    write_message(text, Some(&id), &WatchMessage::Progress(WatchMark { revision }));
+}
+
+/// Appends a server-sent event.
+pub fn write_message(text: &mut Vec<u8>, id: Option<&str>, message: &WatchMessage<Borrowed<'_>>) {
+    let name = message.name();
+    let written = match id {
+        Some(id) => write!(text, "event: {name}\nid: {id}\ndata: "),
+        None => write!(text, "event: {name}\ndata: "),
+    };
+    written.expect("writing to a Vec succeeds");
+    fields::write_line(text, message);
+    text.push(b'\n');
 }
 
 /// Encodes a long-poll response. Without events, the client resumes at `next`.
 pub fn encode_poll(events: &[Event], revision: u64, next: WatchPosition, cluster_id: ClusterId, prev: bool) -> Vec<u8> {
     let last_event_id = id(events.last().map_or(next, Event::position), cluster_id);
-    let events = events.iter().map(|event| to_json(event, Some(label(event, cluster_id)), prev)).collect();
-    fields::line(&LongPollResponse { revision, events, last_event_id })
+    let events = events.iter().map(|event| {
+        let json = to_json(event, prev);
+        PollEvent { kind: json.kind().to_owned(), id: id(event.position(), cluster_id), event: json }
+    });
+    fields::line(&Poll { revision, events: events.collect(), last_event_id })
 }
 
 /// Returns the event ID for a watch position.
@@ -300,7 +309,7 @@ mod tests {
     fn kept_text_is_limited() {
         let mut recent = Recent::default();
         let part = |bytes: usize| {
-            let events = Encoded { text: vec![b'x'; bytes].into(), revision: 1 };
+            let events = Encoded { text: vec![b'x'; bytes].into(), revision: 1, span: 1..=1 };
             let keys = KeyRange::ALL;
             Part { keys, prev: false, from: WatchPosition::start_of(1), next: WatchPosition::start_of(2), events }
         };

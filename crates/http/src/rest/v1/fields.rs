@@ -1,21 +1,16 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
 use raftkv_front_end::http::error::ApiError;
-pub use raftkv_json_types::Field;
-use raftkv_json_types::{Borrowed, Entry};
+use raftkv_json_types::{Borrowed, Entry, Field};
 use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
-
-pub fn key(bytes: &[u8]) -> Field<'_> {
-    Field::new("key", bytes)
-}
 
 /// Lends a key or a value to a response.
 pub fn borrow(bytes: &[u8]) -> Borrowed<'_> {
     Some(bytes.into())
 }
 
-pub type JsonEntry<'a> = Entry<Borrowed<'a>>;
+type JsonEntry<'a> = Entry<Borrowed<'a>>;
 
 pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEntry<'a> {
     let Revisions { create, modify, version, lease } = found.revisions;

@@ -4,6 +4,10 @@
 //! An event ID is `REVISION.N.CLUSTER`, for the Nth change in a revision. A client can resume after
 //! its last ID on any member. It gets an error if the cluster was re-created.
 //!
+//! A stream sends `progress` after the last event of each revision, and never within one. With
+//! `initial`, a stream that cannot resume starts over: it sends `reset`, a put for each current key,
+//! and `progress`.
+//!
 //! A member that is unavailable would show no changes, so it ends its watches and rejects new ones.
 
 use std::sync::Arc;
@@ -17,23 +21,35 @@ use raftkv_front_end::Period;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{EVENTS, RECONNECT, ResponseBody};
-use raftkv_store::{self as store, ClusterId, Header, KeyRange, Rejection, Revisioned, WatchPosition, Watcher};
+use raftkv_json_types::{WatchError, WatchMark, WatchMessage};
+use raftkv_store::{
+    self as store, ApplyError, ClusterId, Consistency, Header, KeyRange, Parts, Query, Rejection, Revisioned,
+    WatchPosition, Watcher,
+};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-use super::events::{Encoded, Format, SharedEvents, encode_poll, id};
+use super::events::{Encoded, Format, SharedEvents, encode_poll, id, put, write_end_of, write_message};
 use super::{Content, HandlerResult, Request, Success};
 
 /// Interval between progress events. They keep proxies from closing an idle stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The event ID of a `reset` and of the keys after it. It names no position, so a client that
+/// reconnects with only some of the keys starts over.
+const INITIAL_ID: &str = "initial";
 
 pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let range = parameters.range()?.unwrap_or(KeyRange::ALL);
     let revision = parameters.number("revision")?;
     let prev = parameters.flag("prev")?;
+    let initial = parameters.flag("initial")?;
     let wait_millis = parameters.millis("wait")?;
     let id_in_query = parameters.bytes("last_event_id");
     parameters.reject_unused()?;
+    if initial && (revision.is_some() || wait_millis.is_some()) {
+        return Err(ApiError::bad_request("initial= streams the current keys, so remove revision= and wait="));
+    }
     let period = request.api.availability.period();
     if !period.is_available {
         return Err(no_leader());
@@ -41,27 +57,40 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
 
     let id_in_header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes());
     // The header wins: a reconnecting browser reuses the URL, and sends the last event ID.
-    let watch = match id_in_header.or(id_in_query.as_deref()) {
-        Some(id) => {
-            let (position, cluster_id) = parse_id(id)
-                .ok_or_else(|| ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"))?;
-            request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
-            request.kv.resume(range, position).await
+    let position = match id_in_header.or(id_in_query.as_deref()).map(parse_id) {
+        Some(Some((position, cluster_id))) => match request.kv.check_cluster_id(cluster_id).await {
+            Ok(_) => Some(position),
+            Err(error) if initial && error.value == store::Error::AnotherCluster => None,
+            Err(error) => return Err(ApiError::read(error)),
+        },
+        Some(None) if !initial => {
+            return Err(ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"));
         }
+        Some(None) | None => None,
+    };
+    let watch = match position {
+        Some(position) => request.kv.resume(range, position).await,
         None => request.kv.watch(range, revision).await,
     };
     let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
 
     let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
     let format = if wait_millis.is_some() { Format::LongPoll { prev } } else { Format::Stream { prev } };
-    let mut reader =
+    let reader =
         Reader { watcher, client: request.client.clone(), events: request.events.clone(), format, cluster_id, period };
     if let Some(millis) = wait_millis {
         return long_poll(reader, Duration::from_millis(millis), header).await;
     }
-    // A compacted position fails immediately, with a status that stops a browser's retries.
-    let first = reader.next().await.map_err(ApiError::read_failed)?;
-    Ok(Success::stream(header, EVENTS, ResponseBody::stream(events(reader, first).map(Ok))))
+
+    let phase = match position {
+        None if initial => Phase::Reset,
+        Some(WatchPosition { revision, offset: 1.. }) => Phase::Within(revision),
+        Some(_) | None => Phase::Between,
+    };
+    let mut stream = EventStream { reader, initial, phase };
+    // Without `initial`, a compacted position fails here, so the client gets an error status.
+    let first = stream.next().await.map_err(ApiError::read_failed)?;
+    Ok(Success::stream(header, EVENTS, ResponseBody::stream(events(stream, first).map(Ok))))
 }
 
 /// A watcher whose events are encoded.
@@ -86,13 +115,6 @@ impl Reader {
         let changed = self.period.ended.run_until_cancelled(self.watcher.changed());
         self.client.wait(changed).await.flatten().is_some()
     }
-
-    /// Returns an event with the position at which the client can resume.
-    fn progress(&mut self) -> String {
-        let id = id(self.watcher.position(), self.cluster_id);
-        let seen = self.watcher.seen();
-        format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n")
-    }
 }
 
 fn no_leader() -> ApiError {
@@ -102,9 +124,9 @@ fn no_leader() -> ApiError {
 /// Responds with the first events, or with none after `time` or on shutdown.
 async fn long_poll(mut reader: Reader, time: Duration, header: Header) -> HandlerResult {
     let deadline = Instant::now() + time;
-    let Encoded { text, revision } = loop {
+    let (text, revision) = loop {
         if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
-            break found;
+            break (found.text, found.revision);
         }
         // `Err` means that the time is up, and `Ok(false)` that the watch has ended.
         if timeout_at(deadline, reader.changed()).await != Ok(true) {
@@ -113,10 +135,112 @@ async fn long_poll(mut reader: Reader, time: Duration, header: Header) -> Handle
             }
             let next = reader.watcher.position();
             let revision = reader.watcher.seen();
-            break Encoded { text: encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision };
+            break (encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision);
         }
     };
     Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
+}
+
+/// A watch that sends server-sent events.
+struct EventStream {
+    reader: Reader,
+    /// Whether the stream starts over after a compaction, instead of failing.
+    initial: bool,
+    phase: Phase,
+}
+
+/// What the client of a stream has received.
+enum Phase {
+    /// Nothing from which the stream can continue.
+    Reset,
+    /// Some of the keys at this revision.
+    Listing { revision: u64, rest: Box<Parts> },
+    /// Some changes of this revision, but not its end.
+    Within(u64),
+    /// Only whole revisions.
+    Between,
+}
+
+impl EventStream {
+    /// Returns the next text to send, which may be empty.
+    async fn next(&mut self) -> Result<Bytes, store::Error> {
+        // The futures of a list are boxed, so that they do not enlarge every idle watch.
+        match &mut self.phase {
+            Phase::Reset => Box::pin(self.start_over()).await,
+            Phase::Listing { revision, rest } => {
+                let mut text = Vec::new();
+                if let Some(part) = Box::pin(rest.next()).await {
+                    for entry in part?.entries {
+                        write_message(
+                            &mut text,
+                            Some(INITIAL_ID),
+                            &WatchMessage::Change(put(&entry.key, &entry.found)),
+                        );
+                    }
+                } else {
+                    write_end_of(&mut text, *revision, self.reader.cluster_id);
+                    self.phase = Phase::Between;
+                }
+                Ok(text.into())
+            }
+            Phase::Within(_) | Phase::Between => match self.reader.next().await {
+                Err(store::Error::Apply(ApplyError::Compacted { .. })) if self.initial => {
+                    Box::pin(self.start_over()).await
+                }
+                found => Ok(self.advance(found?)),
+            },
+        }
+    }
+
+    /// Opens a list of the keys, moves the watcher behind its revision, and returns the `reset`.
+    async fn start_over(&mut self) -> Result<Bytes, store::Error> {
+        let Reader { watcher, client, .. } = &mut self.reader;
+        let kv = client.api.session(watcher.caller());
+        let keys = watcher.keys().clone();
+        // The list is not older than the client's copy: either the watch has just passed a read
+        // barrier, or this member has compacted beyond the client's position.
+        let list = kv.parts(Query::new(keys.clone()), Consistency::Stale).await?;
+        let revision = list.header.revision;
+        *watcher = kv.resume(keys, WatchPosition::start_of(revision + 1)).await?.value;
+        self.phase = Phase::Listing { revision, rest: Box::new(list.value) };
+
+        let mut text = Vec::new();
+        write_message(&mut text, Some(INITIAL_ID), &WatchMessage::Reset(WatchMark { revision }));
+        Ok(text.into())
+    }
+
+    /// Returns the text for one read of the watcher.
+    ///
+    /// The previous read may have stopped within a revision whose remaining changes are all of
+    /// other keys. No event then brings the end of that revision, so it is added here.
+    fn advance(&mut self, found: Option<Encoded>) -> Bytes {
+        let mut end = Vec::new();
+        if let Phase::Within(revision) = self.phase {
+            let next_revision = match &found {
+                Some(events) => *events.span.start(),
+                None => self.reader.watcher.position().revision,
+            };
+            if next_revision > revision {
+                write_end_of(&mut end, revision, self.reader.cluster_id);
+                self.phase = Phase::Between;
+            }
+        }
+
+        let Some(Encoded { text, revision: complete, span }) = found else { return end.into() };
+        self.phase = if *span.end() > complete { Phase::Within(*span.end()) } else { Phase::Between };
+        if end.is_empty() { text } else { [&end[..], &text].concat().into() }
+    }
+
+    /// Returns an event with the position at which the client can resume, unless the client has
+    /// only a part of a revision.
+    fn progress(&mut self) -> Option<Bytes> {
+        let Phase::Between = self.phase else { return None };
+        let Reader { watcher, cluster_id, .. } = &mut self.reader;
+        let id = id(watcher.position(), *cluster_id);
+        let mut text = Vec::new();
+        write_message(&mut text, Some(&id), &WatchMessage::Progress(WatchMark { revision: watcher.seen() }));
+        Some(text.into())
+    }
 }
 
 /// Why a stream has stopped waiting.
@@ -127,48 +251,61 @@ enum Wakeup {
     Ended,
 }
 
-/// Returns events until the client leaves, the server stops or becomes unavailable, or the position
-/// is compacted.
-fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Bytes> {
+/// Returns events until the client leaves, the server stops or becomes unavailable, or the watch
+/// fails.
+fn events(mut stream: EventStream, first: Bytes) -> impl Stream<Item = Bytes> {
     stream! {
         let mut progress = interval(PROGRESS_INTERVAL);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        if let Phase::Listing { .. } = stream.phase {
+            // The list ends with a progress event, which replaces the immediate first one.
+            progress.reset();
+        }
         let mut found = Ok(first);
         loop {
             match found {
-                Ok(Some(events)) => yield events.text,
-                Ok(None) => {}
+                Ok(text) if text.is_empty() => {}
+                Ok(text) => yield text,
                 Err(error) => {
                     yield encode_error(error);
                     return;
                 }
             }
 
+            // A new watcher counts as changed until its first read, so a list does not wait here.
             let wakeup = tokio::select! {
                 biased;
-                is_changed = reader.changed() => if is_changed { Wakeup::Changed } else { Wakeup::Ended },
+                is_changed = stream.reader.changed() => if is_changed { Wakeup::Changed } else { Wakeup::Ended },
                 _ = progress.tick() => Wakeup::ProgressDue,
             };
             match wakeup {
                 Wakeup::Changed => {}
-                Wakeup::ProgressDue => yield reader.progress().into(),
+                Wakeup::ProgressDue => if let Some(text) = stream.progress() {
+                    yield text;
+                },
                 Wakeup::Ended => {
-                    let is_unavailable = reader.period.ended.is_cancelled();
+                    let is_unavailable = stream.reader.period.ended.is_cancelled();
                     if is_unavailable {
-                        yield (reader.progress() + RECONNECT).into();
+                        yield [&stream.progress().unwrap_or_default(), RECONNECT.as_bytes()].concat().into();
                     }
                     return;
                 }
             }
-            found = reader.next().await;
+            found = stream.next().await;
         }
     }
 }
 
+/// Returns the last text of a stream that has failed.
 fn encode_error(error: store::Error) -> Bytes {
     let error = ApiError::read_failed(error);
-    let data = serde_json::json!({ "code": error.code(), "detail": error.reason });
-    format!("event: error\ndata: {data}\n\n").into()
+    if error.status == StatusCode::SERVICE_UNAVAILABLE {
+        return RECONNECT.into();
+    }
+    let message = WatchMessage::Error(WatchError { code: error.code().to_owned(), detail: error.reason.into_owned() });
+    let mut text = Vec::new();
+    write_message(&mut text, None, &message);
+    text.into()
 }
 
 /// Parses an event ID.

@@ -676,6 +676,11 @@ impl Watcher {
         &self.keys
     }
 
+    /// Returns the client that watches.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
     /// Waits until there may be new events.
     ///
     /// This method is cancel safe.

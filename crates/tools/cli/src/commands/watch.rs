@@ -11,7 +11,6 @@ use raftkv_client::{Client, Event};
 use super::{CommandError, Printer, Request, Result};
 use crate::error::warn;
 use crate::keys::OneKey;
-use crate::source;
 
 const EXAMPLES: &str = "\
 COMMAND runs once for each change, in order. It gets the new value on stdin, and the variables RAFTKV_EVENT (put or
@@ -34,6 +33,9 @@ pub struct Watch {
     revision: Option<u64>,
 
     /// Start with a put for each current key, and miss no change after it
+    ///
+    /// If the watch falls behind a compaction, it starts over with a put for each current key, and
+    /// a delete for each key that is gone.
     #[arg(long, conflicts_with = "revision")]
     initial: bool,
 
@@ -47,22 +49,20 @@ impl Request for Watch {
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let range = self.key.range();
-        let mut revision = self.revision;
         let mut handle = |event: &Event| match &self.command[..] {
             [] => out.event(event),
             [program, arguments @ ..] => run(Command::new(program).args(arguments), event),
         };
-        if self.initial {
-            // Read all pages first. While a slow command runs, their revision could be compacted.
-            let current = source::collect(client, None, std::slice::from_ref(&range)).await?;
-            revision = Some(current.revision + 1);
-            for entry in current.entries {
-                handle(&Event { revision: entry.mod_revision, is_delete: false, entry, prev: None })?;
-            }
-        }
-        let mut watch = client.watch(range, revision);
+        let mut watch =
+            if self.initial { client.watch_initial(range).await? } else { client.watch(range, self.revision).await? };
+        let mut is_first = true;
         loop {
-            handle(&watch.next().await?)?;
+            let update = watch.next().await?;
+            if update.is_reset && !is_first {
+                warn(format_args!("the history lacks some changes; starting over at revision {}", update.revision));
+            }
+            is_first = false;
+            update.events.iter().try_for_each(&mut handle)?;
         }
     }
 }
@@ -72,14 +72,15 @@ fn run(command: &mut Command, event: &Event) -> Result<()> {
     let program = command.get_program().display().to_string();
     let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));
     // A variable cannot hold a zero byte.
-    let pieces = Vec::from_iter(event.entry.key.split(|byte| *byte == 0));
+    let pieces = Vec::from_iter(event.key.split(|byte| *byte == 0));
     let key = pieces.join(&b"\\0"[..]);
-    command.env("RAFTKV_EVENT", if event.is_delete { "delete" } else { "put" });
+    command.env("RAFTKV_EVENT", event.kind());
     command.env("RAFTKV_EVENT_KEY", OsStr::from_bytes(&key));
     command.env("RAFTKV_EVENT_REVISION", event.revision.to_string());
     let mut child = command.stdin(Stdio::piped()).spawn().map_err(failed)?;
+    let value = event.put.as_ref().map_or(&[][..], |put| &put.value);
     // The command need not read the value.
-    child.stdin.take().expect("stdin is piped").write_all(&event.entry.value).ok();
+    child.stdin.take().expect("stdin is piped").write_all(value).ok();
     let status = child.wait().map_err(failed)?;
     if !status.success() {
         warn(format_args!("{program} has failed for revision {}: {status}", event.revision));

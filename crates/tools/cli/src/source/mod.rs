@@ -368,7 +368,7 @@ pub async fn own_history(client: &Client) -> Result<HistoryId> {
 }
 
 /// Like [`list`], but returns all keys at once.
-pub async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, Error> {
+async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, Error> {
     let mut entries = Vec::new();
     let add = |page| {
         entries.extend(page);

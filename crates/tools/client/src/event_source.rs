@@ -1,0 +1,173 @@
+//! Reads the stream of a watch, and resumes on another member if the connection fails.
+//!
+//! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
+//! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use http_body_util::BodyExt;
+use hyper::Method;
+use hyper::body::Incoming;
+use raftkv_json_types::{Range, WatchMessage};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::Error;
+use crate::http::Client;
+use crate::request::Request;
+use crate::retry::{Attempts, Failure};
+
+/// A stream that is silent for this long is dead: the server sends progress events every 10 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+
+/// Where a watch starts, until it has an event ID.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Start {
+    NextChange,
+    Revision(u64),
+    CurrentKeys,
+}
+
+/// The messages of a watch, in order, without gaps or duplicates.
+#[derive(Debug)]
+pub(crate) struct EventSource {
+    client: Client,
+    range: Range,
+    start: Start,
+    last_event_id: Option<String>,
+    endpoint: usize,
+    /// Consecutive failed attempts to open a stream.
+    attempts: Attempts,
+    stream: Option<Incoming>,
+    received: BytesMut,
+    /// How many bytes of `received` were already searched for the end of a message.
+    scanned: usize,
+}
+
+impl EventSource {
+    /// Waits until a member has accepted the watch.
+    pub async fn open(client: &Client, range: Range, start: Start) -> Result<Self, Error> {
+        let mut source = EventSource {
+            client: client.clone(),
+            range,
+            start,
+            last_event_id: None,
+            endpoint: client.current(),
+            attempts: client.attempts(),
+            stream: None,
+            received: BytesMut::new(),
+            scanned: 0,
+        };
+        source.stream().await?;
+        Ok(source)
+    }
+
+    /// Waits for the next message. This method is cancel safe.
+    pub async fn next(&mut self) -> Result<WatchMessage, Error> {
+        loop {
+            while let Some(text) = self.take_message() {
+                if let Some(message) = self.parse(&text)? {
+                    return Ok(message);
+                }
+            }
+            match timeout(IDLE_TIMEOUT, self.stream().await?.frame()).await {
+                Ok(Some(Ok(frame))) => {
+                    if let Some(data) = frame.data_ref() {
+                        self.received.extend_from_slice(data);
+                    }
+                }
+                // The stream has failed, has ended, or has timed out.
+                Ok(Some(Err(_)) | None) | Err(_) => self.fail_over().await,
+            }
+        }
+    }
+
+    /// Returns the open stream. Without one, it tries the members in turn.
+    async fn stream(&mut self) -> Result<&mut Incoming, Error> {
+        while self.stream.is_none() {
+            match self.connect().await? {
+                Some(stream) => self.stream = Some(stream),
+                None => self.fail_over().await,
+            }
+        }
+        Ok(self.stream.as_mut().expect("the loop has opened it"))
+    }
+
+    async fn fail_over(&mut self) {
+        self.stream = None;
+        self.received.clear();
+        self.scanned = 0;
+        self.endpoint = (self.endpoint + 1) % self.client.endpoints().len();
+        sleep(RECONNECT_DELAY).await;
+    }
+
+    /// Opens a stream that resumes after the last event. Returns `None` if the watch should try the
+    /// next member.
+    async fn connect(&mut self) -> Result<Option<Incoming>, Error> {
+        let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
+        let request = match self.start {
+            Start::NextChange => request,
+            Start::Revision(revision) => request.parameter("revision", &revision.to_string()),
+            Start::CurrentKeys => request.parameter("initial", "true"),
+        };
+        // The member prefers the event ID to the start.
+        let request = request.optional("last_event_id", self.last_event_id.as_deref());
+        let connect_by = Instant::now() + self.attempts.connect_timeout;
+        let opening = self.client.open(self.endpoint, &request, connect_by);
+        let opened = match timeout(IDLE_TIMEOUT, opening).await {
+            // Version 0.3 says this. During a rolling upgrade, another member may be newer.
+            Ok(Err(Failure::Rejection(Error::Rejected(why)))) if why.starts_with("unknown parameter 'initial'") => {
+                let endpoint = &self.client.endpoints()[self.endpoint];
+                Err(Error::NotApplied(format!("{endpoint} cannot start a watch with the current keys; upgrade it")))
+            }
+            Ok(opened) => opened.map_err(Error::from),
+            Err(_) => Err(Error::NotApplied("request timed out".to_owned())),
+        };
+
+        match opened {
+            Ok((headers, body)) => {
+                // The connection may break before the first event ID, and the start must not move.
+                if let Start::NextChange = self.start {
+                    let revision = headers.get("x-raft-revision").and_then(|value| value.to_str().ok()?.parse().ok());
+                    let revision: u64 = revision.ok_or_else(|| Error::unexpected("X-Raft-Revision is missing"))?;
+                    self.start = Start::Revision(revision + 1);
+                }
+                self.attempts = self.client.attempts();
+                Ok(Some(body))
+            }
+            Err(error) => {
+                self.attempts.record_failure(&error);
+                if !self.attempts.may_retry(&error) {
+                    return Err(error);
+                }
+                self.client.report_outage(&self.attempts, &error);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Takes a message, which ends with an empty line.
+    fn take_message(&mut self) -> Option<String> {
+        let start = self.scanned;
+        let Some(offset) = self.received[start..].windows(2).position(|pair| pair == b"\n\n") else {
+            // The last byte may be the first of the two line breaks.
+            self.scanned = self.received.len().saturating_sub(1);
+            return None;
+        };
+        let end = start + offset + 2;
+        let message = self.received.split_to(end);
+        self.scanned = 0;
+        Some(String::from_utf8_lossy(&message).into_owned())
+    }
+
+    /// Parses a message, and records its ID. Returns `None` for a comment or an unknown event.
+    fn parse(&mut self, message: &str) -> Result<Option<WatchMessage>, Error> {
+        let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        if let Some(id) = field("id") {
+            self.last_event_id = Some(id.to_owned());
+        }
+        let parsed = WatchMessage::parse(field("event").unwrap_or_default(), field("data").unwrap_or_default());
+        parsed.map_err(|error| Error::unexpected(&error.to_string()))
+    }
+}
