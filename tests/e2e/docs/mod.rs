@@ -5,6 +5,7 @@ mod any_order;
 mod examples;
 mod first_run;
 mod leader_election;
+mod local_copy;
 
 use raftkv_test_support::walkthrough::{
     CURL_UNTIL_READY, Checkout, Shell, blocks, require_shell_tools, run_page, try_run,
