@@ -99,7 +99,8 @@ fn corrupt_member_heals_once_without_an_operator() {
     corrupt(node);
     node.start();
     node.wait_logged("has files from an earlier fault", 1);
-    fs::remove_dir_all(node.dir.join("set-aside")).unwrap();
+    // A recursive deletion would race with the member, which refills the directory once it is empty.
+    fs::rename(node.dir.join("set-aside"), cluster.root.path().join("first-fault")).unwrap();
     must_have_data(&cluster);
     assert_eq!(ids(&cluster), [1, 2, 5]);
 }
