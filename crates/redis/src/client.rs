@@ -107,7 +107,7 @@ impl Client {
             return Frame::error("Client names cannot contain spaces, newlines or special characters.");
         }
         if name.len() > NAME_BYTES_MAX {
-            return Frame::error(format!("a client name must have at most {NAME_BYTES_MAX} characters"));
+            return Frame::unsupported(format!("a client name must have at most {NAME_BYTES_MAX} characters"));
         }
         // A slice would keep the whole command in memory.
         self.name = Bytes::copy_from_slice(name);

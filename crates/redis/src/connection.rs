@@ -115,7 +115,7 @@ async fn run(
             Ok(needed_bytes) => needed_bytes,
             Err(bad) => {
                 debug!(caller = %client.caller, "invalid command: {bad}");
-                return outbox.send(last_reply(&Frame::error(bad.to_string()))).await;
+                return outbox.send(last_reply(&bad.reply())).await;
             }
         };
         if needed_bytes > UNAUTHENTICATED_BYTES_MAX

@@ -71,7 +71,7 @@ impl Database {
 
     pub fn prefix(self) -> Result<Prefix, Frame> {
         let Some(number) = self.number else {
-            return Err(Frame::error(
+            return Err(Frame::unsupported(
                 "no database is selected because SELECT failed or was not applied; select one from 0 to 15",
             ));
         };
@@ -81,7 +81,7 @@ impl Database {
     /// Checks that `FLUSHDB` may delete the keys of this database.
     pub fn check_flush(self) -> Result<(), Frame> {
         if self.number == Some(0) && !self.allows_flush {
-            return Err(Frame::error(
+            return Err(Frame::unsupported(
                 "FLUSHALL, and FLUSHDB on database 0, would also delete the keys of etcd and HTTP clients; \
                  use FLUSHDB on another database (SELECT 1), or start the server with --redis-allow-flush",
             ));

@@ -12,7 +12,6 @@ pub fn outcome(reply: &Frame) -> Outcome {
         ErrorCode::Unknown => Outcome::Unknown,
         ErrorCode::TryAgain | ErrorCode::Oom => Outcome::ServerError,
         ErrorCode::Err
-        | ErrorCode::NotApplied
         | ErrorCode::ExecAbort
         | ErrorCode::NoAuth
         | ErrorCode::NoPerm
@@ -55,7 +54,7 @@ pub fn error_reply(error: PipelineError) -> Frame {
         | Error::Apply(_)
         | Error::NotApplied(_)
         | Error::Unknown => match error.outcome() {
-            store::Outcome::Rejected => ErrorCode::Err,
+            store::Outcome::Rejected => ErrorCode::Unsupported,
             store::Outcome::Unavailable => ErrorCode::TryAgain,
             store::Outcome::Unknown => ErrorCode::Unknown,
         },

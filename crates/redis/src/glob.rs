@@ -49,7 +49,9 @@ pub fn filter(pattern: &[u8], entries: Vec<KeyEntry>, account: &Account) -> Resu
         let _turn = if is_long { Some(LONG_MATCH.lock()) } else { None };
         let mut matching = Vec::new();
         for KeyEntry { key, .. } in entries {
-            if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {
+            if matches(pattern, &key)
+                .ok_or_else(|| Frame::unsupported("the pattern takes too long; use a simpler one"))?
+            {
                 matching.push(Frame::Bulk(key));
             }
         }

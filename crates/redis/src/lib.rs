@@ -94,7 +94,9 @@ impl Protocol for RedisPort {
     async fn reject(self, connection: Connection, why: ConnectionRejection) {
         let reply = match why {
             ConnectionRejection::TooManyConnections => "-ERR max number of clients reached\r\n",
-            ConnectionRejection::NeedsTls => "-ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\r\n",
+            ConnectionRejection::NeedsTls => {
+                "-UNSUPPORTED this port requires TLS; use redis-cli --tls or a rediss:// URL\r\n"
+            }
         };
         connection.finish(reply.as_bytes()).await;
     }

@@ -21,7 +21,7 @@ use super::commands::{self, Command, Flag, Run, Standalone, connection, failover
 use super::database::Database;
 use super::errors::{error_reply, outcome};
 use super::outbox::Outbox;
-use super::resp::{ErrorCode, Frame, Replies};
+use super::resp::{Frame, Replies};
 use super::script::Call;
 use super::step::{Parsed, ReplyContext, ToReply, is};
 use super::{RedisPort, scan, script, transaction};
@@ -182,7 +182,7 @@ impl<'a> Runner<'a> {
         let reply = match command {
             Err(error) => Err(error),
             Ok(Command { run: Run::Script(_), .. }) if !self.port.scripts.is_enabled => {
-                Err(ErrorCode::Unsupported.reply("scripts are disabled by --redis-scripts false"))
+                Err(Frame::unsupported("scripts are disabled by --redis-scripts false"))
             }
             Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
                 self.add_to_transaction(command, arguments).await

@@ -10,8 +10,8 @@ use bytes::{Buf, Bytes, BytesMut};
 /// Bytes of a command with all its arguments. It is more than any command that the store accepts.
 pub const COMMAND_BYTES_MAX: usize = 5 << 20;
 
-/// Arguments of a command, for a `MSET` of 10,000 keys.
-const ARGUMENTS_MAX: usize = 1 << 15;
+/// Arguments of a command, for a `DEL` of over 100,000 keys.
+const ARGUMENTS_MAX: usize = 1 << 17;
 
 /// A line of words. A header of an array or a string is much shorter.
 const LINE_BYTES_MAX: usize = 16 << 10;
@@ -33,11 +33,22 @@ pub enum Input {
 pub enum BadInput {
     #[error("Protocol error: {0}")]
     Malformed(&'static str),
-    #[error("the command is larger than {} MiB", COMMAND_BYTES_MAX >> 20)]
+    #[error("the command exceeds {} MiB or {ARGUMENTS_MAX} arguments; split it", COMMAND_BYTES_MAX >> 20)]
     TooLarge,
+    #[error("the inline command exceeds {} KiB; send it as an array", LINE_BYTES_MAX >> 10)]
+    LineTooLong,
     /// An HTTP request. A malicious web page can make a browser send one with commands in its body.
     #[error("this port speaks the Redis protocol, not HTTP")]
     Http,
+}
+
+impl BadInput {
+    pub fn reply(self) -> Frame {
+        match self {
+            BadInput::TooLarge | BadInput::LineTooLong => Frame::unsupported(self.to_string()),
+            BadInput::Malformed(_) | BadInput::Http => Frame::error(self.to_string()),
+        }
+    }
 }
 
 /// Takes commands from a buffer. It remembers how far it has checked a partial command, so the work
@@ -87,7 +98,7 @@ impl Parser {
 
         let Some((count, start)) = header(buffer, 0, b'*')? else { return Ok(Input::Partial(buffer.len() + 1)) };
         if count > ARGUMENTS_MAX {
-            return Err(BadInput::Malformed("too many arguments"));
+            return Err(BadInput::TooLarge);
         }
         *self = Parser { checked: start, strings_left: count };
         let mut ranges = Vec::with_capacity(count.min(64));
@@ -124,7 +135,7 @@ impl Parser {
         let Some(end) = (self.checked..available).find(|at| buffer[*at] == b'\n') else {
             self.checked = available;
             if available == LINE_BYTES_MAX {
-                return Err(BadInput::Malformed("too long a line"));
+                return Err(BadInput::LineTooLong);
             }
             return Ok(Input::Partial(available + 1));
         };
@@ -182,9 +193,8 @@ impl Protocol {
 /// The kind of an error reply. It tells the client whether a retry is safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
+    /// Only for a command that Redis would reject, too.
     Err,
-    /// Like `Err`, and states that nothing was applied.
-    NotApplied,
     ExecAbort,
     NoAuth,
     NoPerm,
@@ -194,8 +204,8 @@ pub enum ErrorCode {
     Oom,
     TryAgain,
     Unknown,
-    /// A feature of Redis that raftkv lacks. With `Err`, phpredis would return `false` instead of
-    /// throwing, and applications would lose their writes without a trace.
+    /// A feature that raftkv lacks, or a limit that Redis does not have. With `Err`, phpredis would
+    /// return `false` instead of throwing, and applications would lose writes without a trace.
     Unsupported,
     WrongPass,
     /// A script's own error. Its text has whatever prefix the script has chosen.
@@ -210,7 +220,6 @@ impl ErrorCode {
     pub fn prefix(self) -> &'static str {
         match self {
             ErrorCode::Err => "ERR ",
-            ErrorCode::NotApplied => "ERR not applied: ",
             ErrorCode::ExecAbort => "EXECABORT ",
             ErrorCode::NoAuth => "NOAUTH ",
             ErrorCode::NoPerm => "NOPERM ",
@@ -259,6 +268,10 @@ impl Frame {
 
     pub fn error(text: impl Into<String>) -> Self {
         ErrorCode::Err.reply(text)
+    }
+
+    pub fn unsupported(text: impl Into<String>) -> Self {
+        ErrorCode::Unsupported.reply(text)
     }
 
     /// Returns an error reply as `Err`, and any other as `Ok`.
@@ -440,11 +453,11 @@ mod tests {
         let rejected = |bytes: &[u8]| read_all(&[bytes]).unwrap_err();
         assert_eq!(rejected(b"GET / HTTP/1.1\r\n"), BadInput::Http);
         assert_eq!(rejected(b"POST / HTTP/1.1\r\nHost: a\r\n\r\nSET a b\r\n"), BadInput::Http);
+        assert_eq!(rejected(b"*999999\r\n"), BadInput::TooLarge);
         assert_eq!(rejected(b"*1\r\n$6000000\r\n"), BadInput::TooLarge);
         for malformed in [
             &b"*x\r\n"[..],
             b"*99999999999\r\n",
-            b"*99999\r\n",
             b"*1\r\n:1\r\n",
             b"*1\r\n$-1\r\n",
             b"*1\r\n$1\r\nabc",

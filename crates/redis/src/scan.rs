@@ -118,7 +118,11 @@ fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanR
         0 => keys,
         number => match cursors.find(number) {
             Some(last) => keys.after(&prefix.key(&last)),
-            None => return Err(Frame::error("this member does not know the cursor; start the scan again with 0")),
+            None => {
+                return Err(Frame::unsupported(
+                    "this member does not know the cursor; start again with 0, and send the whole scan to one member",
+                ));
+            }
         },
     };
     // All values are strings, so another type matches no key.

@@ -140,8 +140,15 @@ pub fn invalid_expire_time() -> Frame {
 }
 
 /// Returns the error for a subcommand that is unknown or has the wrong arguments.
-pub fn unknown_subcommand(arguments: &[Bytes], supported: &str) -> Frame {
-    Frame::error(format!("unknown subcommand or wrong number of arguments for {}. {supported}", quote(&arguments[1])))
+pub fn unknown_subcommand(arguments: &[Bytes], command: &str, supported: &[&str]) -> Frame {
+    let subcommand = &arguments[1];
+    match supported.iter().find(|name| is(subcommand, name)) {
+        Some(name) => wrong_number(&format!("{command}|{name}")),
+        None => {
+            let supported = supported.join(", ");
+            Frame::unsupported(format!("unknown subcommand {}; {command} supports only {supported}", quote(subcommand)))
+        }
+    }
 }
 
 /// Returns the start of an argument, for an error message.

@@ -11,7 +11,7 @@ use raftkv_memory_budget::Account;
 use tokio::sync::watch;
 
 use super::glob;
-use super::resp::{ErrorCode, Frame};
+use super::resp::Frame;
 use super::sentinel::{Endpoint, Sentinel};
 
 const SWITCH_MASTER: &str = "+switch-master";
@@ -105,11 +105,11 @@ impl Subscriptions {
     /// `SUBSCRIBE channel …` and `PSUBSCRIBE pattern …`
     pub fn subscribe(&mut self, sentinel: &Sentinel, kind: Kind, names: &[Bytes]) -> Frame {
         if self.names.len() + names.len() > SUBSCRIPTIONS_MAX {
-            return Frame::error(format!("a connection has at most {SUBSCRIPTIONS_MAX} subscriptions"));
+            return Frame::unsupported(format!("a connection has at most {SUBSCRIPTIONS_MAX} subscriptions"));
         }
         if !names.iter().all(|name| kind.is_for_sentinel(name)) {
             let reason = "raftkv does not have channels, except those of Sentinel, such as +switch-master";
-            return ErrorCode::Unsupported.reply(reason);
+            return Frame::unsupported(reason);
         }
         if self.is_empty() {
             let master = sentinel.watch_master();

@@ -33,7 +33,7 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     let bytes: usize = keys.iter().map(Bytes::len).sum();
     if watched.keys.len() + keys.len() > OPS_MAX || watched.bytes + bytes > TRANSACTION_BYTES_MAX {
         let reason = format!("at most {OPS_MAX} keys can be watched, with {} MiB", TRANSACTION_BYTES_MAX >> 20);
-        return Ok(Frame::error(reason));
+        return Ok(Frame::unsupported(reason));
     }
     keys.iter().try_for_each(|key| check_key(key))?;
 
@@ -136,7 +136,7 @@ fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -
         // The Lua sandbox enforces these limits, but plain commands do not.
         if context.txn.time_left().is_zero() || context.txn.memory_left_bytes() == 0 {
             context.txn.ask_for_higher_limits();
-            return Err(Frame::error("the transaction exceeded its time or memory limit"));
+            return Err(Frame::unsupported("the transaction exceeded its time or memory limit"));
         }
         replies.push(reply);
     }

@@ -84,10 +84,10 @@ fn transaction_spans_databases() {
 fn failed_select_blocks_access_to_keys() {
     let (_cluster, ports) = start(1);
     let replies = pipeline(ports[0], &["SELECT 16", "SET k v", "SCAN 0", "PING", "SELECT 0", "DBSIZE"]);
-    assert!(replies[1..3].iter().all(|reply| reply.starts_with("-ERR no database is selected")), "{replies:?}");
+    assert!(replies[1..3].iter().all(|reply| reply.starts_with("-UNSUPPORTED no database is selected")), "{replies:?}");
     assert_eq!(replies[3..], ["+PONG", "+OK", ":0"]);
     let replies = pipeline(ports[0], &["SET k v", "MULTI", "SELECT 1", "INCR", "EXEC", "DEL k", "RESET", "DBSIZE"]);
-    assert!(replies[5].starts_with("-ERR no database is selected") && replies[7] == ":1", "{replies:?}");
+    assert!(replies[5].starts_with("-UNSUPPORTED no database is selected") && replies[7] == ":1", "{replies:?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests the limits on what a Redis client may ask for.
 
-use crate::redis_port::{check, start};
+use crate::redis_port::{check, connect, start, start_with_flags};
 
 const TOO_LARGE: &str = "-EXECABORT not applied: a transaction has at most 10000 keys";
 
@@ -12,13 +12,13 @@ fn oversized_argument_is_rejected() {
         ports[0],
         &[
             (&format!("CLIENT SETNAME {}", "n".repeat(256)), "+OK"),
-            (&format!("CLIENT SETNAME {}", "n".repeat(257)), "-ERR a client name must have at most 256"),
+            (&format!("CLIENT SETNAME {}", "n".repeat(257)), "-UNSUPPORTED a client name must have at most 256"),
             (&format!("SENTINEL REPLICAS {}", "n".repeat(128)), "*0"),
             (&format!("SENTINEL REPLICAS {}", "n".repeat(129)), "-ERR No such master"),
-            (&format!("SUBSCRIBE{}", " +sdown".repeat(129)), "-ERR a connection has at most 128 subscriptions"),
+            (&format!("SUBSCRIBE{}", " +sdown".repeat(129)), "-UNSUPPORTED a connection has at most 128 subscriptions"),
             (&format!("SET {} 1", "a".repeat(2000)), "+OK"),
-            (&format!("SCAN 0 MATCH {slow_pattern}"), "-ERR the pattern takes too long"),
-            (&format!("EVAL redis.call('KEYS',ARGV[1]) 0 {slow_pattern}"), "-ERR the pattern takes too long"),
+            (&format!("SCAN 0 MATCH {slow_pattern}"), "-UNSUPPORTED the pattern takes too long"),
+            (&format!("EVAL redis.call('KEYS',ARGV[1]) 0 {slow_pattern}"), "-UNSUPPORTED the pattern takes too long"),
         ],
     );
 }
@@ -31,7 +31,7 @@ fn oversized_transaction_applies_nothing() {
 
     let watch = format!("WATCH{keys}");
     let watch = (watch.as_str(), "+OK");
-    let one_more = ("WATCH k", "-ERR at most 10000 keys can be watched");
+    let one_more = ("WATCH k", "-UNSUPPORTED at most 10000 keys can be watched");
     check(ports[0], &[watch, watch, one_more, multi, increment, ("EXEC", "*-1"), unchanged]);
 
     let delete = format!("DEL{keys}");
@@ -42,4 +42,32 @@ fn oversized_transaction_applies_nothing() {
     steps.extend(std::iter::repeat_n(increment, 10_000));
     steps.extend([("INCR a", TOO_LARGE), ("EXEC", "-EXECABORT Transaction discarded"), unchanged]);
     check(ports[0], &steps);
+}
+
+/// Redis accepts all these commands, so applications do not check for the `false` that phpredis
+/// returns for `ERR`.
+#[test]
+fn refusal_that_redis_lacks_is_unsupported() {
+    let (_cluster, ports) = start_with_flags(1, &["--max-value-bytes=1024"]);
+    for command in [
+        &format!("SET k {}", "v".repeat(1025)),
+        &format!("SET k {}", "v".repeat(6 << 20)),
+        &format!("SET {} v", "k".repeat(4097)),
+        "SET  v",
+        &format!("EXISTS{}", " k".repeat(10_001)),
+        &format!("EVAL return(1) 0{}", " k".repeat(40_000)),
+        &format!("DEL{}", " k".repeat(140_000)),
+        "FLUSHALL",
+        "SCAN 17",
+        "CONFIG SET timeout 0",
+        "CLIENT TRACKING ON",
+        "EVAL redis.call('SCAN',0) 0",
+        "EVAL cmsgpack.pack(1) 0",
+        "EVAL string.rep('x',2^26) 0",
+        &format!("EVAL return{{{}}} 0", "1,".repeat(20_000)),
+    ] {
+        let words: Vec<_> = command.split(' ').collect();
+        let error = redis::Cmd::new().arg(words).exec(&mut connect(ports[0])).unwrap_err();
+        assert_eq!(error.code(), Some("UNSUPPORTED"), "{command:.40}: {error}");
+    }
 }

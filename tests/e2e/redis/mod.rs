@@ -221,7 +221,7 @@ fn command_describes_the_named_commands() {
 
 /// phpredis throws for `UNSUPPORTED`, but returns `false` for `ERR`.
 #[test]
-fn missing_data_commands_have_their_own_code() {
+fn missing_commands_have_their_own_code() {
     if !require_program("redis-server") {
         return;
     }
@@ -230,13 +230,12 @@ fn missing_data_commands_have_their_own_code() {
         |port, words: &[&str]| -> Vec<String> { redis::cmd("COMMAND").arg(words).query(&mut connect(port)).unwrap() };
     let supported = list(ports[0], &["LIST"]);
     let mut missing = ["json.set", "bf.add", "ts.add", "ft.create", "vadd", "hexpire"].map(str::to_owned).to_vec();
-    for category in ["read", "write", "pubsub", "scripting"] {
-        missing.extend(list(port, &["LIST", "FILTERBY", "ACLCAT", category]));
-    }
-    // The last two read no data. A subcommand is listed as `command|subcommand`.
+    missing.extend(list(port, &["LIST"]));
+    // A standalone Redis rejects these with `ERR`, too. A subcommand is listed as `command|subcommand`.
+    let rejected = ["asking", "cluster", "debug", "readonly", "readwrite"];
     missing.retain(|name| {
         let name = name.split('|').next().unwrap();
-        !supported.contains(&name.to_uppercase()) && !["lolwut", "memory"].contains(&name)
+        !supported.contains(&name.to_uppercase()) && !rejected.contains(&name)
     });
     assert!(missing.len() > 100, "{missing:?}");
     for name in missing {
@@ -283,11 +282,11 @@ fn command_in_the_wrong_state_is_rejected() {
         &[
             ("MULTI", "+OK"),
             ("PING a b", "-ERR wrong number of arguments"),
-            ("SCAN 0", "-ERR SCAN is not allowed in a transaction"),
+            ("SCAN 0", "-UNSUPPORTED SCAN is not allowed in a transaction"),
             ("EXEC", "-EXECABORT"),
             ("SELECT 99", "-ERR DB index is out of range"),
-            ("WATCH a", "-ERR no database is selected"),
-            ("RANDOMKEY", "-ERR no database is selected"),
+            ("WATCH a", "-UNSUPPORTED no database is selected"),
+            ("RANDOMKEY", "-UNSUPPORTED no database is selected"),
         ],
     );
 }

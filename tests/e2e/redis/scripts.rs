@@ -28,7 +28,7 @@ fn script_sees_its_writes_and_fails_as_a_whole() {
             ("EVAL redis.call('PEXPIRE','a',70000);return(redis.call('PTTL','a')) 0", ":70000"),
             ("EVAL redis.call('INCR','a');error('no') 0", "-ERR"),
             ("EVAL_RO redis.call('INCR','a') 0", "-ERR Write commands are not allowed"),
-            ("EVAL redis.call('MULTI') 0", "-ERR This Redis command is not allowed"),
+            ("EVAL redis.call('MULTI') 0", "-UNSUPPORTED This Redis command is not allowed"),
             ("EVAL redis.pcall('MSET','a','9','','9');return(redis.call('INCR','a')) 0", ":4"),
             ("EVAL redis.call('INCR','a');return{err='MINE'} 0", "-MINE"),
             ("INCR a", ":6"),

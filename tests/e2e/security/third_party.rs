@@ -225,7 +225,7 @@ fn curl_etcdctl_and_redis_cli_connect() {
         redis-cli -p $REDIS_PORT ping | head -1
         curl -sS http://localhost:$PORT/greeting -w '%{http_code}\n'"#;
     let expected = "OK\nhello 2\nhello 1.1\nok\n1000000\n1000001\n\
-                    ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\n\
+                    UNSUPPORTED this port requires TLS; use redis-cli --tls or a rediss:// URL\n\
                     this port requires TLS; use https:// instead of http://\n400\n";
     assert_eq!(Server::start().must_run(script), expected);
 }

@@ -45,11 +45,17 @@ try {
         usleep(20000);
     }
     check(microtime(true) > $started + 0.99, 'the session expired early');
-    // Laravel's queue ignores the result of these calls, so they must throw if they store nothing.
-    $script = "return redis.call('RPUSH', KEYS[1], 'job')";
-    foreach ([fn () => $redis->rPush('jobs', 'job'), fn () => $redis->eval($script, ['jobs'], 1)] as $push) {
+    // Laravel's queue and WordPress' cache ignore the result of such calls, so a refusal must throw.
+    $refused = [
+        fn () => $redis->rPush('jobs', 'job'),
+        fn () => $redis->eval("return redis.call('RPUSH', KEYS[1], 'job')", ['jobs'], 1),
+        fn () => $redis->eval("return redis.call('SCAN', 0)"),
+        fn () => $redis->set('page', str_repeat('x', 2 << 20)),
+        fn () => $redis->del(str_repeat('k', 5000)),
+    ];
+    foreach ($refused as $number => $call) {
         try {
-            check($push() !== false, 'lost a job silently');
+            check($call() !== false, "call $number failed silently");
         } catch (RedisException $error) {
             check(str_starts_with($error->getMessage(), 'UNSUPPORTED '), $error->getMessage());
         }
@@ -58,5 +64,5 @@ try {
     fwrite(STDERR, "$error\n");
     $result = 'FAILED';
 }
-echo 'phpredis ', phpversion('redis'), ", sessions with locking, and missing types: $result\n";
+echo 'phpredis ', phpversion('redis'), ", sessions with locking, and refusals: $result\n";
 exit($result === 'ok' ? 0 : 1);

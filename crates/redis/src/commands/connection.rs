@@ -125,7 +125,8 @@ pub fn client(client: &mut Client, arguments: &[Bytes]) -> Frame {
         [kind, _] if is(kind, "NO-EVICT") || is(kind, "NO-TOUCH") => Frame::OK,
         _ => unknown_subcommand(
             arguments,
-            "CLIENT supports only SETNAME, GETNAME, SETINFO, ID, INFO, NO-EVICT and NO-TOUCH",
+            "CLIENT",
+            &["SETNAME", "GETNAME", "SETINFO", "ID", "INFO", "NO-EVICT", "NO-TOUCH"],
         ),
     }
 }

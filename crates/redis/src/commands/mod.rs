@@ -20,7 +20,7 @@ use self::Flag::{
 };
 use super::client::Client;
 use super::database::Database;
-use super::resp::{ErrorCode, Frame};
+use super::resp::Frame;
 use super::step::{Parsed, Step, TimeUnit, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
 
 /// A row of the command table.
@@ -278,8 +278,11 @@ const MISSING: &[(&str, &[&str])] = &[
     ("search indexes", &["FT."]),
     ("vector sets", &["VADD", "VCARD", "VDIM", "VEMB", "VGET", "VINFO", "VIS", "VLINKS", "VRAN", "VREM", "VS"]),
     ("sorting", &["SORT"]),
-    ("more string commands", &["LCS", "SETRANGE", "SUBSTR"]),
+    ("more string commands", &["DELEX", "DELIFEQ", "DIGEST", "LCS", "MSETEX", "SETRANGE", "SUBSTR"]),
     ("more key commands", &["COPY", "DUMP", "MIGRATE", "MOVE", "OBJECT", "RESTORE", "SWAPDB", "TOUCH"]),
+    ("Redis persistence", &["BGREWRITEAOF", "BGSAVE", "LASTSAVE", "SAVE", "WAITAOF"]),
+    ("Redis replication", &["FAILOVER", "PSYNC", "REPLCONF", "REPLICAOF", "SLAVEOF", "SYNC"]),
+    ("more server commands", &["ACL", "LATENCY", "LOLWUT", "MEMORY", "MODULE", "MONITOR", "SHUTDOWN", "SLOWLOG"]),
 ];
 
 /// What to use instead, for the end of a sentence.
@@ -305,9 +308,7 @@ fn unknown(name: &Bytes, arguments: &[Bytes]) -> Frame {
     let missing = MISSING.iter().find(|(_, starts)| starts.iter().any(begins));
     let name = String::from_utf8_lossy(&name[..name.len().min(64)]).escape_debug().to_string();
     match missing {
-        Some((what, _)) => {
-            ErrorCode::Unsupported.reply(format!("{name} needs {what}, which raftkv does not have; {EXISTING}"))
-        }
+        Some((what, _)) => Frame::unsupported(format!("{name} needs {what}, which raftkv does not have; {EXISTING}")),
         None => {
             let first: String = arguments.iter().take(4).map(|argument| quote(argument) + " ").collect();
             Frame::error(format!("unknown command '{name}', with args beginning with: {first}"))
@@ -390,7 +391,7 @@ impl Command {
             | Run::Exec
             | Run::Scan
             | Run::Wait
-            | Run::Standalone(_) => Err(Frame::error(format!("{} is not allowed in a transaction", self.name))),
+            | Run::Standalone(_) => Err(Frame::unsupported(format!("{} is not allowed in a transaction", self.name))),
         }
     }
 
@@ -420,8 +421,9 @@ fn command(arguments: &[Bytes]) -> Frame {
         [kind, names @ ..] if is(kind, "INFO") => details(names),
         [kind] if is(kind, "COUNT") => Frame::Integer(COMMANDS.len() as i64),
         [kind] if is(kind, "LIST") => Frame::Array(COMMANDS.iter().map(|command| Frame::text(command.name)).collect()),
+        [kind, ..] if is(kind, "LIST") => Frame::unsupported("COMMAND LIST takes no filter"),
         [kind, names @ ..] if is(kind, "DOCS") => Frame::Map(listed(names).into_iter().flatten().map(docs).collect()),
-        _ => unknown_subcommand(arguments, "COMMAND supports only COUNT, LIST, INFO and DOCS"),
+        _ => unknown_subcommand(arguments, "COMMAND", &["COUNT", "LIST", "INFO", "DOCS"]),
     }
 }
 

@@ -88,7 +88,7 @@ pub async fn wait(api: &Api) -> Parsed<'static> {
 /// `CONFIG GET pattern …`
 pub fn config(arguments: &[Bytes]) -> Frame {
     if !is(&arguments[1], "GET") {
-        return unknown_subcommand(arguments, "CONFIG supports only GET; `raftkv help` lists the settings");
+        return unknown_subcommand(arguments, "CONFIG", &["GET"]);
     }
     if arguments.len() < 3 {
         return wrong_number("CONFIG|GET");

@@ -48,7 +48,7 @@ pub fn eval(
     };
     // The client sees this error only if the script already had the highest limits.
     context.txn.ask_for_higher_limits();
-    Err(ErrorCode::NotApplied.reply(format!("the script exceeded its {limit} limit")))
+    Err(Frame::unsupported(format!("not applied: the script exceeded its {limit} limit")))
 }
 
 /// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL`
@@ -69,7 +69,7 @@ pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Fram
         }
         // The time limit ends a script, and no script blocks the server.
         [kind] if is(kind, "KILL") => Err(ErrorCode::NotBusy.reply("No scripts in execution right now.")),
-        _ => Err(unknown_subcommand(arguments, "SCRIPT supports only LOAD, EXISTS, FLUSH and KILL")),
+        _ => Err(unknown_subcommand(arguments, "SCRIPT", &["LOAD", "EXISTS", "FLUSH", "KILL"])),
     }
 }
 
@@ -101,7 +101,7 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
     let would_delay_others = source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast();
     if would_delay_others || context.txn.time_left().is_zero() {
         context.txn.ask_for_higher_limits();
-        return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
+        return Err(Frame::unsupported("not applied: the script exceeded its time limit"));
     }
     let script = Script::compile(source).map_err(|text| ErrorCode::Script.reply(text))?;
     context.scripts.insert(user, &script);

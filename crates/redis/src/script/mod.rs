@@ -127,7 +127,7 @@ impl Context<'_, '_> {
         }
         let command = commands::find(arguments)?;
         if !command.is_callable() {
-            return Err(Frame::error("This Redis command is not allowed from script"));
+            return Err(Frame::unsupported(format!("This Redis command is not allowed from script: {}", command.name)));
         }
         if command.writes && !may_write {
             return Err(Frame::error("Write commands are not allowed from read-only scripts."));

@@ -51,7 +51,7 @@ pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut OutputLimit
         Value::Number(_) => Reply::Integer(i64::MIN),
         Value::String(text) => Reply::Bulk(copy(text, budget)?),
         Value::Table(_) if depth == DEPTH_MAX => {
-            return Err(Error::external(ScriptError::Error("ERR reached lua stack limit".to_owned())));
+            return Err(Error::external(ScriptError::Error("UNSUPPORTED reached lua stack limit".to_owned())));
         }
         Value::Table(table) => match (table.raw_get("err")?, table.raw_get("ok")?) {
             (Value::String(text), _) => Reply::Error(copy_line(&text, budget)?),

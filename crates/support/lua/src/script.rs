@@ -25,11 +25,10 @@ pub struct Script {
 }
 
 impl Script {
-    /// Compiles `source`, which must be text. An error starts with the Redis error code `ERR`.
+    /// Compiles `source`, which must be text. An error starts with a Redis error code: `ERR`, or
+    /// `UNSUPPORTED` for a limit that Redis does not have.
     pub fn compile(source: &[u8]) -> Result<Script, String> {
-        let bytecode = translate(source)
-            .and_then(|source| compile(&source))
-            .map_err(|message| one_line(&format!("ERR Error compiling script (new function): {message}")))?;
+        let bytecode = compile(&translate(source)?).map_err(syntax_error)?;
         Ok(Script { sha1: sha1_hex(source).into(), bytecode: bytecode.into() })
     }
 
@@ -55,6 +54,10 @@ pub fn sha1_hex(bytes: &[u8]) -> String {
     sha1_smol::Sha1::from(bytes).digest().to_string()
 }
 
+fn syntax_error(message: impl std::fmt::Display) -> String {
+    one_line(&format!("ERR Error compiling script (new function): {message}"))
+}
+
 fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
     // Error messages need the line numbers.
     let strip_debug_info = false;
@@ -76,9 +79,9 @@ fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
 /// - Unknown escapes in strings lose their backslash.
 fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
     if source.len() > SOURCE_BYTES_MAX {
-        return Err(format!("the script has {} bytes, and the limit is {SOURCE_BYTES_MAX}", source.len()));
+        return Err(format!("UNSUPPORTED the script has {} bytes, and the limit is {SOURCE_BYTES_MAX}", source.len()));
     }
-    let mut rest = skip_shebang(source)?;
+    let mut rest = skip_shebang(source).map_err(syntax_error)?;
     let mut output = Vec::with_capacity(source.len());
     let mut words = 0;
     let mut branches = 0;
@@ -105,7 +108,9 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
         }
     }
     if words > WORDS_MAX || branches > BRANCHES_MAX {
-        return Err(format!("the script has more than {WORDS_MAX} names and literals or {BRANCHES_MAX} branches"));
+        return Err(format!(
+            "UNSUPPORTED the script has more than {WORDS_MAX} names and literals or {BRANCHES_MAX} branches"
+        ));
     }
     Ok(output)
 }

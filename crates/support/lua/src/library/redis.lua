@@ -54,13 +54,30 @@ function redis.sha1hex(value)
 end
 
 function redis.setresp(version)
-  if host.number(version) ~= 2 then error { err = 'ERR scripts support only RESP version 2' } end
+  if host.number(version) ~= 2 then error { err = 'UNSUPPORTED scripts support only RESP version 2' } end
 end
 
 -- Scripts cannot write to the server's log, and all their writes are replicated.
 function redis.log() end
 function redis.set_repl() end
 function redis.replicate_commands() return true end
+
+-- Using a name that only Redis has fails with `UNSUPPORTED`, because some clients ignore `ERR`.
+local function unsupported(name)
+  error { err = 'UNSUPPORTED scripts cannot use ' .. name }
+end
+
+local REDIS_GLOBALS = {
+  cmsgpack = true, collectgarbage = true, coroutine = true, gcinfo = true, load = true, loadstring = true,
+  os = true, struct = true,
+}
+local CJSON_SETTINGS = {
+  'decode_array_with_array_mt', 'decode_invalid_numbers', 'decode_max_depth', 'encode_invalid_numbers',
+  'encode_keep_buffer', 'encode_max_depth', 'encode_number_precision', 'encode_sparse_array', 'new',
+}
+for _, name in pairs(CJSON_SETTINGS) do
+  G.cjson[name] = function() unsupported('cjson.' .. name) end
+end
 
 -- This file is loaded last, so it makes the globals and the libraries read-only.
 for name, value in pairs(G) do
@@ -70,6 +87,7 @@ local globals = host.read_only(G)
 G._G = globals
 setmetatable(G, {
   __index = function(_, name)
+    if REDIS_GLOBALS[name] then unsupported(name) end
     host.fail("Script attempted to access nonexistent global variable '" .. text(name) .. "'")
   end,
 })

@@ -163,10 +163,14 @@ fn command_after_the_deadline_is_not_executed() {
 #[test]
 fn host_functions_are_missing() {
     let mut interpreter = Interpreter::default();
-    for name in "load loadstring loadfile dofile require package os io debug print collectgarbage coroutine".split(' ')
-    {
-        let error = evaluate(&mut interpreter, &format!("return {name}")).unwrap_err().to_string();
-        assert!(error.contains("nonexistent global variable"), "{name}: {error}");
+    for (names, message) in [
+        ("loadfile dofile require package io debug print", "nonexistent global variable"),
+        ("load loadstring os collectgarbage coroutine cmsgpack cjson.new()", "UNSUPPORTED scripts cannot use"),
+    ] {
+        for name in names.split(' ') {
+            let error = evaluate(&mut interpreter, &format!("return {name}")).unwrap_err().to_string();
+            assert!(error.contains(message), "{name}: {error}");
+        }
     }
 }
 
