@@ -176,7 +176,9 @@ async fn run(
 async fn reserve_arguments(charge: &mut Charge, commands: &[Vec<Bytes>], reserved: usize) -> Result<(), OverBudget> {
     let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(reserved);
     charge.resize(charge.bytes() + arguments * size_of::<Bytes>());
-    charge.reserve(arguments * (ARGUMENT_BYTES - size_of::<Bytes>())).await
+    // A command with more arguments is either split or rejected.
+    let operations: usize = commands.iter().map(|command| command.len().min(pipeline::ATOMIC_ARGUMENTS_MAX)).sum();
+    charge.reserve(operations.saturating_sub(reserved) * (ARGUMENT_BYTES - size_of::<Bytes>())).await
 }
 
 /// Sends the error with which the connection ends.

@@ -20,6 +20,7 @@ mod errors;
 #[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
 mod glob;
+mod large_delete;
 mod outbox;
 mod pipeline;
 mod resp;

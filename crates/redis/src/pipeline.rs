@@ -24,10 +24,13 @@ use super::outbox::Outbox;
 use super::resp::{Frame, Replies};
 use super::script::Call;
 use super::step::{Parsed, ReplyContext, ToReply, is};
-use super::{RedisPort, scan, script, transaction};
+use super::{RedisPort, large_delete, scan, script, transaction};
 
 /// Replies are sent when they reach this size, or when all commands have run.
 const FLUSH_BYTES: usize = 64 << 10;
+
+/// Arguments of a command that runs as a whole. This is enough for an `MSET` of 10,000 keys.
+pub const ATOMIC_ARGUMENTS_MAX: usize = 1 << 15;
 
 /// A connection runs commands for this long before other clients get the thread.
 const TIME_SLICE: Duration = Duration::from_millis(2);
@@ -184,6 +187,14 @@ impl<'a> Runner<'a> {
             Ok(Command { run: Run::Script(_), .. }) if !self.port.scripts.is_enabled => {
                 Err(Frame::unsupported("scripts are disabled by --redis-scripts false"))
             }
+            Ok(command) if self.client.queue.is_none() && large_delete::is_needed(command, arguments) => {
+                Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?)
+            }
+            Ok(Command { name, .. }) if arguments.len() > ATOMIC_ARGUMENTS_MAX => {
+                // As after any failed `WATCH`, the next `EXEC` must not run.
+                self.client.watched.has_failed |= *name == "WATCH";
+                Err(Frame::unsupported(format!("{name} has more than {ATOMIC_ARGUMENTS_MAX} arguments; split it")))
+            }
             Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
                 self.add_to_transaction(command, arguments).await
             }
@@ -204,11 +215,7 @@ impl<'a> Runner<'a> {
                     }
                     Ok(run(self.client, arguments))
                 }
-                Run::Standalone(kind) => {
-                    self.drain().await?;
-                    self.flush().await?;
-                    Ok(self.run_standalone(kind, arguments).await)
-                }
+                Run::Standalone(kind) => Ok(self.run_standalone(kind, arguments).await?),
             },
         };
 
@@ -295,7 +302,9 @@ impl<'a> Runner<'a> {
         Ok(PendingReply::Script)
     }
 
-    async fn run_standalone(&mut self, kind: Standalone, arguments: &[Bytes]) -> Frame {
+    async fn run_standalone(&mut self, kind: Standalone, arguments: &[Bytes]) -> io::Result<Frame> {
+        self.drain().await?;
+        self.flush().await?;
         let api = &self.port.api;
         let command = async {
             match kind {
@@ -303,18 +312,21 @@ impl<'a> Runner<'a> {
                 Standalone::Hello => connection::hello(api, self.client, arguments).await,
                 Standalone::Watch => transaction::watch(&self.kv, self.client, &arguments[1..]).await,
                 Standalone::RandomKey => scan::random_key(&self.kv, self.client.database).await,
+                Standalone::LargeDelete => {
+                    Box::pin(large_delete::run(&self.kv, self.client.database, &arguments[1..])).await
+                }
                 Standalone::Info => server::info(api, self.client, &arguments[1..]).await,
                 Standalone::Role => Ok(failover::role(api)),
                 Standalone::Sentinel => failover::sentinel(api, self.client, arguments).await,
             }
         };
-        let reads = matches!(kind, Standalone::Watch | Standalone::RandomKey);
+        let reads = matches!(kind, Standalone::Watch | Standalone::RandomKey | Standalone::LargeDelete);
         let reply = if reads { self.pipeline.run_read(command).await } else { self.pipeline.run(command).await };
         let reply = reply.unwrap_or_else(error_reply);
         if kind == Standalone::Watch && self.client.queue.is_none() {
             self.client.watched.has_failed |= reply != Frame::OK;
         }
-        reply
+        Ok(reply)
     }
 
     /// Waits for the queued operations, and encodes all pending replies.

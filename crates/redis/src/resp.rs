@@ -455,14 +455,8 @@ mod tests {
         assert_eq!(rejected(b"POST / HTTP/1.1\r\nHost: a\r\n\r\nSET a b\r\n"), BadInput::Http);
         assert_eq!(rejected(b"*999999\r\n"), BadInput::TooLarge);
         assert_eq!(rejected(b"*1\r\n$6000000\r\n"), BadInput::TooLarge);
-        for malformed in [
-            &b"*x\r\n"[..],
-            b"*99999999999\r\n",
-            b"*1\r\n:1\r\n",
-            b"*1\r\n$-1\r\n",
-            b"*1\r\n$1\r\nabc",
-            &[b'x'; LINE_BYTES_MAX],
-        ] {
+        assert_eq!(rejected(&[b'x'; LINE_BYTES_MAX]), BadInput::LineTooLong);
+        for malformed in [&b"*x\r\n"[..], b"*99999999999\r\n", b"*1\r\n:1\r\n", b"*1\r\n$-1\r\n", b"*1\r\n$1\r\nabc"] {
             assert!(matches!(rejected(malformed), BadInput::Malformed(_)), "{malformed:?}");
         }
     }

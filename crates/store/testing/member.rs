@@ -94,6 +94,12 @@ impl Member {
         }
     }
 
+    /// Rejects a write, as a member with a full disk does.
+    pub fn reject_for_full_disk(&self, request: Request<Results>) {
+        let Request::Write { reply, .. } = request else { panic!("unexpected request: {request:?}") };
+        drop(reply.send(Err(raftkv_log::Failure::Rejected(raftkv_log::Rejection::DiskFull { member: 1 }))));
+    }
+
     fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<Responder<Results>>) {
         let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
         let commit = Commit::Apply { index, term: 1, writes, replies: vec![reply] };

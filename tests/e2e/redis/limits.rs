@@ -1,6 +1,6 @@
 //! Tests the limits on what a Redis client may ask for.
 
-use crate::redis_port::{check, connect, start, start_with_flags};
+use crate::redis_port::{check, connect, query, start, start_with_flags};
 
 const TOO_LARGE: &str = "-EXECABORT not applied: a transaction has at most 10000 keys";
 
@@ -70,4 +70,30 @@ fn refusal_that_redis_lacks_is_unsupported() {
         let error = redis::Cmd::new().arg(words).exec(&mut connect(ports[0])).unwrap_err();
         assert_eq!(error.code(), Some("UNSUPPORTED"), "{command:.40}: {error}");
     }
+}
+
+/// The member has the client memory of the smallest machine.
+#[test]
+fn keys_and_one_del_clear_100_000_keys() {
+    let (_cluster, ports) = start_with_flags(1, &["--client-memory-bytes=48MiB"]);
+    let mut redis = connect(ports[0]);
+    assert_eq!(query(&mut redis, "SET prices::0 other-database"), "OK");
+    assert_eq!(query(&mut redis, "SELECT 1"), "OK");
+    let entries: Vec<_> = (0..100_000).map(|number| (format!("prices::{number}"), 1)).collect();
+    for batch in entries.chunks(2000) {
+        redis::cmd("MSET").arg(batch).exec(&mut redis).unwrap();
+    }
+    let keys: Vec<String> = redis::cmd("KEYS").arg("prices::*").query(&mut redis).unwrap();
+
+    // None of these deletes anything.
+    let some = &keys[..10_001];
+    assert!(redis::pipe().atomic().del(some).exec(&mut redis).is_err());
+    assert!(redis::cmd("DEL").arg(some).arg("k".repeat(4097)).exec(&mut redis).is_err());
+    let script = "redis.call('DEL', unpack(KEYS))";
+    assert!(redis::cmd("EVAL").arg(script).arg(some.len()).arg(some).exec(&mut redis).is_err());
+
+    let mut clear = redis::pipe();
+    clear.set("new", 1).ignore().del(&keys).arg(&["new", "missing", "prices::0"]).cmd("DBSIZE");
+    assert_eq!(clear.query::<(u64, u64)>(&mut redis).unwrap(), (100_001, 0));
+    check(ports[0], &[("EXISTS prices::0", ":1")]);
 }

@@ -20,9 +20,13 @@ fn single_key(key: &Bytes) -> KeyRange<'_> {
 }
 
 pub fn del(arguments: &[Bytes]) -> Parsed<'_> {
+    let deletions = arguments[1..].iter().map(|key| delete(key, false)).collect();
+    Ok(Step::new(deletions, |result| Frame::Integer(deleted_count(&result))))
+}
+
+pub fn deleted_count(result: &TxnResult) -> i64 {
     let deleted = |result: &OpResult| if let OpResult::Deleted { count, .. } = result { *count as i64 } else { 0 };
-    let count = move |result: TxnResult| Frame::Integer(result.results.iter().map(deleted).sum());
-    Ok(Step::new(arguments[1..].iter().map(|key| delete(key, false)).collect(), count))
+    result.results.iter().map(deleted).sum()
 }
 
 /// A key that is named twice counts twice.

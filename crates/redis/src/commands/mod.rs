@@ -8,7 +8,7 @@
 pub mod connection;
 pub mod failover;
 mod info;
-mod keys;
+pub mod keys;
 pub mod server;
 mod strings;
 
@@ -16,7 +16,8 @@ use bytes::Bytes;
 use raftkv_front_end::metrics::Operation;
 
 use self::Flag::{
-    FlushesAll, FlushesDatabase, Pipelined, Pongs, Public, Selects, ShowsTime, Subscriber, Unqueued, WithoutLeader,
+    DeletesKeys, FlushesAll, FlushesDatabase, Pipelined, Pongs, Public, Selects, ShowsTime, Subscriber, Unqueued,
+    WithoutLeader,
 };
 use super::client::Client;
 use super::database::Database;
@@ -58,6 +59,8 @@ pub enum Flag {
     ShowsTime,
     /// Changes the connection, but need not wait for the commands before it.
     Pipelined,
+    /// Deletes the keys in its arguments, so it can be split.
+    DeletesKeys,
     FlushesDatabase,
     FlushesAll,
 }
@@ -104,6 +107,7 @@ pub enum Standalone {
     Auth,
     Hello,
     Info,
+    LargeDelete,
     RandomKey,
     Role,
     Sentinel,
@@ -177,7 +181,7 @@ pub const COMMANDS: &[Command] = &[
     read("DBSIZE", 1, KeySpec::NONE, keys::dbsize, "Counts the keys of the database").counts_as(Operation::List),
     write("DECR", 2, KeySpec::FIRST, |args| strings::add(&args[1], -1), "Subtracts 1 from a number"),
     write("DECRBY", 3, KeySpec::FIRST, strings::decrby, "Subtracts from a number"),
-    write("DEL", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete),
+    write("DEL", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete).with(&[DeletesKeys]),
     other("DISCARD", 1, Run::Client(connection::discard), "Discards the queued commands").with(&[Unqueued, Pipelined]),
     other("ECHO", 2, Run::Stateless(server::echo), "Returns the text"),
     eval("EVAL", Optimistic::Eval, true, "Runs a Lua script atomically"),
@@ -250,7 +254,7 @@ pub const COMMANDS: &[Command] = &[
     other("TIME", 1, Run::Keys(keys::time), "Returns the Unix time of the cluster").with(&[ShowsTime]),
     read("TTL", 2, KeySpec::FIRST, |args| keys::ttl(args, 1000), "Returns a key's TTL, in seconds"),
     read("TYPE", 2, KeySpec::FIRST, keys::kind, "Returns string, the only type, or none"),
-    write("UNLINK", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete),
+    write("UNLINK", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete).with(&[DeletesKeys]),
     other("UNSUBSCRIBE", -1, Run::Client(failover::unsubscribe), "Unsubscribes from channels").with(&[Subscriber]),
     other("UNWATCH", 1, Run::Client(connection::unwatch), "Forgets the watched keys").with(&[Pipelined]),
     other("WAIT", 3, Run::Wait, "Returns how many other members have the last write, at least"),

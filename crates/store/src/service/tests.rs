@@ -333,12 +333,7 @@ async fn rejected_auth_bootstrap_reports_its_reason() {
     let mut member = Member::start();
     let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
     let session = service.session(&caller);
-    let written = member.serve(session.put(b"k", b"v"), |_, request| match request {
-        Request::Write { reply, .. } => {
-            drop(reply.send(Err(raftkv_log::Failure::Rejected(Rejection::DiskFull { member: 1 }))))
-        }
-        other => panic!("{other:?}"),
-    });
+    let written = member.serve(session.put(b"k", b"v"), Member::reject_for_full_disk);
     assert_eq!(written.await.unwrap_err().value, Error::NotApplied(Rejection::DiskFull { member: 1 }));
 }
 

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use self::clients::{Client, Protocol, Redis, User, encoded};
 use crate::harness::*;
+use crate::redis_port::{connect, query};
 
 const ROOT: User = User::Password("root", "root-password");
 const APP: User = User::Password("app", "app-password");
@@ -87,6 +88,18 @@ fn script_has_the_permissions_of_its_user() {
     }
     secured.client(0, ROOT).must("PUT", "/r/k", "1");
     assert_eq!(redis.ask("EVAL redis.pcall('RENAME','r/k','m');return(redis.call('EXISTS','m')) 0"), ":0");
+}
+
+#[test]
+fn split_del_checks_all_permissions_first() {
+    let secured = Secured::start(1, &[]);
+    let mut redis = connect(secured.redis_ports[0]);
+    assert_eq!(query(&mut redis, "AUTH app app-password"), "OK");
+    assert_eq!(query(&mut redis, "SET w/k 1"), "OK");
+    let permitted = vec!["w/k"; 10_001];
+    let denied = redis::cmd("DEL").arg(&permitted).arg("r/k").exec(&mut redis).unwrap_err();
+    assert_eq!(denied.code(), Some("NOPERM"));
+    assert_eq!(redis::cmd("UNLINK").arg(&permitted).query::<u64>(&mut redis).unwrap(), 1);
 }
 
 #[test]
