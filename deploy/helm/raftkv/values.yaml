@@ -39,7 +39,7 @@ networkPolicy:
   # clients: [{podSelector: {matchLabels: {app: web}}}]
 
 redis:
-  # Serves Redis clients on port 6379.
+  # Serves Redis clients on port 6379. The Service then keeps each client on one member.
   enabled: false
   # Use "[::]" if the pods have IPv6 addresses.
   listenAddress: 0.0.0.0

@@ -8,6 +8,12 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if .Values.redis.enabled }}
+  # The cursor of a Redis SCAN works only on the member that issued it.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig:
+    clientIP: {timeoutSeconds: 86400}
+  {{- end }}
   selector: {{- include "raftkv.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 9121, targetPort: client}
