@@ -95,14 +95,23 @@ impl Contender {
                 let millis_max = pick(&mut self.rng, &bounds);
                 self.time_up_to(millis_max)
             });
+            // etcd's calls wait without a limit, while HTTP clients poll or only try.
+            let wait =
+                pick(&mut self.rng, &[None, None, None, Some(retry_after), Some(retry_after), Some(Duration::ZERO)]);
+            let call = async move {
+                match wait {
+                    None => Some(service.session(&caller()).lock(NAME, lease, value).await.ok()?.value),
+                    Some(wait) => service.session(&caller()).try_lock(NAME, lease, value, wait).await.ok()?.value,
+                }
+            };
             calls.spawn(async move {
                 sleep(delay).await;
-                timeout(retry_after + overlap, service.session(&caller()).lock(NAME, lease, value)).await.ok()?.ok()
+                timeout(retry_after + overlap, call).await.ok()?
             });
             let first_success = async {
                 while let Some(result) = calls.join_next().await {
                     if let Some(held) = result.expect("a call does not panic") {
-                        return held.value;
+                        return held;
                     }
                 }
                 std::future::pending().await

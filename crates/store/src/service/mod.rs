@@ -119,6 +119,7 @@ pub struct Service {
     memory: Arc<Mutex<Option<MemoryStatus>>>,
     /// The keys that are reserved for the next attempt of a script.
     claims: Arc<Claims>,
+    poll_writes: Arc<operations::lock::PollWrites>,
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
@@ -154,6 +155,7 @@ impl Service {
             defragmentation: Arc::default(),
             memory: Arc::default(),
             claims,
+            poll_writes: Arc::default(),
             logins: Logins::new(LoginPolicy::default(), u64::MAX),
             may_bootstrap_auth: Arc::default(),
             audit: Arc::default(),

@@ -10,23 +10,31 @@
 //!
 //! - A call deletes the key only if the last write is its own, and the key did not hold the lock
 //!   before.
-//! - A call succeeds only if the last write is its own, or if it rewrote a key that held the lock.
+//! - A call succeeds only if no other call can still delete the key. If in doubt, it rewrites it.
+//!
+//! A *poll* is a call that waits for a limited time, and leaves its key in the queue. A repeated
+//! poll only reads, so a client can wait for days without adding to the history.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftkv_log::Rejection;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
 use crate::service::{Caller, Consistency, Error, Event, Login, Result, Revisioned, Service, Session, WatchPosition};
-use crate::state::{ApplyError, KeyEntry, OpResult, Requirement};
+use crate::state::{ApplyError, KeyEntry, OpResult, Requirement, Revisions};
 
 /// TTL of the lease that a client gets if it supplies none.
 const DEFAULT_TTL_MILLIS: u64 = 60_000;
 
 /// Delay between attempts to delete the key of an abandoned call.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Size of [`PollWrites`]. Forgetting a revision only makes a later poll rewrite its key once.
+const POLL_WRITES_MAX: usize = 4096;
 
 /// A client's key in the queue of a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,8 +62,30 @@ impl Session<'_> {
     /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
     /// with [`Session::leave_queue`], or when its lease ends.
     pub async fn try_lock(&self, name: &[u8], lease: u64, value: Bytes, wait: Duration) -> Result<Option<LockKey>> {
-        let mut waiter = self.enqueue(name, lease, value, !wait.is_zero()).await?;
-        self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await
+        let key = queue_key(name, lease);
+        self.authorize(Requirement::Write(&KeyRange::One(key[..].into()))).await?;
+        let queued = self.get(&key, None, Consistency::Linearizable).await?.value;
+        if wait.is_zero() && queued.is_none() && self.is_taken(name).await?.value {
+            let found = self.lease(lease, false).await?;
+            return found.map(|found| found.map(|_| None).ok_or(ApplyError::LeaseNotFound(lease))).split();
+        }
+
+        let unchanged = queued.filter(|queued| queued.value == value && queued.revisions.lease == lease);
+        let mut waiter = match unchanged {
+            Some(queued) if !wait.is_zero() && !self.must_take_over(queued.revisions) => {
+                let key = LockKey { key, create_revision: queued.revisions.create, lease };
+                Waiter { service: self.service.clone(), caller: self.caller.clone(), key, cleanup_revision: None }
+            }
+            Some(_) | None => self.enqueue(name, lease, value, !wait.is_zero()).await?,
+        };
+        let held = self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await?;
+
+        // A cleanup after the response could delete the key under the client's next poll.
+        if let Some(revision) = waiter.cleanup_revision {
+            self.delete_if(&waiter.key.key, Some(Operand::ModRevision(revision))).await?;
+            waiter.cleanup_revision = None;
+        }
+        Ok(held)
     }
 
     /// Releases the lock that a lease holds or waits for.
@@ -63,19 +93,50 @@ impl Session<'_> {
         self.unlock(&queue_key(name, lease), None).await
     }
 
-    /// Joins the queue. With `keeps_place`, the key stays there even if this call is abandoned.
+    /// Returns whether the lock has a holder in this member's copy of the store.
+    async fn is_taken(&self, name: &[u8]) -> Result<bool> {
+        Ok(self.range(holder_query(name), Consistency::Stale).await?.map(|list| !list.page.entries.is_empty()))
+    }
+
+    /// Returns whether the call that has created a key may still delete it. A poll then rewrites
+    /// the key to keep its place. This happens once per key, however often the client changes
+    /// members.
+    fn must_take_over(&self, revisions: Revisions) -> bool {
+        revisions.modify == revisions.create && !self.service.poll_writes.contains(revisions.modify)
+    }
+
+    /// Returns whether the call that wrote a key last is known to keep it: the call was a poll, or
+    /// the key already held the lock.
+    async fn is_kept(&self, name: &[u8], revisions: Revisions) -> Result<bool> {
+        if self.service.poll_writes.contains(revisions.modify) {
+            return Ok(self.now(true));
+        }
+        if revisions.modify == revisions.create {
+            return Ok(self.now(false));
+        }
+        let is_same_key = |holder: KeyEntry| holder.found.revisions.create == revisions.create;
+        match self.first(Query { revision: Some(revisions.modify), ..holder_query(name) }).await {
+            Ok(holder) => Ok(holder.map(|holder| holder.is_some_and(is_same_key))),
+            Err(error) if matches!(error.value, Error::Apply(ApplyError::Compacted { .. })) => Ok(error.map(|_| false)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Joins the queue. The key of a poll stays there even if this call is abandoned.
     async fn enqueue(
         &self,
         name: &[u8],
         lease: u64,
         value: Bytes,
-        keeps_place: bool,
+        is_poll: bool,
     ) -> std::result::Result<Waiter, Revisioned<Error>> {
         let enqueuing = Waiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value);
         // The task completes the write even if this future is dropped, and then drops the waiter.
         let enqueued = tokio::spawn(async move {
             let mut waiter = enqueuing.await?;
-            waiter.keeps_key |= keeps_place;
+            if is_poll && let Some(revision) = waiter.cleanup_revision.take() {
+                waiter.service.poll_writes.insert(revision);
+            }
             Ok(waiter)
         });
         enqueued.await.map_err(|_| self.reject(Error::Unknown))?
@@ -109,19 +170,18 @@ impl Session<'_> {
         let found = self.get(&own.key, None, Consistency::Stale).await?;
         let is_held = match found.value.as_ref().map(|found| found.revisions) {
             Some(revisions) if revisions.create != own.create_revision => found.map(|_| false),
+            Some(revisions) if Some(revisions.modify) == waiter.cleanup_revision => found.map(|_| true),
+            Some(revisions) if self.is_kept(name, revisions).await?.value => found.map(|_| true),
             // Another call wrote the key last and may still delete it. A new mod revision prevents
             // that. The value stays, because this may be the abandoned call, and its value
             // outdated.
-            Some(revisions) if revisions.modify != waiter.mod_revision => {
-                self.rewrite(&own.key, own.create_revision, None).await?
-            }
-            Some(_) => found.map(|_| true),
+            Some(_) => self.rewrite(&own.key, own.create_revision, None).await?,
             None => found.map(|_| false),
         };
         if !is_held.value {
             return Err(is_held.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
         }
-        waiter.keeps_key = true;
+        waiter.cleanup_revision = None;
         Ok(is_held.map(|_| Some(own)))
     }
 
@@ -199,6 +259,25 @@ impl Session<'_> {
     }
 }
 
+/// The latest revisions at which polls through this member have written their keys. The store does
+/// not record what kind of call wrote a key.
+#[derive(Default)]
+pub(crate) struct PollWrites(Mutex<BTreeSet<u64>>);
+
+impl PollWrites {
+    fn insert(&self, revision: u64) {
+        let mut revisions = self.0.lock();
+        revisions.insert(revision);
+        if revisions.len() > POLL_WRITES_MAX {
+            revisions.pop_first();
+        }
+    }
+
+    fn contains(&self, revision: u64) -> bool {
+        self.0.lock().contains(&revision)
+    }
+}
+
 /// A call in the queue of a lock. Dropping a call that still waits deletes its key,
 /// which would otherwise block the clients behind it.
 struct Waiter {
@@ -207,10 +286,10 @@ struct Waiter {
     key: LockKey,
     /// The revision at which this call wrote the key. A retry writes it again, possibly through
     /// another member, and the cleanup of this call then leaves it alone.
-    mod_revision: u64,
-    /// Whether the key stays when this call ends: a client may have been told that it holds the
-    /// lock, or `try_lock` keeps its place in the queue.
-    keeps_key: bool,
+    ///
+    /// `None` if the key stays when this call ends: the call is a poll, or a client may have been
+    /// told that it holds the lock.
+    cleanup_revision: Option<u64>,
 }
 
 impl Waiter {
@@ -242,21 +321,19 @@ impl Waiter {
             _ => (header.revision, false),
         };
         let key = LockKey { key, create_revision, lease };
-        Ok(Waiter { service, caller, key, mod_revision: header.revision, keeps_key })
+        Ok(Waiter { service, caller, key, cleanup_revision: (!keeps_key).then_some(header.revision) })
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if self.keeps_key {
-            return;
-        }
+        let Some(revision) = self.cleanup_revision else { return };
         let service = self.service.clone();
         // The call may have ended because its token or password was revoked. So the cleanup uses a
         // certificate login for the same user, which depends on neither.
         let caller = Caller { login: self.caller.user().map(Login::certificate), ..self.caller.clone() };
         let key = self.key.key.clone();
-        let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
+        let is_unchanged = Some(Operand::ModRevision(revision));
         tokio::spawn(async move {
             // The cluster may have no leader at the moment. Without the permission, the key stays
             // until its lease expires.
@@ -288,117 +365,4 @@ fn equals<'a>(key: &'a [u8], operand: Operand<'a>) -> Compare<'a> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::pin::pin;
-
-    use futures_util::FutureExt;
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::testing::{Member, caller};
-
-    const WAIT: Duration = Duration::from_secs(5);
-
-    #[tokio::test(start_paused = true)]
-    async fn lock_skips_waiter_that_gave_up() {
-        let mut member = Member::start();
-        let service = member.service.clone();
-        let caller = caller();
-        let session = service.session(&caller);
-        let lock = || session.lock(b"job", 0, Bytes::new());
-        let clients = async {
-            let first = lock().await.unwrap().value;
-            assert!(timeout(WAIT, lock()).await.is_err(), "the second client waits and gives up");
-            let mut third = pin!(lock());
-            assert!(timeout(WAIT, &mut third).await.is_err(), "the first client still holds the lock");
-            session.unlock(&first.key, None).await.unwrap();
-            let third = timeout(WAIT, third).await.expect("the lock is free").unwrap().value;
-            assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().key, third.key);
-            assert!(!session.proclaim(&first.key, first.create_revision, b"x").await.unwrap().value);
-        };
-        member.serve(clients, Member::commit).await;
-    }
-
-    /// The first call goes to a stalled member. It joins the queue after its retry, and is canceled
-    /// after the retry has won.
-    #[tokio::test(start_paused = true)]
-    async fn late_cleanup_keeps_lock_that_retry_won() {
-        let mut member = Member::start();
-        let service = member.service.clone();
-        let caller = caller();
-        let session = service.session(&caller);
-        let lock = |lease| session.lock(b"job", lease, Bytes::new());
-        let clients = async {
-            let first = lock(0).await.unwrap().value;
-            let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
-            let mut retry = Box::pin(lock(lease));
-            let mut abandoned = Box::pin(lock(lease));
-            assert!(timeout(WAIT, &mut retry).await.is_err(), "the first client holds the lock");
-            assert!(timeout(WAIT, &mut abandoned).await.is_err(), "the first client holds the lock");
-            session.unlock(&first.key, None).await.unwrap();
-            let second = retry.await.unwrap().value;
-            drop(abandoned);
-            assert!(timeout(WAIT, lock(0)).await.is_err(), "the second client still holds the lock");
-            assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().key, second.key);
-        };
-        member.serve(clients, Member::commit).await;
-    }
-
-    /// The stalled member resumes before it notices that the client has left.
-    #[tokio::test(start_paused = true)]
-    async fn stalled_campaign_keeps_proclaimed_value() {
-        let mut member = Member::start();
-        let service = member.service.clone();
-        let caller = caller();
-        let session = service.session(&caller);
-        let campaign = |lease| session.lock(b"job", lease, Bytes::from_static(b"a"));
-        let clients = async {
-            let first = campaign(0).await.unwrap().value;
-            let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
-            let mut stalled = pin!(campaign(lease));
-            assert!(timeout(WAIT, &mut stalled).await.is_err(), "the first client leads");
-            session.unlock(&first.key, None).await.unwrap();
-            let second = campaign(lease).await.unwrap().value;
-            assert!(session.proclaim(&second.key, second.create_revision, b"b").await.unwrap().value);
-            stalled.await.unwrap();
-            assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().found.value, "b");
-        };
-        member.serve(clients, Member::commit).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn polling_client_stays_queued_until_its_lease_ends() {
-        let mut member = Member::start();
-        let service = member.service.clone();
-        let caller = caller();
-        let session = service.session(&caller);
-        let clients = async {
-            session.lock(b"job", 0, Bytes::new()).await.unwrap();
-            let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
-            let poll = || session.try_lock(b"job", lease, Bytes::new(), 2 * WAIT);
-
-            let mut waiting = pin!(poll());
-            assert!(timeout(WAIT, &mut waiting).await.is_err());
-            assert!(poll().now_or_never().is_none(), "this request is abandoned before its write commits");
-            assert_eq!(waiting.await.unwrap().value, None);
-
-            let mut waiting = pin!(poll());
-            assert!(timeout(WAIT, &mut waiting).await.is_err());
-            session.revoke(lease, None).await.unwrap();
-            assert_eq!(waiting.await.unwrap_err().value, Error::Apply(ApplyError::LeaseNotFound(lease)));
-        };
-        member.serve(clients, Member::commit).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn lock_without_retry_writes_once() {
-        let mut member = Member::start();
-        let service = member.service.clone();
-        let caller = caller();
-        let client = async {
-            let held = service.session(&caller).lock(b"job", 0, Bytes::new()).await.unwrap().value;
-            assert_eq!(service.position().revision, held.create_revision);
-        };
-        member.serve(client, Member::commit).await;
-    }
-}
+mod tests;
