@@ -117,8 +117,10 @@ async function campaign(cluster, lease, name) {
 /** Does one short step of the job, once per second. Returns false if the lock turns out to be lost. */
 async function work(cluster, lock, name) {
   const holdsLock = { key: lock.key, create_revision: lock.token };
-  const put = { put: { key: 'report', value: `by ${name} with token ${lock.token}` } };
-  const response = await cluster.request('POST', 'txn', { body: { if: [holdsLock], then: [put] } });
+  const report = { key: 'report', value: `by ${name} with token ${lock.token}` };
+  // Each put adds to the history, even if the value stays the same.
+  const putIfChanged = { txn: { if: [report], else: [{ put: report }] } };
+  const response = await cluster.request('POST', 'txn', { body: { if: [holdsLock], then: [putIfChanged] } });
   return response?.json.succeeded;
 }
 

@@ -134,8 +134,10 @@ def campaign(cluster, lease, name):
 def work(cluster, lock, name):
     """Does one short step of the job, once per second. Returns False if the lock turns out to be lost."""
     holds_lock = {"key": lock["key"], "create_revision": lock["token"]}
-    put = {"put": {"key": "report", "value": f"by {name} with token {lock['token']}"}}
-    _, result = cluster.request("POST", "txn", {"if": [holds_lock], "then": [put]})
+    report = {"key": "report", "value": f"by {name} with token {lock['token']}"}
+    # Each put adds to the history, even if the value stays the same.
+    put_if_changed = {"txn": {"if": [report], "else": [{"put": report}]}}
+    _, result = cluster.request("POST", "txn", {"if": [holds_lock], "then": [put_if_changed]})
     return result["succeeded"]
 
 

@@ -68,6 +68,8 @@ fn one_instance_leads_through_faults(recipe: [&str; 2]) {
     wait_for("bob is in the queue", || cli(&["list", "leaders/"]).contains("bob").then_some(()));
 
     // Ann keeps leading for longer than her TTL, although the member that she uses is frozen.
+    let revision = || wait_for("the revision", || node.get("v1/history").ok()?.json()["revision"].as_u64());
+    let before = revision();
     cluster.nodes[0].signal(Signal::STOP);
     cli(&["put", "timer", "running", "--ttl", "16s"]);
     wait_for("the TTL has passed", || (node.get("timer").ok()?.status == 404).then_some(()));
@@ -75,6 +77,7 @@ fn one_instance_leads_through_faults(recipe: [&str; 2]) {
     let holder = wait_for("the holder", || node.get(LOCK_PATH).ok().filter(|got| got.status < 500)).json();
     assert_eq!(holder["token"], first_token, "{}", ann.printed());
     assert!(!bob.printed().contains("leads"), "{}", bob.printed());
+    assert!(revision() - before <= 3, "only the timer, its expiry and Bob's move to another member are changes");
 
     // She loses the lock while her lease stays valid, so only the token can stop her writes.
     cli(&["del", holder["key"].as_str().unwrap()]);
