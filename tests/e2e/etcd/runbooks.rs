@@ -311,6 +311,18 @@ fn verdict_names_passwords_that_a_snapshot_lacks() {
     machines.ctl(0, "user add new:secret");
     machines.ctl(0, "snapshot save saved.db");
     assert!(status().contains("\"old\"") && !status().contains("\"new\""), "{}", status());
+
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        machines.ctl(0, line);
+    }
+    for (user, sees_names) in [("root", true), ("new", false)] {
+        let mut status = raftkv(&["status", &format!("--endpoints=127.0.0.1:{client}"), "--user", user]);
+        let report = String::from_utf8(status.env("RAFTKV_PASSWORD", "secret").output().unwrap().stdout).unwrap();
+        assert!(report.contains("BackupLacksPasswords"), "{report}");
+        assert_eq!(report.contains("\"old\""), sees_names, "{report}");
+    }
+    machines.ctl(0, "--user root:secret auth disable");
+
     for (bytes, expected) in [(73, 400), (72, 200)] {
         let body = format!(r#"{{"name": "old", "password": "{}"}}"#, "p".repeat(bytes));
         assert_eq!(request("POST", client, "/v3/auth/user/changepw", body.as_bytes()).unwrap().status, expected);

@@ -53,19 +53,24 @@ impl ServerProblems {
 
 impl Session<'_> {
     /// Returns the health of the cluster, as far as this member can see. It needs no quorum, and
-    /// waits up to 2 s for members that do not respond.
+    /// waits up to 2 s for members that do not respond. Only the role `root` sees user names in it.
     pub async fn verdict(&self) -> Result<Verdict> {
         self.authorize(Requirement::User).await?;
-        self.now(self.service.verdict().await).split()
+        let names_users = self.is_permitted(Requirement::Root);
+        self.now(self.service.settled_verdict(names_users).await).split()
     }
 }
 
 impl Service {
-    /// Like [`Session::verdict`], without a permission check.
+    /// Like [`Session::verdict`], without a permission check and without user names.
     pub async fn verdict(&self) -> std::result::Result<Verdict, Error> {
+        self.settled_verdict(false).await
+    }
+
+    async fn settled_verdict(&self, names_users: bool) -> std::result::Result<Verdict, Error> {
         let grace_end = Instant::now() + CONNECT_GRACE;
         loop {
-            let verdict = self.current_verdict().await?;
+            let verdict = self.current_verdict(names_users).await?;
             let has_broken_link = verdict.members.iter().any(|member| !member.unreachable_followers.is_empty());
             if !has_broken_link || Instant::now() >= grace_end {
                 return Ok(verdict);
@@ -75,13 +80,13 @@ impl Service {
         }
     }
 
-    async fn current_verdict(&self) -> std::result::Result<Verdict, Error> {
+    async fn current_verdict(&self, names_users: bool) -> std::result::Result<Verdict, Error> {
         let log = self.log.clone();
         let reports = self.peer_reports.health.run(async move { internal::health_reports(&log).await }).await;
         let mut reports = reports.map_err(Error::NotApplied)?;
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
-        own.problems.extend(self.password_problem());
+        own.problems.extend(self.password_problem(names_users));
         Ok(judge(self.id, &self.node_status().await?.members, &reports))
     }
 
@@ -100,7 +105,7 @@ impl Service {
     }
 
     /// A member hashes with bcrypt so that its snapshots in etcd's format have all passwords.
-    fn password_problem(&self) -> Option<Problem> {
+    fn password_problem(&self, names_users: bool) -> Option<Problem> {
         if self.logins.passwords.hasher == Hasher::Argon2id {
             return None;
         }
@@ -113,7 +118,9 @@ impl Service {
         if let more @ 1.. = users.count() {
             names += &format!(" and {more} more");
         }
-        let cause = format!("`etcdctl snapshot save` leaves out the passwords of these users: {names}");
+        let affected =
+            if names_users { &format!("these users: {names}") } else { "some users, whose names only root can see" };
+        let cause = format!("`etcdctl snapshot save` leaves out the passwords of {affected}");
         let action = "set each password again with `etcdctl user passwd`, which hashes it as etcd does";
         Some(ProblemKind::BackupLacksPasswords.problem(None, cause, action))
     }
