@@ -115,7 +115,9 @@ impl Setup {
     pub fn start_store(&self, log: Handle<Store>) -> Service {
         let Setup { config, shares, .. } = self;
         tokio::spawn(settings::log_changes(log.watch_settings()));
+        let is_new_member = internal::is_new_member(&log);
         let service = Service::new(log.id(), log, config.max_value_bytes as usize)
+            .lacks_users(is_new_member)
             // Password hashes must fit into the headroom. They allocate memory faster than closing
             // connections can free it.
             .logins(

@@ -99,6 +99,13 @@ impl<S: StateMachine> Opened<S> {
         cluster_id.is_some() && self.recovered.initial_members.iter().all(|member| member.id == id)
     }
 
+    /// Whether the member enters an existing cluster without its state. It either joins, or is an
+    /// initial member that has missed the bootstrap.
+    pub fn is_new_member(&self) -> bool {
+        let has_missed_bootstrap = self.identity.cluster_id.is_some() && self.replay.applied() == BOOTSTRAP.index;
+        self.replay.is_joining() || has_missed_bootstrap
+    }
+
     /// Returns what the cluster needs according to this directory, if its member is a voter and would
     /// lower a limit with the settings `own`.
     pub fn requirements_if_lowered(&self, own: &MemberSettings) -> Option<Requirements> {

@@ -39,6 +39,7 @@ const BATCHED_BACKLOG_MAX: usize = 4;
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
     pub(crate) id: u64,
+    pub(crate) is_new_member: bool,
     pub(crate) propose_channel: ProposeSender<S::Output>,
     /// The way to the node for concurrent reads and writes. See `batcher.rs`.
     pub(crate) batcher: ProposeSender<S::Output>,
@@ -59,6 +60,7 @@ impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
         Handle {
             id: self.id,
+            is_new_member: self.is_new_member,
             propose_channel: self.propose_channel.clone(),
             batcher: self.batcher.clone(),
             in_flight: self.in_flight.clone(),

@@ -30,6 +30,11 @@ pub async fn prepare<S: StateMachine>(
     Prepared::open(options, metrics, replay_hook).await
 }
 
+/// Returns whether this member has started in an existing cluster, without that cluster's state.
+pub fn is_new_member<S: StateMachine>(handle: &Handle<S>) -> bool {
+    handle.is_new_member
+}
+
 /// The memory of a running member.
 pub struct Memory<'a, S: StateMachine>(pub &'a Handle<S>);
 

@@ -142,6 +142,7 @@ pub fn wire<S: StateMachine>(
     start_wal: impl FnOnce(Wal, mpsc::UnboundedSender<writer::Event>) -> Result<Writer, wal::Error>,
     start_transport: impl FnOnce(&Handle<S>, mpsc::Sender<transport::Event>) -> Box<dyn Peers>,
 ) -> Result<Wired<S>, wal::Error> {
+    let is_new_member = opened.is_new_member();
     let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
     let WireOptions { node: settings, rules, own_urls, tls, metrics, .. } = options;
 
@@ -160,6 +161,7 @@ pub fn wire<S: StateMachine>(
     let scrubber = Scrubber::new(&wal, identity);
     let handle = Handle {
         id,
+        is_new_member,
         propose_channel: propose_sender.clone(),
         batcher: batcher::spawn(propose_sender),
         in_flight: TaskTracker::new(),

@@ -30,6 +30,7 @@ impl<S: StateMachine> Handle<S> {
         let (_, settings) = watch::channel(SharedSettings::default());
         let in_flight_bytes_max = raftkv_node::Policy::default().in_flight_bytes_max();
         Handle {
+            is_new_member: false,
             id: 1,
             batcher: propose_channel.clone(),
             propose_channel,

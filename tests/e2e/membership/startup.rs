@@ -448,31 +448,68 @@ fn wiped_member_replaces_its_ip_url() {
     wait_for("the log has the name", || members(&cluster.nodes[0]).iter().any(is_named).then_some(()));
 }
 
-/// The leader dies after the new member has read its report, and before it has sent the log.
 #[test]
-fn joining_member_rejects_stale_key_reads() {
+fn joining_member_admits_no_client() {
     let mut cluster = Cluster::new(1);
     start_with_data(&mut cluster);
     cluster.new_member(2);
-    let [leader, node] = &mut cluster.nodes[..] else { unreachable!() };
-    leader.must_add(2, &node.url());
-    let report = leader.get("v1/discovery").unwrap().text();
-    leader.kill();
-    let peer_port = TcpListener::bind(("127.0.0.1", leader.peer_port)).unwrap();
+    cluster.nodes[0].must_add(2, &cluster.nodes[1].url());
+    check_last_member_waits_for_users(cluster);
+}
+
+#[test]
+fn late_initial_member_admits_no_client() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    cluster.nodes[..2].iter().for_each(Node::wait_ready);
+    cluster.nodes[0].put_with_retries("k", "v");
+    check_last_member_waits_for_users(cluster);
+}
+
+/// The others die after the new member has read a report, and before they have sent the log. So it
+/// cannot know whether the cluster has authentication.
+fn check_last_member_waits_for_users(mut cluster: Cluster) {
+    let (node, others) = cluster.nodes.split_last_mut().unwrap();
+    let report = others[0].get("v1/discovery").unwrap().text();
+    others.iter_mut().for_each(Node::kill);
+    let peer_port = TcpListener::bind(("127.0.0.1", others[0].peer_port)).unwrap();
+    let redis_port = free_port();
+    node.add_flag(&format!("--listen-redis=127.0.0.1:{redis_port}"));
+    node.add_flag(SHORT_TIMEOUT);
     node.start();
     let (mut connection, _) = peer_port.accept().unwrap();
     BufReader::new(&connection).lines().find(|line| line.as_ref().unwrap().is_empty());
     write!(connection, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{report}", report.len()).unwrap();
     drop((connection, peer_port));
-    node.wait_logged("started in", 1);
-    assert_eq!(node.get("k?consistency=stale").unwrap().status, 503, "{}", node.log());
-    assert_eq!(node.get("v1/members?consistency=stale").unwrap().status, 200);
-    leader.start();
+
+    // Redis connections end at this point, so it must not come during the checks.
+    node.wait_logged("no leader or not caught up", 1);
+    for (method, path, status) in [
+        ("GET", "/k?consistency=stale", 503),
+        ("GET", "/v1/members?consistency=stale", 503),
+        ("GET", "/status", 503),
+        ("POST", "/v1/verify", 503),
+        ("POST", "/v3/maintenance/status", 503),
+        ("GET", "/livez", 200),
+        ("GET", "/metrics", 200),
+    ] {
+        assert_eq!(request(method, node.port, path, b"").unwrap().status, status, "{path}\n{}", node.log());
+    }
+    for command in ["AUTH app guess", "INFO"] {
+        let mut redis = TcpStream::connect(("127.0.0.1", redis_port)).unwrap();
+        write!(redis, "{command}\r\n").unwrap();
+        let reply = BufReader::new(redis).lines().next().unwrap().unwrap();
+        assert!(reply.starts_with("-TRYAGAIN"), "{command}: {reply}");
+    }
+
+    others.iter_mut().for_each(Node::start);
     node.wait_ready();
     assert_eq!(node.must_get("k?consistency=stale"), b"v");
-    // A restart finds the member's own entry in its log.
-    leader.kill();
-    node.kill();
+    // With its data, the member needs no quorum after a restart. The write makes it store its
+    // commit index.
+    node.put_with_retries("later", "v");
+    node.stop();
+    others.iter_mut().for_each(Node::kill);
     node.start();
     node.wait_logged("started in", 2);
     assert_eq!(node.must_get("k?consistency=stale"), b"v");

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use raftkv_memory_budget::Account;
 
-use crate::command::{Identity, Proof, TokenHash, is_valid_name};
+use crate::command::{Identity, Proof, ROOT, TokenHash, is_valid_name};
 use crate::state::{Auth, Denial, Leases, Requirement, State};
 use crate::state_machine::{Loading, Store};
 
@@ -82,6 +82,12 @@ impl Caller {
             identity.proof = Proof::Invalid;
         }
         auth.authorize(leases, identity, requirement)
+    }
+
+    /// Returns whether the client has a certificate for `root`, as a holder of the secret does. It
+    /// may do everything in any state: while authentication is on, that user has the role `root`.
+    pub(super) fn has_root_certificate(&self) -> bool {
+        matches!(self.identity(), Identity { user: ROOT, proof: Proof::Certificate, .. })
     }
 
     /// Returns the user that the client has proven to be.

@@ -28,7 +28,7 @@ mod watch;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -123,6 +123,8 @@ pub struct Service {
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
+    /// Whether this member is new, and has yet to catch up with its cluster.
+    lacks_users: Arc<AtomicBool>,
     audit: Arc<Audit>,
     peer_reports: Arc<PeerReports>,
     server_problems: Arc<ServerProblems>,
@@ -158,6 +160,7 @@ impl Service {
             poll_writes: Arc::default(),
             logins: Logins::new(LoginPolicy::default(), u64::MAX),
             may_bootstrap_auth: Arc::default(),
+            lacks_users: Arc::default(),
             audit: Arc::default(),
             peer_reports: Arc::default(),
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
@@ -184,6 +187,13 @@ impl Service {
     /// password.
     pub fn auth_in_new_cluster(self, is_enabled: bool) -> Self {
         Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
+    }
+
+    /// Sets whether the member has yet to receive the cluster's users. Authentication is off in its
+    /// empty store, and may be off in the old states that it replays. So clients must wait until it
+    /// has [caught up](Service::caught_up) once.
+    pub fn lacks_users(self, lacks_users: bool) -> Self {
+        Service { lacks_users: Arc::new(lacks_users.into()), ..self }
     }
 
     /// Wakes watchers, monitors the quota, renews tokens, and writes ticks while this member leads.
@@ -273,7 +283,12 @@ impl Service {
     /// if there is no leader within the request timeout, or if this member does not catch up.
     pub async fn caught_up(&self) -> std::result::Result<(), Error> {
         self.log.barrier().await.map_err(Error::NotApplied)?;
-        self.bootstrap_auth().await
+        self.bootstrap_auth().await?;
+        // Every read passes here, so it must not write to a shared cache line.
+        if self.lacks_users.load(Ordering::Acquire) {
+            self.lacks_users.store(false, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Returns the term and the leader that this member knows.

@@ -9,6 +9,7 @@
 //!   copy-on-write clone of the state.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
@@ -104,7 +105,7 @@ impl<'a> Session<'a> {
         }
         // Without a leader, an anonymous client is denied immediately. A browser asks for its
         // password only after a denial, and must be able to log in at a member without a quorum.
-        if self.caller.login.is_some() || self.service.leadership().leader != 0 {
+        if self.caller.login.is_some() || self.service.leadership().leader != 0 || self.must_wait_for_users() {
             self.wait_for(Consistency::Linearizable).await?;
         }
         self.check(requirement).map_err(|denial| self.reject(self.deny(denial, requirement)))
@@ -125,12 +126,21 @@ impl<'a> Session<'a> {
     /// Like [`Session::authorize`], on the local state. On success, it also assigns the connection
     /// to the caller's user.
     pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
+        if self.must_wait_for_users() {
+            return Err(Denial::UnknownUser);
+        }
         self.service.log.read_stale(|store| {
             self.caller.authorize_at(store, requirement)?;
             // While authentication is off, names are unverified, so all clients count as one user.
             self.account().set_user(if store.auth().is_enabled() { self.caller.identity().user } else { "" });
             Ok(())
         })
+    }
+
+    /// Returns whether this member cannot tell yet what the caller may do. See
+    /// [`Service::lacks_users`].
+    fn must_wait_for_users(&self) -> bool {
+        self.service.lacks_users.load(Ordering::Acquire) && !self.caller.has_root_certificate()
     }
 
     /// Checks that the caller may do something in `state`, and records a denial.

@@ -38,6 +38,21 @@ async fn add_user(root: Session<'_>, name: &str) -> Caller {
     user(name)
 }
 
+#[tokio::test]
+async fn new_member_admits_only_root_until_caught_up() {
+    let mut member = Member::start();
+    let service = member.service.clone().lacks_users(true);
+    let callers = [user(ROOT), user("app"), Caller { login: None, ..user(ROOT) }];
+    let sessions = callers.each_ref().map(|caller| service.session(caller));
+    let admitted = || sessions.map(|session| session.is_permitted(Requirement::User));
+    assert_eq!(admitted(), [true, false, false]);
+    member
+        .serve(sessions[2].authorize(Requirement::User), Member::commit)
+        .await
+        .expect("the cluster turns out to be open");
+    assert_eq!(admitted(), [true; 3]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn reads_report_present_and_deleted_keys() {
     as_root(async |root| {

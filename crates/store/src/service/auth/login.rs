@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -145,6 +146,9 @@ impl Session<'_> {
     ///
     /// Fails only if this member cannot decide: it is overloaded, or cannot catch up with a leader.
     pub async fn log_in(&self, credentials: Credentials<'_>) -> std::result::Result<Caller, Error> {
+        if self.service.lacks_users.load(Ordering::Acquire) {
+            self.service.caught_up().await?;
+        }
         let login = match credentials {
             Credentials::Token(token) => self.token_login(token).await?,
             Credentials::Password { user, password, last } => {
