@@ -106,6 +106,7 @@ impl Checkout {
         let home = self.path(&format!("machine-{machine}"));
         if !home.join("var").exists() {
             fs::create_dir_all(home.join("var")).unwrap();
+            fs::create_dir_all(home.join("etc/raftkv")).unwrap();
             // All machines see the same backups.
             fs::create_dir_all(self.path("backups")).unwrap();
             std::os::unix::fs::symlink(self.path("backups"), home.join("var/backups")).unwrap();
@@ -179,9 +180,13 @@ while (($# > 0)) && [[ $1 != -- ]]; do shift; done
 RAFTKV_PORT=9121 RAFTKV_CLUSTER=http://127.0.0.1:9021 exec "$RAFTKV_BIN" "${@:2}"
 "#;
 
-/// Maps the documented host names to loopback, and a machine's paths to `home`.
+/// Maps the documented host names to loopback, and a machine's paths to `home`. The simulated
+/// machines have no group `raftkv`.
 pub fn localize(text: &str, home: &str) -> String {
-    text.replace("://kv", "://127.0.0.").replace("/var/", &format!("{home}/var/"))
+    text.replace("://kv", "://127.0.0.")
+        .replace("/var/", &format!("{home}/var/"))
+        .replace("/etc/raftkv", &format!("{home}/etc/raftkv"))
+        .replace(" -g raftkv ", " ")
 }
 
 /// Runs `raftkv`. A server starts as a service, as with a unit file.
@@ -198,12 +203,13 @@ recover) exec "$RAFTKV_BIN" "$@" --yes ;;
 esac
 "#;
 
-/// Runs `scp -p FILE kv2:`.
+/// Runs `scp -p FILE kv2:[PATH]`. [`localize`] has put the sender's home before the path.
 const SCP: &str = r#"#!/usr/bin/env bash
 set -euo pipefail
-machine=${3#kv}
-mkdir -p "../machine-${machine%:}"
-cp "$1" "$2" "../machine-${machine%:}"
+machine=${3%%:*} path=${3#*:}
+home=../machine-${machine#kv}
+mkdir -p "$home"
+cp "$1" "$2" "$home${path##*/machine-?}"
 "#;
 
 /// Starts, stops and reloads the service of a machine. Like systemd, it does not wait for readiness.
