@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raftkv_backup::etcd_directory::{self, MEMBER, RENAMED, unused_path};
+use raftkv_backup::etcd_directory::{self, MEMBER, OLD, RENAMED, unused_path};
 use raftkv_backup::member_directory::{self, has_flat_store, nested_store};
 use raftkv_log::offline::{self, IDENTITY};
 use raftkv_log::{StartError, WalError};
@@ -86,10 +86,11 @@ impl Directory {
             }
             let member = quote(&self.path.join(MEMBER));
             let nested = quote(&nested_store(&self.path));
+            // With `wal`, a copy from before the next start never bootstraps an empty store.
             warn!(
                 "this data directory has the layout of 0.3, so copying or deleting {member} does not affect the \
                  store. Once all members are upgraded, convert it: stop this member, run `rm {member} && mkdir -p \
-                 {nested}` as its user, and start it again"
+                 {member}/wal {nested}` as its user, and start it again"
             );
         }
         Ok(member_directory::record_store(&self.path).map_err(WalError::from)?)
@@ -118,8 +119,8 @@ fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
     }
     if !member_directory::is_movable(data_dir) {
         return Err(Error::Usage(format!(
-            "cannot move the store to {}, because `wal` or `snap` is a mount point; move its files into an ordinary \
-             directory of the same name first",
+            "cannot move the store to {}, because `wal` or `snap` is a mount point or a relative link; move its files \
+             into an ordinary directory of the same name first",
             nested.display()
         )));
     }
@@ -133,7 +134,7 @@ fn two_stores_error(data_dir: &Path) -> Error {
         Err(error) => return StartError::Wal(error.into()).into(),
     };
     let member = quote(&data_dir.join(MEMBER));
-    let [renamed, old] = ["member.old", "raftkv.old"].map(|name| quote(&unused_path(data_dir, name)));
+    let [renamed, old] = [OLD, "raftkv.old"].map(|name| quote(&unused_path(data_dir, name)));
     Error::Usage(format!(
         "{member} has data, and there is another store beside it. Nothing was changed.\n\
          To keep the other store:\n  \
@@ -203,6 +204,7 @@ mod tests {
             ("default/member.etcd/snap/db", "Flat joins", "Nested joins"),
             ("a/b/member.etcd/snap/db", "Flat", "Nested"),
             ("member", "Flat joins", "Flat joins"),
+            ("member.old", "Flat joins", "Nested joins"),
             ("identity", "Flat", "Flat"),
             ("mark.unfinished-restore", "Flat", "Flat"),
             ("set-aside/identity", "Flat", "Flat"),
@@ -240,6 +242,14 @@ mod tests {
             assert!(store.join(name).exists(), "{name}");
         }
         assert_eq!(member_directory::find_store(root.path()), Ok(store));
+    }
+
+    #[test]
+    fn conversion_breaks_no_link() {
+        let root = tree("identity member/raftkv/ log/1.wal");
+        std::os::unix::fs::symlink("log", root.path().join("wal")).unwrap();
+        let error = Directory::check(root.path().to_owned(), true).unwrap_err();
+        assert!(error.to_string().contains("relative link"), "{error}");
     }
 
     #[test]

@@ -7,6 +7,8 @@ use std::{fs, io};
 pub const MEMBER: &str = "member";
 /// The name of that directory after a migration.
 pub const RENAMED: &str = "member.etcd";
+/// The name of that directory after a restore on another machine.
+pub const OLD: &str = "member.old";
 /// The path of etcd's database within `member`. raftkv has a directory there, its *marker*.
 pub(super) const DATABASE: &str = "snap/db";
 /// The only file in the marker.
@@ -54,8 +56,8 @@ pub fn has_data(member: &Path) -> bool {
 pub fn renamed(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let member = data_dir.join(MEMBER);
     let others = candidates(data_dir).flat_map(|dir| children(&dir)).filter(move |path| *path != member);
-    // The name is enough, because the directory may be unreadable.
-    others.filter(|path| path.ends_with(RENAMED) || path.join(DATABASE).exists())
+    // A name that we advise is enough, because the path may be unreadable, or the plain file of 0.3.
+    others.filter(|path| path.ends_with(RENAMED) || path.ends_with(OLD) || path.join(DATABASE).exists())
 }
 
 /// Returns the directories that may have been etcd's data directory.

@@ -82,9 +82,11 @@ pub fn flat_files(data_dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     Ok(files)
 }
 
-/// Returns false if the log or the snapshots of a flat store have a volume of their own.
+/// Returns false if the log or the snapshots of a flat store have a volume of their own, or are
+/// behind a link that a move would break.
 pub fn is_movable(data_dir: &Path) -> bool {
-    set_aside::mount_point(&RealDisk, data_dir).is_none()
+    let is_relative_link = |name| data_dir.join(name).read_link().is_ok_and(|target| target.is_relative());
+    set_aside::mount_point(&RealDisk, data_dir).is_none() && ![LOG_DIR, SNAPSHOT_DIR].into_iter().any(is_relative_link)
 }
 
 /// Creates `member` with its marker. Fails if `db` is a file, which stays unchanged.

@@ -22,6 +22,7 @@ const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
   1. Stop all members, and move their data directories aside.
      With etcd's flags, rename the directory member in each to member.old instead.
+     Where member is a plain file, as in 0.3, keep it and move everything else away.
   2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.
 
@@ -42,9 +43,10 @@ Examples:
 /// itself, and would bootstrap in an empty directory.
 pub const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
     data directories.\n\
-    With etcd's flags, rename the directory DIR/member to DIR/member.old on each of the others instead. A machine \
-    without that directory needs an empty DIR, `--initial-cluster-state existing` and this member in its \
-    --initial-cluster, or it may create an empty store.";
+    With etcd's flags, rename the directory DIR/member to DIR/member.old on each of the others instead. Where \
+    DIR/member is a plain file, as in 0.3, keep it and move everything else out of DIR. A machine without DIR/member \
+    needs an empty DIR, `--initial-cluster-state existing` and this member in its --initial-cluster, \
+    or it may create an empty store.";
 
 /// Create the data directory of a new cluster from a backup or an etcd snapshot
 #[derive(Debug, Args)]
