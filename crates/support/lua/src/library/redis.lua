@@ -78,6 +78,7 @@ local CJSON_SETTINGS = {
 for _, name in pairs(CJSON_SETTINGS) do
   G.cjson[name] = function() unsupported('cjson.' .. name) end
 end
+function redis.acl_check_cmd() unsupported('redis.acl_check_cmd') end
 
 -- This file is loaded last, so it makes the globals and the libraries read-only.
 for name, value in pairs(G) do
