@@ -3,23 +3,25 @@
 //! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
 //! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use hyper::Method;
 use hyper::body::Incoming;
-use raftkv_json_types::{Range, WatchMessage};
+use hyper::{HeaderMap, Method};
+use raftkv_json_types::{Entry, Event, NewValue, Range, WatchMark, WatchMessage};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::http::Client;
 use crate::request::Request;
-use crate::retry::{Attempts, Failure};
+use crate::retry::Attempts;
 
 /// A stream that is silent for this long is dead: the server sends progress events every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+const PAGE_KEYS: usize = 1000;
 
 /// Where a watch starts, until it has an event ID.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +42,8 @@ pub(crate) struct EventSource {
     /// Consecutive failed attempts to open a stream.
     attempts: Attempts,
     stream: Option<Incoming>,
+    /// The messages that [`Self::list_and_watch`] puts before the stream.
+    listed: VecDeque<WatchMessage>,
     received: BytesMut,
     /// How many bytes of `received` were already searched for the end of a message.
     scanned: usize,
@@ -56,6 +60,7 @@ impl EventSource {
             endpoint: client.current(),
             attempts: client.attempts(),
             stream: None,
+            listed: VecDeque::new(),
             received: BytesMut::new(),
             scanned: 0,
         };
@@ -66,6 +71,10 @@ impl EventSource {
     /// Waits for the next message. This method is cancel safe.
     pub async fn next(&mut self) -> Result<WatchMessage, Error> {
         loop {
+            self.stream().await?;
+            if let Some(message) = self.listed.pop_front() {
+                return Ok(message);
+            }
             while let Some(text) = self.take_message() {
                 if let Some(message) = self.parse(&text)? {
                     return Ok(message);
@@ -105,26 +114,10 @@ impl EventSource {
     /// Opens a stream that resumes after the last event. Returns `None` if the watch should try the
     /// next member.
     async fn connect(&mut self) -> Result<Option<Incoming>, Error> {
-        let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
-        let request = match self.start {
-            Start::NextChange => request,
-            Start::Revision(revision) => request.parameter("revision", &revision.to_string()),
-            Start::CurrentKeys => request.parameter("initial", "true"),
+        let opened = match self.request(self.start, self.last_event_id.as_deref()).await {
+            Err(Error::Rejected(why)) if why.starts_with("unknown parameter 'initial'") => self.list_and_watch().await,
+            opened => opened,
         };
-        // The member prefers the event ID to the start.
-        let request = request.optional("last_event_id", self.last_event_id.as_deref());
-        let connect_by = Instant::now() + self.attempts.connect_timeout;
-        let opening = self.client.open(self.endpoint, &request, connect_by);
-        let opened = match timeout(IDLE_TIMEOUT, opening).await {
-            // Version 0.3 says this. During a rolling upgrade, another member may be newer.
-            Ok(Err(Failure::Rejection(Error::Rejected(why)))) if why.starts_with("unknown parameter 'initial'") => {
-                let endpoint = &self.client.endpoints()[self.endpoint];
-                Err(Error::NotApplied(format!("{endpoint} cannot start a watch with the current keys; upgrade it")))
-            }
-            Ok(opened) => opened.map_err(Error::from),
-            Err(_) => Err(Error::NotApplied("request timed out".to_owned())),
-        };
-
         match opened {
             Ok((headers, body)) => {
                 // The connection may break before the first event ID, and the start must not move.
@@ -145,6 +138,44 @@ impl EventSource {
                 Ok(None)
             }
         }
+    }
+
+    /// Sends one request for a stream. The member prefers the event ID to the start.
+    async fn request(&self, start: Start, last_event_id: Option<&str>) -> Result<(HeaderMap, Incoming), Error> {
+        let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
+        let request = match start {
+            Start::NextChange => request,
+            Start::Revision(revision) => request.parameter("revision", &revision.to_string()),
+            Start::CurrentKeys => request.parameter("initial", "true"),
+        };
+        let request = request.optional("last_event_id", last_event_id);
+        let connect_by = Instant::now() + self.attempts.connect_timeout;
+        let opened = timeout(IDLE_TIMEOUT, self.client.open(self.endpoint, &request, connect_by)).await;
+        Ok(opened.map_err(|_| Error::NotApplied("request timed out".to_owned()))??)
+    }
+
+    /// Starts over with the current keys on a member of version 0.3, which has no `initial`.
+    async fn list_and_watch(&mut self) -> Result<(HeaderMap, Incoming), Error> {
+        let mut listed = VecDeque::new();
+        let mut cursor = None;
+        let revision = loop {
+            let page = self.client.list(&self.range, false, None, PAGE_KEYS, cursor.as_deref()).await?;
+            for Entry { key, value, create_revision, mod_revision, version, lease } in page.kvs {
+                let put = Some(NewValue { value, create_revision, mod_revision, version, lease });
+                listed.push_back(WatchMessage::Change(Event { revision: mod_revision, key, put, prev: None }));
+            }
+            cursor = page.cursor;
+            if cursor.is_none() {
+                break page.revision;
+            }
+        };
+        listed.push_front(WatchMessage::Reset(WatchMark { revision }));
+        listed.push_back(WatchMessage::Progress(WatchMark { revision }));
+
+        let opened = self.request(Start::Revision(revision + 1), None).await?;
+        self.listed = listed;
+        self.last_event_id = None;
+        Ok(opened)
     }
 
     /// Takes a message, which ends with an empty line.

@@ -13,7 +13,7 @@ const OK: &str = "HTTP/1.1 200 OK\r\n";
 
 /// Starts a member that serves one request per connection with these responses. Its task returns
 /// the requests.
-async fn member(responses: [String; 2]) -> (Client, JoinHandle<Vec<String>>) {
+async fn member<const N: usize>(responses: [String; N]) -> (Client, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap();
     let requests = tokio::spawn(async move {
@@ -146,10 +146,15 @@ async fn reset_drops_half_a_revision_and_old_keys() {
 }
 
 #[tokio::test]
-async fn initial_watch_skips_an_old_member() {
+async fn initial_watch_works_on_an_old_member() {
     let rejection = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nunknown parameter 'initial'".to_owned();
-    let (client, _) = member([rejection, stream(&[&mark("reset", 4), &mark("progress", 4)])]).await;
-    assert!(next_events(&mut client.watch_initial(ALL).await.unwrap()).await.is_empty());
+    let first = format!("{OK}\r\n{}", r#"{"revision":4,"count":2,"kvs":[{"key":"a","value":""}],"cursor":"a"}"#);
+    let second = format!("{OK}\r\n{}", r#"{"revision":4,"count":2,"kvs":[{"key":"b","value":""}]}"#);
+    let (client, requests) = member([rejection, first, second, stream(&[&put(5, "c")])]).await;
+    let mut watch = client.watch_initial(ALL).await.unwrap();
+    assert_eq!(next_events(&mut watch).await, ["put a", "put b"]);
+    assert_eq!(watch.next_unbuffered().await.unwrap().events[0].key, b"c");
+    assert!(requests.await.unwrap()[3].contains("revision=5"));
 }
 
 /// The member may have applied the write before it died.

@@ -72,9 +72,23 @@ impl Watch {
     /// - [`Error::Rejected`] if the user loses the permission during the watch.
     /// - [`Error::Unknown`] if an event cannot be parsed.
     pub async fn next(&mut self) -> Result<Update, Error> {
+        self.receive(|_| false).await
+    }
+
+    /// Like [`Watch::next`], but returns each change as it arrives, so an update may have only a
+    /// part of its revision. A member of version 0.3 can take 10 s to report the end of a revision.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`Watch::next`] does.
+    pub async fn next_unbuffered(&mut self) -> Result<Update, Error> {
+        self.receive(|update| !update.is_reset).await
+    }
+
+    async fn receive(&mut self, may_be_partial: fn(&mut Update) -> bool) -> Result<Update, Error> {
         loop {
             let message = self.source.next().await?;
-            if let Some(mut update) = self.collect(message)? {
+            if let Some(mut update) = self.collect(message)?.or_else(|| self.pending.take_if(may_be_partial)) {
                 self.track_keys(&mut update);
                 return Ok(update);
             }

@@ -57,9 +57,9 @@ impl Request for Watch {
             if self.initial { client.watch_initial(range).await? } else { client.watch(range, self.revision).await? };
         let mut is_first = true;
         loop {
-            let update = watch.next().await?;
+            let update = watch.next_unbuffered().await?;
             if update.is_reset && !is_first {
-                warn(format_args!("the history lacks some changes; starting over at revision {}", update.revision));
+                warn(format_args!("the member cannot resume the watch; starting over at revision {}", update.revision));
             }
             is_first = false;
             update.events.iter().try_for_each(&mut handle)?;
