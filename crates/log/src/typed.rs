@@ -35,7 +35,8 @@ use crate::state_machine::{Error, StateMachine};
 /// A new version of your program reads the old one's log and snapshots. During a rolling upgrade,
 /// the old one also reads those of the new one.
 ///
-/// - To add a command, raise [`VERSION`](Self::VERSION).
+/// - To add a command, raise [`VERSION`](Self::VERSION). To keep the old commands working during
+///   the upgrade, implement [`required_version`](Self::required_version).
 /// - To add a field, also give it a `#[serde(default)]` that equals its initial value. Old members
 ///   drop the field, so only commands that [require](Self::required_version) the new version may
 ///   give it another value.
