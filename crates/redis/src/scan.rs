@@ -2,6 +2,9 @@
 //!
 //! A Redis cursor is a number, but a scan must continue after a key. So the member stores the last
 //! key of each page under a random number, and returns that number as the cursor.
+//!
+//! A member that does not know a cursor starts the scan again, since Redis may return a key twice,
+//! too. An error would not do after a failover: phpredis takes it for the end of the scan.
 
 use std::sync::Arc;
 
@@ -18,6 +21,10 @@ use super::step::{Parsed, Step, integer, is, names, page, syntax_error};
 /// Keys that one `SCAN` looks at.
 const COUNT_DEFAULT: u64 = 10;
 const COUNT_MAX: u64 = 1000;
+
+/// The low bits of a cursor count the restarts of its scan. Without this limit, a scan that changes
+/// members at each page would never end.
+const RESTARTS_MAX: u64 = 0b111;
 
 /// Maps each cursor to the last key that its scan visited. Cursors are local to this member.
 #[derive(Debug)]
@@ -37,9 +44,10 @@ impl Cursors {
 
     /// Creates the cursor that follows `previous`, and forgets the one before `previous`. A cursor
     /// is random, so that it differs from the cursors before a restart.
-    fn keep(&self, account: &Account, last: &[u8], previous: u64) -> u64 {
+    fn keep(&self, account: &Account, last: &[u8], previous: u64, restarts: u64) -> u64 {
         // JavaScript clients have 53-bit integers. Cursor 0 means the start or the end of a scan.
-        let number = (getrandom::u64().expect("the system has random numbers") >> 11).max(1);
+        let random = (getrandom::u64().expect("the system has random numbers") >> 11).max(RESTARTS_MAX + 1);
+        let number = (random & !RESTARTS_MAX) | restarts;
         let mut positions = self.0.lock();
         if let Some(done) = positions.get(&previous).map(|position| position.previous) {
             positions.remove(&done);
@@ -57,13 +65,13 @@ impl Cursors {
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -> Parsed<'a> {
     let prefix = database.prefix()?;
-    let ScanRequest { query, pattern, cursor } = parse(cursors, prefix, arguments)?;
+    let ScanRequest { query, pattern, cursor, restarts } = parse(cursors, prefix, arguments)?;
     Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
         let mut page = page(result);
         let account = context.kv.account();
         prefix.strip_all(&mut page.entries);
         let next = match page.entries.last() {
-            Some(last) if page.more => cursors.keep(account, &last.key, cursor),
+            Some(last) if page.more => cursors.keep(account, &last.key, cursor, restarts),
             Some(_) | None => 0,
         };
         match glob::filter(&pattern, page.entries, account) {
@@ -89,6 +97,7 @@ struct ScanRequest {
     query: Query<'static>,
     pattern: Bytes,
     cursor: u64,
+    restarts: u64,
 }
 
 fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanRequest, Frame> {
@@ -114,18 +123,16 @@ fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanR
 
     let keys = KeyRange::Prefix(prefix.key(glob::prefix(&pattern)).into());
     let cursor = integer(&arguments[1]).map_err(|_| Frame::error("invalid cursor"))?.cast_unsigned();
-    let keys = match cursor {
-        0 => keys,
-        number => match cursors.find(number) {
-            Some(last) => keys.after(&prefix.key(&last)),
-            None => {
-                return Err(Frame::unsupported(
-                    "this member does not know the cursor; start again with 0, and send the whole scan to one member",
-                ));
-            }
-        },
+    let restarts = cursor & RESTARTS_MAX;
+    let (keys, restarts) = match cursors.find(cursor) {
+        Some(last) => (keys.after(&prefix.key(&last)), restarts),
+        None if cursor == 0 => (keys, 0),
+        None if restarts < RESTARTS_MAX => (keys, restarts + 1),
+        None => {
+            return Err(Frame::unsupported("this member does not know the cursor; start the scan again on one member"));
+        }
     };
     // All values are strings, so another type matches no key.
     let limit = if wants_strings { count } else { 0 };
-    Ok(ScanRequest { query: Query { limit, ..names(keys) }, pattern, cursor })
+    Ok(ScanRequest { query: Query { limit, ..names(keys) }, pattern, cursor, restarts })
 }

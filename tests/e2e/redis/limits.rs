@@ -58,7 +58,7 @@ fn refusal_that_redis_lacks_is_unsupported() {
         &format!("EVAL return(1) 0{}", " k".repeat(40_000)),
         &format!("DEL{}", " k".repeat(140_000)),
         "FLUSHALL",
-        "SCAN 17",
+        "SCAN 7",
         "CONFIG SET timeout 0",
         "CLIENT TRACKING ON",
         "EVAL redis.call('SCAN',0) 0",
