@@ -161,15 +161,16 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Adds a command to the transaction. `EXEC` checks the permissions again.
+    /// Adds a command to the transaction. `EXEC` checks the limits and permissions again.
     async fn add_to_transaction(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
         let queue = self.client.queue.as_mut().expect("the caller has found it");
         let database = queue.selected.unwrap_or(self.client.database);
         if command.has(Flag::Selects) {
             queue.selected = Some(database.select(&arguments[1])?);
         } else if command.optimistic(arguments).is_none() {
-            let block = command.step(arguments, database)?.block;
-            self.pipeline.authorize(Requirement::Txn(&[block])).await.map_err(error_reply)?;
+            let txn = [command.step(arguments, database)?.block];
+            self.port.api.service.check_txn(&txn).map_err(|error| error_reply(error.into()))?;
+            self.pipeline.authorize(Requirement::Txn(&txn)).await.map_err(error_reply)?;
         }
         queue.add(database, arguments)
     }

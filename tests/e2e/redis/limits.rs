@@ -38,6 +38,10 @@ fn oversized_transaction_applies_nothing() {
     let delete = (delete.as_str(), "+QUEUED");
     check(ports[0], &[multi, increment, delete, delete, ("EXEC", TOO_LARGE), unchanged]);
 
+    // phpredis throws for a rejected command, but cannot parse a rejected `EXEC`.
+    let long_key = format!("SET {} v", "k".repeat(4097));
+    check(ports[0], &[multi, increment, (&long_key, "-UNSUPPORTED"), ("EXEC", "-EXECABORT"), unchanged]);
+
     let mut steps = vec![multi];
     steps.extend(std::iter::repeat_n(increment, 10_000));
     steps.extend([("INCR a", TOO_LARGE), ("EXEC", "-EXECABORT Transaction discarded"), unchanged]);

@@ -52,6 +52,7 @@ try {
         fn () => $redis->eval("return redis.call('SCAN', 0)"),
         fn () => $redis->set('page', str_repeat('x', 2 << 20)),
         fn () => $redis->del(str_repeat('k', 5000)),
+        fn () => $redis->multi()->set('page', str_repeat('x', 2 << 20)),
     ];
     foreach ($refused as $number => $call) {
         try {

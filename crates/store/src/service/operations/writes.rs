@@ -295,7 +295,7 @@ impl Service {
     }
 
     /// Checks the shape of a transaction, and the sizes of its keys and values.
-    pub(crate) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {
+    pub fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {
         if !is_valid_txn(txn) {
             return Err(Error::TxnTooLarge);
         }
