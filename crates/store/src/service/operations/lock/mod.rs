@@ -65,14 +65,16 @@ impl Session<'_> {
         let key = queue_key(name, lease);
         self.authorize(Requirement::Write(&KeyRange::One(key[..].into()))).await?;
         let queued = self.get(&key, None, Consistency::Linearizable).await?.value;
-        if wait.is_zero() && queued.is_none() && self.is_taken(name).await?.value {
+        let holders = self.range(holder_query(name), Consistency::Stale).await?.value.page.entries;
+        let gives_up = wait.is_zero() && holders.into_iter().any(|holder| holder.key != key);
+        if gives_up && queued.is_none() {
             let found = self.lease(lease, false).await?;
             return found.map(|found| found.map(|_| None).ok_or(ApplyError::LeaseNotFound(lease))).split();
         }
 
         let unchanged = queued.filter(|queued| queued.value == value && queued.revisions.lease == lease);
         let mut waiter = match unchanged {
-            Some(queued) if !wait.is_zero() && !self.must_take_over(queued.revisions) => {
+            Some(queued) if !gives_up && !self.must_take_over(queued.revisions) => {
                 let key = LockKey { key, create_revision: queued.revisions.create, lease };
                 Waiter { service: self.service.clone(), caller: self.caller.clone(), key, cleanup_revision: None }
             }
@@ -91,11 +93,6 @@ impl Session<'_> {
     /// Releases the lock that a lease holds or waits for.
     pub async fn leave_queue(&self, name: &[u8], lease: u64) -> Result<()> {
         self.unlock(&queue_key(name, lease), None).await
-    }
-
-    /// Returns whether the lock has a holder in this member's copy of the store.
-    async fn is_taken(&self, name: &[u8]) -> Result<bool> {
-        Ok(self.range(holder_query(name), Consistency::Stale).await?.map(|list| !list.page.entries.is_empty()))
     }
 
     /// Returns whether the call that has created a key may still delete it. A poll then rewrites

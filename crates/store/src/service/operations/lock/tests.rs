@@ -147,6 +147,7 @@ async fn repeated_polls_add_no_revision() {
         session.unlock(&first.key, None).await.unwrap();
         assert_eq!(poll(&other_member(&service), "b", wait).await, (true, 1), "it wins");
         assert_eq!(poll(&other_member(&service), "b", wait).await, (true, 0));
+        assert_eq!(poll(&service, "b", Duration::ZERO).await, (true, 0));
 
         let revision = session.put(b"other", b"1").await.unwrap().header.revision;
         session.compact(revision, None).await.unwrap();
