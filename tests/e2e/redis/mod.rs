@@ -275,6 +275,27 @@ fn long_ttl_is_reported_as_set() {
 }
 
 #[test]
+fn scan_survives_a_failover_but_not_round_robin() {
+    let (_cluster, ports) = start(2);
+    check(ports[0], &[("MSET a 1 b 1 c 1", "+OK")]);
+    let scan = |member_of_page: fn(usize) -> usize| -> redis::RedisResult<String> {
+        let (mut cursor, mut found) = (0_u64, String::new());
+        for page in 0..20 {
+            let mut member = connect(ports[member_of_page(page)]);
+            let keys: Vec<String>;
+            (cursor, keys) = redis::cmd("SCAN").arg(cursor).arg("COUNT").arg(1).query(&mut member)?;
+            found.extend(keys);
+            if cursor == 0 {
+                return Ok(found);
+            }
+        }
+        panic!("the scan does not end: {found}");
+    };
+    assert_eq!(scan(|page| usize::from(page >= 2)).unwrap(), "ababc");
+    assert_eq!(scan(|page| page % 2).unwrap_err().code(), Some("UNSUPPORTED"));
+}
+
+#[test]
 fn command_in_the_wrong_state_is_rejected() {
     let (_cluster, ports) = start(1);
     check(
