@@ -254,8 +254,9 @@ async fn lock_cleanup_is_retried_unless_member_stops() {
         let mut member = Member::start();
         let (service, caller) = (member.service.clone(), caller());
         let session = service.session(&caller);
-        for _ in 0..2 {
-            member.serve(session.try_lock(b"job", 0, Bytes::new(), Duration::ZERO), Member::commit).await.unwrap();
+        for is_granted in [true, false] {
+            let call = tokio::time::timeout(WAIT, session.lock(b"job", 0, Bytes::new()));
+            assert_eq!(member.serve(call, Member::commit).await.is_ok(), is_granted);
         }
         let outage = member.serve(sleep(WAIT), |_, request| match request {
             Request::Write { reply, .. } => drop(reply.send(Err(raftkv_log::Failure::Rejected(rejection)))),

@@ -58,6 +58,7 @@ impl Session<'_> {
     }
 
     /// Like [`Session::lock`], but returns `None` if other clients are still ahead after `wait`.
+    /// The lease must exist.
     ///
     /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
     /// with [`Session::leave_queue`], or when its lease ends.
