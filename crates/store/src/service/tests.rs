@@ -255,7 +255,7 @@ async fn lock_cleanup_is_retried_unless_member_stops() {
         let (service, caller) = (member.service.clone(), caller());
         let session = service.session(&caller);
         for is_granted in [true, false] {
-            let call = tokio::time::timeout(WAIT, session.lock(b"job", 0, Bytes::new()));
+            let call = timeout(WAIT, session.lock(b"job", 0, Bytes::new()));
             assert_eq!(member.serve(call, Member::commit).await.is_ok(), is_granted);
         }
         let outage = member.serve(sleep(WAIT), |_, request| match request {
