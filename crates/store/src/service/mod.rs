@@ -11,6 +11,7 @@
 //! auth/        users, roles and logins        limits/           the quota and the memory
 //! audit.rs     who did what                   ticks.rs          the leader's own entries
 //! watch/       delivers changes to watchers   backup_source.rs  serves scheduled backups
+//! sampler.rs   paces background checks
 //! ```
 
 mod audit;
@@ -22,6 +23,7 @@ mod limits;
 mod operations;
 mod retry;
 mod revisioned;
+mod sampler;
 mod session;
 mod ticks;
 mod watch;

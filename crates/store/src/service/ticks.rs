@@ -6,19 +6,21 @@
 use std::time::Duration;
 
 use raftkv_log::Handle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{debug, info};
 
+use super::sampler::Sampler;
 use crate::command::{Command, Envelope};
 use crate::settings::HISTORY_BYTES;
 use crate::state_machine::Store;
 
-/// The interval between two checks of the history, and the backoff after a failed write.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay after a failed write or read barrier.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs while this member is the leader of `term`.
 pub async fn run(log: &Handle<Store>, term: u64) {
     let mut next_tick = log.read_stale(|store| store.next_tick.subscribe());
+    let mut sampler = Sampler::new(log);
     loop {
         let due_millis = *next_tick.borrow_and_update();
         let (now_millis, is_new_term) = log.read_stale(|store| {
@@ -26,7 +28,7 @@ pub async fn run(log: &Handle<Store>, term: u64) {
             (now_millis, store.summary().time_term < term)
         });
         let wait = match due_millis {
-            None => POLL_INTERVAL,
+            None => Duration::MAX,
             // The first entry of a term starts the grace period of the leases, so it is due now.
             Some(_) if is_new_term => Duration::ZERO,
             Some(due_millis) => Duration::from_millis(due_millis.saturating_sub(now_millis)),
@@ -37,7 +39,12 @@ pub async fn run(log: &Handle<Store>, term: u64) {
         } else if new_history_limit(log).is_some() {
             limit_history(log).await;
         } else {
-            timeout(wait.min(POLL_INTERVAL), next_tick.changed()).await.ok();
+            tokio::select! {
+                biased;
+                Ok(()) = next_tick.changed() => {}
+                () = sampler.due() => {}
+                () = sleep(wait) => {}
+            }
         }
     }
 }
@@ -62,7 +69,7 @@ async fn limit_history(log: &Handle<Store>) {
     // A new leader may not have applied the last changes of the voters and their settings.
     if let Err(error) = log.barrier().await {
         debug!(%error, "the leader cannot confirm the settings; retrying");
-        return sleep(POLL_INTERVAL).await;
+        return sleep(RETRY_DELAY).await;
     }
     if let Some(history_bytes_max) = new_history_limit(log) {
         let from_bytes = history_limit(log);
@@ -74,7 +81,7 @@ async fn limit_history(log: &Handle<Store>) {
 async fn propose(log: &Handle<Store>, envelope: Envelope<'_>) {
     if let Err(error) = log.write(envelope.encode().expect("the envelope is small")).await {
         debug!(%error, "the leader cannot write its own entry; retrying");
-        sleep(POLL_INTERVAL).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

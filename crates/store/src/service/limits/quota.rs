@@ -5,19 +5,16 @@
 //! So concurrent writes through several members can exceed the quota a little.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space};
-use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use crate::command::Command;
 use crate::service::Error;
+use crate::service::sampler::Sampler;
 use crate::settings::{QUOTA_BYTES, UNLIMITED};
 use crate::state::{ApplyError, added_bytes};
 use crate::state_machine::Store;
-
-const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A store counts as full if its room is below both 2% of the quota and the largest command.
 const FULL_DIVISOR: u64 = 50;
@@ -37,7 +34,7 @@ const RESULTS_BYTES_MIN: u64 = 16 << 20;
 pub struct Quota {
     /// Whether the store is known to be at least [`MARGIN_BYTES`] below the quota.
     has_margin: AtomicBool,
-    /// The quota at the monitor's last tick, so that a write need not lock the shared settings.
+    /// The quota at the monitor's last check, so that a write need not lock the shared settings.
     cached_bytes_max: AtomicU64,
     /// The bytes that the writes in flight may add.
     reserved_bytes: AtomicU64,
@@ -89,7 +86,7 @@ impl Quota {
         if total_bytes <= self.cached_bytes_max.load(Ordering::Relaxed) {
             return Ok(reservation);
         }
-        // Only the current quota rejects a write, because it may have risen since the last tick.
+        // Only the current quota rejects a write, because it may have risen since the last check.
         if total_bytes > quota_bytes(log) { Err(Error::StoreFull) } else { Ok(reservation) }
     }
 
@@ -100,11 +97,9 @@ impl Quota {
 
     /// Tracks the size of the store, and logs when it reaches the quota.
     pub async fn monitor(&self, log: &Handle<Store>) {
-        let mut ticks = interval(MONITOR_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut sampler = Sampler::new(log);
         let mut was_full = false;
         loop {
-            ticks.tick().await;
             let bytes = log.read_stale(|store| store.summary().size_bytes);
             let quota = quota_bytes(log);
             self.cached_bytes_max.store(quota, Ordering::Relaxed);
@@ -122,6 +117,7 @@ impl Quota {
                 (false, false) | (true, true) => {}
             }
             was_full = is_full;
+            sampler.due().await;
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use raftkv_log::{Change, TestCluster};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, advance};
+use tokio::time::{Instant, advance, timeout};
 
 use super::*;
 use crate::command::{Block, LeaseOption, Op, VALUE_BYTES_MAX};
