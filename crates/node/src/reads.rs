@@ -8,8 +8,8 @@
 //! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
 //! not wait for the round trip of another.
 //!
-//! While requests follow each other within those 2 ms, a leader is *thrifty*: it asks only a quorum
-//! to confirm its leadership. It asks all followers again if that takes 2 ms, and on each tick.
+//! While responses arrive within those 2 ms, a leader is *thrifty*: it asks only a quorum to
+//! confirm its leadership. It asks all followers again if that takes 2 ms, and on each tick.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -60,6 +60,8 @@ struct SentRequest {
     /// still serves its reads.
     blocks_next: bool,
     is_thrifty: bool,
+    /// Whether the response has arrived before `due`.
+    was_quick: bool,
 }
 
 struct Waiting {
@@ -107,9 +109,7 @@ impl Reads {
         }
 
         let Some(context) = self.next_request(now) else { return };
-        // The last request no longer blocks. Before its due time, only its response can cause that.
-        let was_answered_quickly = |sent: &SentRequest| sent.tick == now && Instant::now() < sent.due;
-        let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(was_answered_quickly);
+        let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(|sent| sent.tick == now && sent.was_quick);
         let is_sent = core.read_index(context, is_thrifty);
         if is_sent {
             self.requested(now, is_thrifty);
@@ -151,7 +151,7 @@ impl Reads {
     fn requested(&mut self, now: u64, is_thrifty: bool) {
         self.last_request += 1;
         let due = Instant::now() + Duration::from_millis(WAIT_MILLIS_MAX.get());
-        self.sent = Some(SentRequest { tick: now, due, blocks_next: true, is_thrifty });
+        self.sent = Some(SentRequest { tick: now, due, blocks_next: true, is_thrifty, was_quick: false });
         if is_thrifty {
             self.timer.set(due);
         }
@@ -171,11 +171,15 @@ impl Reads {
             && let Some(sent) = &mut self.sent
         {
             sent.blocks_next = false;
+            sent.was_quick = Instant::now() < sent.due;
         }
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
             let reads = self.waiting.drain(..served).collect();
             self.confirmed.push_back(Confirmed { index, reads });
+        }
+        if self.waiting.is_empty() {
+            self.timer.clear();
         }
     }
 
@@ -221,7 +225,7 @@ mod tests {
     use proptest::prelude::*;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
-    use tokio::time::timeout;
+    use tokio::time::{advance, timeout};
 
     use super::*;
     use crate::fixtures::{new_core, settle};
@@ -353,6 +357,25 @@ mod tests {
         timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap_err();
         reads.request_index(&mut core, 0);
         assert_eq!(reads.last_request, 2, "no read has arrived since");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sparse_reads_are_thrifty_after_quick_response() {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        core.campaign();
+        settle(&mut core, &[2]);
+        let mut reads = Reads::new(1, 7);
+        let slow = WAIT_MILLIS_MAX.get();
+        let requests = [(0, 1, false), (0, 1, true), (0, slow, true), (0, 1, false), (0, 1, true), (1, 1, false)];
+        for (tick, round_trip_millis, is_thrifty) in requests {
+            let _read = read(&mut reads, 9);
+            let context = reads.next_request(tick).unwrap();
+            reads.request_index(&mut core, tick);
+            assert_eq!(reads.sent.as_ref().unwrap().is_thrifty, is_thrifty, "request {}", context.counter);
+            advance(Duration::from_millis(round_trip_millis)).await;
+            reads.on_response(&context.to_bytes(), 1);
+            timeout(Duration::from_millis(10), reads.due()).await.expect_err("no read is waiting");
+        }
     }
 
     proptest! {
