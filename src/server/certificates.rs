@@ -60,8 +60,15 @@ impl Reloader {
         let allows_plain = config.tls.allow_plain;
         let plain = metrics.plain_connections.clone();
         let hosts = advertise::hosts(config);
-        let mut publisher =
-            Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH, failures: Vec::new() };
+        let mut publisher = Publisher {
+            keyring,
+            hosts,
+            sender,
+            metrics,
+            published_at: UNIX_EPOCH,
+            failures: Vec::new(),
+            service: None,
+        };
         publisher.publish()?;
         publisher.warn_about_expiry();
 
@@ -83,22 +90,26 @@ impl Reloader {
         Ok(self.with(add).await?)
     }
 
-    /// Looks for changed files every second.
+    /// Looks for changed files and for problems every second.
     pub async fn keep_current(self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            self.with(|publisher| publisher.refresh(Trigger::Poll)).await;
+            self.with(|publisher| {
+                publisher.refresh(Trigger::Poll);
+                publisher.report_problems();
+            })
+            .await;
         }
     }
 
     /// Keeps the verdict informed. Open connections outlast a certificate and its file, so nothing
     /// else would show a fault before the next restart.
-    pub async fn report_problems(self, service: Service) {
-        let id = service.id();
-        loop {
-            service.report_problems("certificates", self.with(move |publisher| publisher.problems(id)).await);
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    pub async fn report_to(self, service: Service) {
+        self.with(|publisher| {
+            publisher.service = Some(service);
+            publisher.report_problems();
+        })
+        .await;
     }
 
     /// Reads the files now.
@@ -144,6 +155,8 @@ struct Publisher {
     published_at: SystemTime,
     /// The errors of the last refresh.
     failures: Vec<String>,
+    /// Receives the problems, once the store has started.
+    service: Option<Service>,
 }
 
 impl Publisher {
@@ -191,7 +204,9 @@ impl Publisher {
         Ok(())
     }
 
-    fn problems(&self, id: u64) -> Vec<Problem> {
+    fn report_problems(&self) {
+        let Some(service) = &self.service else { return };
+        let id = service.id();
         let expiries = &self.sender.borrow().expiries;
         let mut problems =
             Vec::from_iter(expiries.iter().filter_map(|expiry| expiry_problem(id, expiry, SystemTime::now())));
@@ -200,7 +215,7 @@ impl Publisher {
             let action = "correct the file's content, owner or mode. Until then, do not restart the member";
             problems.push(ProblemKind::TlsReloadFailing.problem(Some(id), cause, action));
         }
-        problems
+        service.report_problems("certificates", problems);
     }
 
     fn warn_about_expiry(&self) {
@@ -256,6 +271,7 @@ mod tests {
             metrics: Arc::default(),
             published_at: now,
             failures: Vec::new(),
+            service: None,
         };
         for (published_at, is_renewed) in
             [(now - RENEWAL_INTERVAL / 2, false), (now - RENEWAL_INTERVAL, true), (now + RENEWAL_INTERVAL, true)]

@@ -130,7 +130,7 @@ impl Setup {
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
         if self.tls.secures(Port::Client) || self.tls.secures(Port::Peer) {
-            tokio::spawn(self.certificates.clone().report_problems(service.clone()));
+            tokio::spawn(self.certificates.clone().report_to(service.clone()));
         }
         let metrics = self.metrics.clone();
         tokio::spawn(service.clone().follow_verdict(move |verdict| *metrics.verdict.lock() = verdict));
