@@ -21,11 +21,11 @@ class Generator:
         # are in the CPU caches.
         self.seeds = itertools.count(1)
 
-    def run(self, cluster, *flags, clients=64):
+    def run(self, cluster, *flags, clients=64, leader=None):
         """Runs a load against the leader. Returns the report of `raftkv bench`."""
         seed = ["--seed", str(next(self.seeds))]
         command = [self.binary, "bench", "--keep-keys", "--output", "json", *seed, *cluster.load_flags(clients), *flags]
-        command.append(f"{cluster.scheme}://127.0.0.1:{cluster.leader().port}")
+        command.append(f"{cluster.scheme}://127.0.0.1:{(leader or cluster.leader()).port}")
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
         if done.returncode != 0:
             raise Failed(f"{' '.join(command)}: {done.stderr.strip()}")

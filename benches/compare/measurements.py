@@ -58,6 +58,11 @@ PEAK_DATA_BYTES = 300_000_000
 PEAK_VALUE_BYTES = 3000
 PEAK_RATE = 1500
 PEAK_SECONDS = 15
+# The requests per second of `light`, and the keys that they use.
+LIGHT_RATE = 100
+LIGHT_KEYS = 1000
+CAPACITY_GIB = (1, 2)
+CAPACITY_VALUE_BYTES = 4096
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -800,6 +805,76 @@ def growth(bench):
     return text + f"address depends on the read before it. Independent reads take {independent:.0f} ns each in 2 GB.\n", results
 
 
+def light(bench):
+    """The CPU time of an idle cluster, and of one with few writes or linearizable reads."""
+    clusters = [bench.start_filled(system, LIGHT_KEYS) for system in bench.grpc_systems]
+    loads = {"writes": [], "linearizable reads": ["--reads", "100"]}
+    results = {}
+    for pair in range(bench.pairs):
+        print(f"pair {pair + 1}", flush=True)
+        costs = [cluster.cpu_cost() for cluster in clusters]
+        time.sleep(bench.seconds)
+        for cluster, before in zip(clusters, costs):
+            collect(results, cluster.name, cpu_cost_since(cluster, before, bench.seconds), "idle")
+        for (load, flags), cluster in itertools.product(loads.items(), clusters):
+            collect(results, cluster.name, cost_per_request(bench, cluster, flags), load)
+    metrics = [("CPU of all servers per second", "cpu", "ms"), ("context switches of all servers", "switches", "1/s")]
+    text = "\nThree idle members:\n\n" + pages.compare(metrics, results, "idle")
+    metrics = [("CPU of all servers per operation", "cpu", "ms"), SWITCHES, *LATENCIES[1:3]]
+    for load in loads:
+        text += f"\n{LIGHT_RATE} {load} per second from one etcd client:\n\n" + pages.compare(metrics, results, load)
+    return text, results
+
+
+def cost_per_request(bench, cluster, flags):
+    """Sends LIGHT_RATE requests per second. Returns {metric: value}."""
+    load = ["--keys", str(LIGHT_KEYS), "--rate", str(LIGHT_RATE), "--warm-up", "0s", "--duration", f"{bench.seconds}s"]
+    # The requests that find the leader must not count.
+    leader = cluster.leader()
+    before = cluster.cpu_cost()
+    report = bench.generator.run(cluster, *load, *flags, clients=1, leader=leader)
+    cost = cpu_cost_since(cluster, before, report["operations"])
+    if report["failed"]:
+        raise Failed(f"{cluster.name}: requests have failed under a light load: {report['failures']}")
+    latency = (report["writes"] or report["reads"])["latency"]
+    return cost | {"p50": latency["p50_us"] / 1000, "p99": latency["p99_us"] / 1000}
+
+
+def cpu_cost_since(cluster, before, count):
+    """Returns the CPU milliseconds and context switches for each of `count` seconds or operations."""
+    after = cluster.cpu_cost()
+    return {
+        "cpu": 1000 * (after["cpu"] - before["cpu"]) / count,
+        "switches": (after["switches"] - before["switches"]) / count,
+    }
+
+
+def capacity(bench):
+    """The values that a member accepts with its default quota. etcd's does not depend on the memory."""
+    systems = [system for system in bench.grpc_systems if system is not Etcd]
+    results, metrics = {}, []
+    for gib in CAPACITY_GIB:
+        for system in systems:
+            print(f"{system.name}: {gib} GiB", flush=True)
+            collect(results, system.name, fill_memory(bench, system, gib << 30), gib)
+            bench.stop()
+        metrics += [(f"values that fit in {gib} GiB", f"{gib}-values", "MiB"), ("peak memory", f"{gib}-memory", "MiB")]
+    return f"\nOne member, values of {CAPACITY_VALUE_BYTES:,} bytes:\n\n" + pages.compare(metrics, results), results
+
+
+def fill_memory(bench, system, memory_bytes):
+    """Offers a new member as many bytes as it has memory. Returns {metric: value}."""
+    cluster = bench.create(system, 1)
+    cluster.nodes[0].command += ["--memory-bytes", str(memory_bytes)]
+    keys = str(memory_bytes // CAPACITY_VALUE_BYTES)
+    flags = ["--keys", keys, "--distribution", "sequential", "--stop-after", keys]
+    flags += ["--value-bytes", str(CAPACITY_VALUE_BYTES), "--warm-up", "0s"]
+    report = bench.generator.run(cluster.start_ready(), *flags)
+    if NO_SPACE not in report["failures"]:
+        raise Failed(f"{system.name}: the writes have ended before the store was full: {report['failures']}")
+    return {"values": report["operations"] * CAPACITY_VALUE_BYTES / 2**20, "memory": cluster.peak_bytes() / 2**20}
+
+
 def watches(bench):
     """The rate at which etcd's client opens watches. Each run has a new cluster, so that no
     system is still closing the watches of an earlier run."""
@@ -941,7 +1016,9 @@ OVERHEAD = {
 PUBLISHED = SPEED | OVERHEAD | MAINTENANCE
 # These only print their results.
 ON_REQUEST = {
+    "capacity": capacity,
     "growth": growth,
+    "light": light,
     "overload": overload,
     "scripts": scripts,
     "snapshot": snapshot,

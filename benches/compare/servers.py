@@ -105,12 +105,17 @@ class Cluster:
     def cost(self):
         """Returns the costs of all nodes since they started. The cost of a load is the difference
         of two calls."""
+        return self.cpu_cost() | {
+            "written": written_bytes(),
+            "syncs": sum(self.syncs(node) for node in self.nodes if node.is_running()),
+        }
+
+    def cpu_cost(self):
+        """Returns a part of `cost` without sending a request, which would distort a light load."""
         running = [node for node in self.nodes if node.is_running()]
         return {
             "cpu": sum(node.cpu_seconds() for node in running),
-            "written": written_bytes(),
             "switches": sum(node.context_switches() for node in running),
-            "syncs": sum(self.syncs(node) for node in running),
         }
 
     def peak_bytes(self):

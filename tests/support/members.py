@@ -14,6 +14,7 @@ need Linux. The Rust tests use `harness.rs` instead.
 """
 
 import contextlib
+import ctypes
 import os
 import re
 import signal
@@ -26,7 +27,6 @@ from pathlib import Path
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 120
 CONNECTION_ERRORS = (OSError, HTTPException)
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 class Failed(Exception):
@@ -128,10 +128,11 @@ class Member:
 
     def cpu_seconds(self):
         """Returns user and system time."""
-        # The name, the second field, is in parentheses and can contain spaces. The times are fields
-        # 14 and 15.
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
+        # /proc/PID/stat counts in steps of 10 ms, which is more than an idle member uses in a second.
+        clock = ctypes.c_int()
+        if error := ctypes.CDLL(None).clock_getcpuclockid(self.process.pid, ctypes.byref(clock)):
+            raise Failed(f"cannot read the CPU time of {self.name}: {os.strerror(error)}")
+        return time.clock_gettime(clock.value)
 
     def context_switches(self):
         """Returns how often the threads that exist now have left a CPU."""
