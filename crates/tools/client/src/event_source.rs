@@ -115,7 +115,7 @@ impl EventSource {
     /// next member.
     async fn connect(&mut self) -> Result<Option<Incoming>, Error> {
         let opened = match self.request(self.start, self.last_event_id.as_deref()).await {
-            Err(Error::Rejected(why)) if why.starts_with("unknown parameter 'initial'") => self.list_and_watch().await,
+            Err(Error::Rejected(why)) if why.starts_with("unknown parameter 'initial'") => self.emulate_initial().await,
             opened => opened,
         };
         match opened {
@@ -154,7 +154,17 @@ impl EventSource {
         Ok(opened.map_err(|_| Error::NotApplied("request timed out".to_owned()))??)
     }
 
-    /// Starts over with the current keys on a member of version 0.3, which has no `initial`.
+    /// Resumes, or else starts over, on a member of version 0.3, which has no `initial`.
+    async fn emulate_initial(&mut self) -> Result<(HeaderMap, Incoming), Error> {
+        if let Some(id) = &self.last_event_id {
+            match self.request(Start::NextChange, Some(id)).await {
+                Err(Error::Compacted(_) | Error::Rejected(_)) => {}
+                resumed => return resumed,
+            }
+        }
+        self.list_and_watch().await
+    }
+
     async fn list_and_watch(&mut self) -> Result<(HeaderMap, Incoming), Error> {
         let mut listed = VecDeque::new();
         let mut cursor = None;

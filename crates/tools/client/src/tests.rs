@@ -150,11 +150,14 @@ async fn initial_watch_works_on_an_old_member() {
     let rejection = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nunknown parameter 'initial'".to_owned();
     let first = format!("{OK}\r\n{}", r#"{"revision":4,"count":2,"kvs":[{"key":"a","value":""}],"cursor":"a"}"#);
     let second = format!("{OK}\r\n{}", r#"{"revision":4,"count":2,"kvs":[{"key":"b","value":""}]}"#);
-    let (client, requests) = member([rejection, first, second, stream(&[&put(5, "c")])]).await;
+    let [broken, resumed] = [put(5, "c"), put(6, "d")].map(|event| stream(&[&event]));
+    let (client, requests) = member([rejection.clone(), first, second, broken, rejection, resumed]).await;
     let mut watch = client.watch_initial(ALL).await.unwrap();
     assert_eq!(next_events(&mut watch).await, ["put a", "put b"]);
     assert_eq!(watch.next_unbuffered().await.unwrap().events[0].key, b"c");
-    assert!(requests.await.unwrap()[3].contains("revision=5"));
+    assert_eq!(watch.next_unbuffered().await.unwrap().events[0].key, b"d");
+    let requests = requests.await.unwrap();
+    assert!(requests[3].contains("revision=5") && requests[5].contains("last_event_id=afterc"), "{requests:?}");
 }
 
 /// The member may have applied the write before it died.

@@ -66,7 +66,8 @@ impl Watch {
     /// # Errors
     ///
     /// - [`Error::Compacted`] if the history no longer has the next change, and [`Error::Rejected`]
-    ///   if the cluster was re-created. [`Client::watch_initial`] starts over in both cases.
+    ///   if the cluster was re-created. [`Client::watch_initial`] starts over in both cases,
+    ///   unless a member of version 0.3 reports a compaction during its response.
     /// - [`Error::Handshake`], [`Error::Unauthenticated`] or [`Error::Forbidden`] if the members
     ///   reject this client when it connects.
     /// - [`Error::Rejected`] if the user loses the permission during the watch.
