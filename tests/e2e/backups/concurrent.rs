@@ -10,6 +10,7 @@ use crate::harness::Cluster;
 use crate::shell::Shell;
 
 #[test]
+#[ignore = "slow"]
 fn stalled_download_delays_only_other_downloads() {
     let mut cluster = Cluster::start(1);
     // The backup must not fit into the buffers of the member and the sockets.

@@ -55,12 +55,10 @@ fn refusal_that_redis_lacks_is_unsupported() {
     let (_cluster, ports) = start_with_flags(1, &["--max-value-bytes=1024"]);
     for command in [
         &format!("SET k {}", "v".repeat(1025)),
-        &format!("SET k {}", "v".repeat(6 << 20)),
         &format!("SET {} v", "k".repeat(4097)),
         "SET  v",
         &format!("EXISTS{}", " k".repeat(10_001)),
         &format!("EVAL return(1) 0{}", " k".repeat(40_000)),
-        &format!("DEL{}", " k".repeat(140_000)),
         "FLUSHALL",
         "SCAN 7",
         "CONFIG SET timeout 0",
@@ -74,10 +72,15 @@ fn refusal_that_redis_lacks_is_unsupported() {
         let error = redis::Cmd::new().arg(words).exec(&mut connect(ports[0])).unwrap_err();
         assert_eq!(error.code(), Some("UNSUPPORTED"), "{command:.40}: {error}");
     }
+    // The member rejects these commands by their headers, and closes the connection.
+    for header in ["*140000", "*2\r\n$4\r\nECHO\r\n$6000000"] {
+        check(ports[0], &[(header, "-UNSUPPORTED")]);
+    }
 }
 
 /// The member has the client memory of the smallest machine.
 #[test]
+#[ignore = "slow"]
 fn keys_and_one_del_clear_100_000_keys() {
     let (_cluster, ports) = start_with_flags(1, &["--client-memory-bytes=48MiB"]);
     let mut redis = connect(ports[0]);

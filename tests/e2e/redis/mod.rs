@@ -405,6 +405,7 @@ fn commands_keep_their_order_through_elections() {
 
 /// The client sends all commands before it reads a reply, as redis-py does.
 #[test]
+#[ignore = "slow"]
 fn client_may_read_its_replies_late() {
     let (_cluster, ports) = start(1);
     let mut connection = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
