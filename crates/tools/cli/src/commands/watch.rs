@@ -53,8 +53,14 @@ impl Request for Watch {
             [] => out.event(event),
             [program, arguments @ ..] => run(Command::new(program).args(arguments), event),
         };
-        let mut watch =
-            if self.initial { client.watch_initial(range).await? } else { client.watch(range, self.revision).await? };
+        let mut watch = if self.initial {
+            // A watch retries without end. A script that needs the current keys must instead get an
+            // error after --timeout, as from any other read.
+            client.list(&range, true, None, 1, None).await?;
+            client.watch_initial(range).await?
+        } else {
+            client.watch(range, self.revision).await?
+        };
         let mut is_first = true;
         loop {
             let update = watch.next_unbuffered().await?;
