@@ -68,7 +68,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 fn check_reproduction(variables: &[(&str, &str)]) {
     let start = || {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--ignored", "--exact", "--nocapture", "simulate"]);
+        // With more threads, the test runner would add a line to a run that takes over 60 s.
+        command.args(["--ignored", "--exact", "--nocapture", "--test-threads=1", "simulate"]);
         command.envs(variables.iter().copied()).stdout(Stdio::piped()).spawn().unwrap()
     };
     let [first, second] = [start(), start()].map(|process| {
