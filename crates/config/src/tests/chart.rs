@@ -67,7 +67,7 @@ fn is_named((section, key): (&str, &str), error: &str) -> bool {
 fn render(values: &Value) -> Result<Vec<String>, String> {
     let file = NamedTempFile::new().unwrap();
     fs::write(&file, values.to_string()).unwrap();
-    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/helm/raftkv");
+    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/raftkv");
     let mut helm = Command::new("helm");
     helm.args(["template", "raftkv", chart, "--kube-version=1.34.0", "--values"]).arg(file.path());
     let output = helm.output().unwrap();
