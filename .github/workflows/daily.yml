@@ -31,7 +31,7 @@ jobs:
       - run: |
           export PROPTEST_RNG_SEED="$SEED"
           cargo test --locked --lib --test node --test simulation
-          scripts/long-tests
+          scripts/steps/long-tests
 
   chaos:
     runs-on: ubuntu-24.04
@@ -70,7 +70,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: scripts/fuzz --seconds 180
+      - run: scripts/steps/fuzz --seconds 180
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -141,7 +141,7 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       # The compiler of ci.yml, so that a new lint cannot fail the macOS check.
       - run: rustup default 1.95
-      - run: scripts/portability
+      - run: scripts/steps/portability
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -220,7 +220,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes valgrind
       # The compiler that benches/instructions/instructions.txt was recorded with.
       - run: rustup default 1.95
-      - run: scripts/instructions
+      - run: scripts/steps/instructions
 
   advisories:
     uses: ./.github/workflows/advisories.yml

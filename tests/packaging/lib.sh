@@ -3,7 +3,7 @@
 # its tools, and calls `isolate "$@"`. `step NAME` prints a heading.
 set -euo pipefail
 . .ci/env.sh
-. scripts/steps.sh
+. scripts/steps/lib.sh
 
 export repository=$PWD artifacts=$PWD/target/release-artifacts
 # The test's path under tests/. A test in another directory sets `suite` to that directory's name.

@@ -1,4 +1,4 @@
-//! Runs a workload under callgrind, which counts its instructions. `scripts/instructions` runs this
+//! Runs a workload under callgrind, which counts its instructions. `scripts/steps/instructions` runs this
 //! program and computes the instructions per operation.
 //!
 //! The workloads are each step of a write alone, and the whole write path in one thread without
@@ -93,7 +93,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Callgrind counts while this function runs. `scripts/instructions` passes its name.
+/// Callgrind counts while this function runs. `scripts/steps/instructions` passes its name.
 #[inline(never)]
 fn counted(run: &mut Run, runs: u64) {
     for _ in 0..runs {
