@@ -1,4 +1,4 @@
-//! Takes, stores and restores backups. `docs/design/backups.md` has the design.
+//! Takes, stores and restores backups. `docs/design/backup/backups.md` has the design.
 //!
 //! - A *target* is the directory or the S3 prefix that holds the files.
 //! - A *full backup* is a snapshot of the store. It is *scheduled* if the leader took it, and

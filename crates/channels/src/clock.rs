@@ -2,7 +2,7 @@
 //! follower. Every member counts on from the last time that it has received.
 //!
 //! A follower is always slightly behind the leader, because messages take time. So a new leader
-//! that continues from its own count never makes time pass too fast. See `docs/design/time.md`.
+//! that continues from its own count never makes time pass too fast. See `docs/design/store/time.md`.
 
 use std::time::Duration;
 

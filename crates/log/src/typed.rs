@@ -1,7 +1,7 @@
 //! A [`StateMachine`] for any state and commands that implement serde's traits.
 //!
 //! A command is stored as the pair `(version, command)`, and a snapshot as `(time, state)`, both in
-//! MessagePack. `docs/design/library.md` gives the reasons.
+//! MessagePack. `docs/design/log/library.md` gives the reasons.
 
 use std::io::{self, Read};
 use std::ops::Deref;

@@ -13,7 +13,7 @@
 //! all members keep. The *verdict* is the decision that this member must stop.
 //!
 //! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
-//! `docs/design/integrity.md` gives the reasons for these rules.
+//! `docs/design/node/integrity.md` gives the reasons for these rules.
 
 mod comparisons;
 mod findings;

@@ -1,4 +1,4 @@
-//! The store's clock, and what expires with it. See `docs/design/time.md`.
+//! The store's clock, and what expires with it. See `docs/design/store/time.md`.
 //!
 //! Each entry with commands carries the leader's time. It first advances the clock and expires what
 //! is overdue, and then runs its commands. For example:

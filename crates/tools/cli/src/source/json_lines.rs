@@ -9,7 +9,7 @@
 //!
 //! A file is *complete* if the marker of its last entry matches the count and the checksum of all
 //! its keys. It then has all keys of the marker's ranges. White space and the order of an object's
-//! fields do not matter. See `docs/design/backups.md`.
+//! fields do not matter. See `docs/design/backup/backups.md`.
 
 use std::io::{self, BufRead};
 

@@ -3,7 +3,7 @@
 //! A script runs as an optimistic transaction on a [`TxnContext`], and runs again if a key that it
 //! has read changes before the commit. Each user has two queues. A script starts in the fast one,
 //! where all waiting scripts form one batch. If it needs more time or memory, it moves to the slow
-//! one, and runs alone. See `docs/design/scripts.md`.
+//! one, and runs alone. See `docs/design/front-end/scripts.md`.
 //!
 //! A *lane* is the kind of a queue, fast or slow. A *job* holds the scripts that one connection has
 //! submitted.
