@@ -34,7 +34,7 @@ pub struct EtcdFlags {
     pub drop_in: Option<DropIn>,
 }
 
-/// The settings of a member that is a drop-in replacement for etcd. `docs/design/server/etcd-flags.md`
+/// The settings of a member that is a drop-in replacement for etcd. `docs/design/server/flags.md`
 /// lists what such a member does differently.
 #[derive(Debug, Clone, Copy)]
 pub struct DropIn {
