@@ -14,7 +14,7 @@ const FAULT: u8 = 1;
 const USAGE: u8 = 2;
 
 const RECOVER: &str = ". To recover a cluster, see `raftkv recover --help`";
-const UNMARK: &str = ". If the directory is current and intact after all, see `raftkv unmark --help`";
+const UNMARK: &str = ". If the directory is in fact up to date and intact, see `raftkv unmark --help`";
 const SAVE_WRITES: &str = ". To save the writes, use `raftkv export` or `raftkv revert --from`";
 
 /// Why a server failed to start or to keep running.
@@ -29,7 +29,7 @@ pub enum Error {
     Bind { flag: &'static str, address: String, source: io::Error },
     #[error("{0}")]
     Usage(String),
-    #[error("{0}{hint}", hint = tls_hint(.0))]
+    #[error("{0}")]
     Tls(#[from] raftkv_tls::Error),
     /// Reading or writing the file `secured` failed. It records which TLS protections the member
     /// has had.
@@ -61,8 +61,8 @@ fn hint(error: &StartError) -> String {
     match error {
         StartError::NotTheOwner { owner, .. } => format!("; use --id {owner} or another --data-dir"),
         StartError::AnotherCluster { members } => format!(
-            ". Add `--data-dir {}` to start a new cluster, or add --moved-from {members} on each member if they have \
-             moved to the addresses in --cluster",
+            ". Add `--data-dir {}` to start a new cluster. If the members have only changed their addresses, add \
+             --moved-from {members} on each one",
             unused_data_dir()
         ),
         StartError::NotSingle { .. } => format!(
@@ -85,9 +85,8 @@ fn hint(error: &StartError) -> String {
         StartError::LessMemory(caps) => {
             let flags = Vec::from_iter(caps.0.iter().map(|cap| format!("--{} {}MiB", cap.name, cap.cap_bytes >> 20)));
             format!(
-                ". Check --memory-bytes and the limit of its container. To accept the lower limits for the whole \
-                 cluster, add {}. History beyond them is deleted, and a store beyond them serves only reads and \
-                 deletions",
+                ". Check --memory-bytes and the container's memory limit. To lower the whole cluster's limits instead, \
+                 add {}. That deletes any excess history, and allows only reads and deletions until the data fits",
                 flags.join(" ")
             )
         }
@@ -97,9 +96,7 @@ fn hint(error: &StartError) -> String {
             ": restart it with --advertise-peer, for example http://10.0.0.1:9021".to_owned()
         }
         StartError::Wal(WalError::Locked(_)) => {
-            ". For a second store that runs at the same time, start with only --temporary, or with another \
-             --data-dir, --port and --cluster"
-                .to_owned()
+            ". To run a second server for tests, start it with only --temporary".to_owned()
         }
         StartError::Wal(WalError::Disk(error)) => disk_hint(error).to_owned(),
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
@@ -128,10 +125,6 @@ fn stop_hint(stopped: &Stopped) -> &'static str {
         Stopped::Node(node) if node.mark() == Some(Mark::Corrupt) => RECOVER,
         _ => "",
     }
-}
-
-fn tls_hint(error: &raftkv_tls::Error) -> &'static str {
-    if matches!(error, raftkv_tls::Error::Secret { .. }) { "; create one with `raftkv secret new`" } else { "" }
 }
 
 /// Returns advice for a failing disk. The cause may be a loose cable, so the operator decides

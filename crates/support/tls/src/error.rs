@@ -10,13 +10,15 @@ pub enum Error {
     Read { path: PathBuf, cause: io::Error },
     #[error("{} {why}", path.display())]
     File { path: PathBuf, why: String },
-    #[error("{origin} is not a secret of 64 hex digits")]
+    #[error("{origin} is not a secret of 64 hex digits, such as `raftkv secret new` generates")]
     Secret { origin: String },
-    #[error("the name of the secret file is itself a secret; pass the file's path, or put the secret in RAFTKV_SECRET")]
+    #[error(
+        "the secret itself was given instead of a file name; pass the file's path, or put the secret in RAFTKV_SECRET"
+    )]
     SecretAsPath,
     #[error("{0:?} is not a host name or an IP address")]
     Name(String),
-    #[error("no CA is known to verify the server; use the cluster's secret or a CA file")]
+    #[error("cannot verify the server without a CA; use the cluster's secret or a CA file")]
     NoAuthority,
     #[error("cannot get random bytes: {0}")]
     Random(getrandom::Error),

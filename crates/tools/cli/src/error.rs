@@ -94,12 +94,7 @@ impl CommandError {
 
 impl From<raftkv_tls::Error> for CommandError {
     fn from(error: raftkv_tls::Error) -> Self {
-        match error {
-            raftkv_tls::Error::Secret { .. } => {
-                CommandError::Usage(format!("{error}; create one with `raftkv secret new`"))
-            }
-            _ => Error::from(error).into(),
-        }
+        Error::from(error).into()
     }
 }
 
