@@ -45,7 +45,7 @@ pub fn stop_with_parent(stop: CancellationToken) -> impl Future<Output = ()> {
         while !is_orphan && getppid() == parent {
             sleep(PARENT_CHECK_INTERVAL).await;
         }
-        info!("the parent process has exited, and a temporary member stops with it");
+        info!("stopping this temporary member, because its parent process has exited");
         stop.cancel();
     }
 }

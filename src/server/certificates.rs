@@ -166,7 +166,7 @@ impl Publisher {
         let reload = self.keyring.reload(trigger);
         let known_failures = mem::replace(&mut self.failures, reload.failures);
         for error in reload.new_errors {
-            warn!("{error}; the previous content stays in use");
+            warn!("{error}; still using the previously loaded version");
         }
         let is_due = match self.published_at.elapsed() {
             Ok(age) => age >= RENEWAL_INTERVAL,

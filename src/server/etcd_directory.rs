@@ -49,15 +49,16 @@ impl Directory {
                 return Err(etcd_data_error(&path, &member));
             }
             warn!(
-                "{} has data of etcd, which raftkv neither reads nor updates; move it away after the migration",
+                "{} contains etcd data, which raftkv neither reads nor updates; move it away after the migration",
                 member.display()
             );
         }
         let earlier = if has_store { None } else { member_directory::find_earlier_store(&path) };
         if let Some(earlier) = &earlier {
             warn!(
-                "{} is left from an earlier store, so this member only joins a cluster. If there is none, run `raftkv \
-                 restore` on one member, or move that path out of the data directory to start with an empty store",
+                "{} is left over from an earlier cluster, so this member will join a cluster but not bootstrap one. If \
+                 no cluster is running, run `raftkv restore` on one member. To start empty instead, move that path out \
+                 of the data directory",
                 earlier.display()
             );
         }
@@ -154,7 +155,7 @@ fn etcd_data_error(data_dir: &Path, member: &Path) -> Error {
     let database = etcd_directory::database(member);
     let [dir, member, renamed, database] = [data_dir, member, &renamed, &database].map(quote);
     Error::Usage(format!(
-        "{member} has data of etcd, which raftkv would ignore. Nothing was changed.\n\
+        "{member} contains etcd data, which raftkv would ignore. Nothing was changed.\n\
          To serve that data, stop all members, and run this on one of them. If etcd has run there, choose the one \
          that stopped last:\n  \
            raftkv restore {database} --data-dir {dir}\n\
@@ -213,9 +214,9 @@ mod tests {
             ("identity member/raftkv/identity", "another store", "another store"),
             ("identity member/snap/db", "Flat", "another store"),
             ("identity default/member/snap/db", "Flat", "Flat"),
-            ("default/member/snap/db", "data of etcd", "data of etcd"),
-            ("member/wal/0-0.wal", "data of etcd", "data of etcd"),
-            ("member/raftkv/identity member/snap/db", "data of etcd", "data of etcd"),
+            ("default/member/snap/db", "etcd data", "etcd data"),
+            ("member/wal/0-0.wal", "etcd data", "etcd data"),
+            ("member/raftkv/identity member/snap/db", "etcd data", "etcd data"),
             ("snap/db", "is inside", "is inside"),
             ("snap/db/README", "is inside", "is inside"),
         ] {

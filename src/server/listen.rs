@@ -61,7 +61,7 @@ impl<'a> StartingPorts<'a> {
             if let Ok(output) = timeout_at(self.slow_at, &mut step).await {
                 return Ok(output);
             }
-            info!("still {doing} after {:?}; clients are rejected until the start", self.config.request_timeout);
+            info!("still {doing} after {:?}; rejecting clients until startup completes", self.config.request_timeout);
             let tls = self.tls.clone();
             let ports = self.bind().await?;
             self.rejecting = Some(ports.reject(tls).map_err(Error::Runtime)?);

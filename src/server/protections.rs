@@ -52,8 +52,8 @@ impl Protections {
             let was_on = recorded.lines().any(|line| line == token);
             if was_on && !is_on && !tls.allows_plain {
                 return Err(Error::Usage(format!(
-                    "the data directory {} has run with {name}; add its --secret-file or its certificate flags, or \
-                     start once with --allow-plain to give that up",
+                    "the data directory {} was last used with {name}, which is now off; add --secret-file or the \
+                     certificate flags again. To turn it off on purpose, start once with --allow-plain",
                     config.data_dir().display()
                 )));
             }
@@ -72,7 +72,10 @@ impl Protections {
         }
         let written = log.write_file(SECURED, self.next.clone().into_bytes()).await;
         written.map_err(Error::Secured)?;
-        info!(protections = ?Vec::from_iter(self.next.lines()), "recorded the protections that later starts must have");
+        info!(
+            protections = ?Vec::from_iter(self.next.lines()),
+            "recorded the TLS settings in the data directory; turning one off will require --allow-plain"
+        );
         Ok(())
     }
 }

@@ -81,7 +81,7 @@ impl Setup {
         // The log keeps the runtime on which it was opened for raft and the peer connections.
         let opening = self.raft_runtime.spawn(internal::prepare(options, self.metrics.log.clone(), replay_hook));
         let mut log =
-            ports.try_during("opening the log or waiting for the cluster", blocking::finished(opening)).await?;
+            ports.try_during("opening the WAL or waiting for the cluster", blocking::finished(opening)).await?;
         ports.try_during(WRITING, protections.record(&mut log)).await?;
         ports.try_during(WRITING, blocking::run(move || directory.record_store())).await?;
         let ports = ports.finish(log.own_urls()).await?;

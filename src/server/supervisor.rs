@@ -63,7 +63,9 @@ impl Supervisor {
         config.check().map_err(Error::Usage)?;
         if let Some(file) = &config.file {
             let file = file.display();
-            return Err(Error::Usage(format!("only the raftkv program reads {file}; set the other fields instead")));
+            return Err(Error::Usage(format!(
+                "an embedded server cannot read the configuration file {file}; set the fields of `Config` instead"
+            )));
         }
 
         let (started_sender, started) = oneshot::channel();
@@ -115,7 +117,7 @@ impl Drop for Supervisor {
     fn drop(&mut self) {
         self.abort.cancel();
         if self.disconnected.get_mut().recv_timeout(DROP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            return warn!("the member has not stopped within {DROP_TIMEOUT:?}; its disk may hang");
+            return warn!("the member has not stopped within {DROP_TIMEOUT:?}; its disk may be hung");
         }
         // The panic hook has already reported a panic.
         if let Some(Ok(Err(error))) = self.thread.take().map(JoinHandle::join) {

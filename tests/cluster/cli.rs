@@ -34,7 +34,7 @@ fn commands_neither_mislead_nor_destroy() {
     for line in ["compact 0s", "compact 1h"] {
         assert_eq!(shell.must_run(line), "there is no earlier history\n");
     }
-    shell.must_fail("get a/c --at 4", 3, &["before the history"]);
+    shell.must_fail("get a/c --at 4", 3, &["does not go back that far"]);
 }
 
 /// A script continues at the revision after that of each response.

@@ -72,7 +72,7 @@ fn removed_id_is_never_used_again() {
     assert_eq!(cluster.nodes[removed].wait().code(), Some(0), "{}", cluster.nodes[removed].log());
     assert!(cluster.nodes[removed].log().contains("was removed from the cluster"));
     let again = cluster.nodes[other].add(id, &format!("http://127.0.0.1:{}", free_port()));
-    assert_eq!((again.status, again.text().contains("never used again")), (409, true), "{}", again.text());
+    assert_eq!((again.status, again.text().contains("cannot be reused")), (409, true), "{}", again.text());
     fs::remove_dir_all(&cluster.nodes[removed].dir).unwrap();
     cluster.nodes[removed].start();
     cluster.wait_joined(&[removed]);

@@ -120,7 +120,7 @@ pub enum ChangeFailure {
     #[error("not applied: {0}")]
     Rejected(Rejection),
     /// The change may have been applied, or may be applied later.
-    #[error("outcome unknown: the change was proposed but not seen committed in time, and may still be made")]
+    #[error("outcome unknown: the change was proposed but timed out, and may still take effect")]
     Unknown,
 }
 
@@ -130,7 +130,7 @@ pub enum ChangeFailure {
 pub enum Conflict {
     #[error("there is no member {0}")]
     NoMember(u64),
-    #[error("ID {0} was removed, and an ID is never used again: choose a new one")]
+    #[error("member {0} was removed, and member IDs cannot be reused; choose a new ID")]
     RemovedId(u64),
     #[error(
         "{url} is the address of member {id}; if that machine has lost its data, just start it, and it will rejoin"
@@ -138,7 +138,7 @@ pub enum Conflict {
     AddressInUse { url: PeerUrl, id: u64 },
     #[error("the cluster cannot reach the member at its new peer URL: {0}")]
     JoinerUnreachable(String),
-    #[error("{0}; first give each member a URL that all machines reach")]
+    #[error("{0}; first give each member a peer URL that all machines can reach")]
     Separated(String),
     #[error("member {0} is the last voter, and a cluster needs at least one")]
     LastVoter(u64),
@@ -146,25 +146,25 @@ pub enum Conflict {
     NotALearner(u64),
     #[error("member {0} is a learner, and only a voter can lead")]
     CannotLead(u64),
-    #[error("member {0} lacks a part of the log; try again when it has caught up")]
+    #[error("member {0} is behind the leader; try again when it has caught up")]
     Behind(u64),
     #[error("member {0} is still catching up, and members are replaced one at a time")]
     ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running, and that its disk responds")]
     DoesNotTakeOver(u64),
     #[error(
-        "member {member} {fitness}, so it would at once transfer leadership to member {fitter}; change that first, or \
-         choose another member"
+        "member {member} {fitness}, so it would immediately transfer leadership to member {fitter}; choose another \
+         member"
     )]
     LessFit { member: u64, fitness: Fitness, fitter: u64 },
-    #[error("to {change} would leave no quorum, because {}", describe_unhealthy(unhealthy))]
+    #[error("cannot {change}: that would leave no quorum, because {}", describe_unhealthy(unhealthy))]
     NoQuorum { change: Box<Change>, unhealthy: Vec<(u64, MemberHealth)> },
     #[error(
-        "the new member runs a version that is too old for the cluster: its newest command format is {newest}, and the \
-         log has {used}; upgrade it"
+        "the new member runs a version that is too old for the cluster (it supports command format {newest}, but the \
+         cluster uses {used}); upgrade it"
     )]
     TooOld { newest: u32, used: u32 },
-    #[error("member {id} is too small to vote: {why}")]
+    #[error("member {id} has too little memory to become a voter: {why}")]
     TooSmall { id: u64, why: TooSmall },
     /// Only `Handle::add_member` reports this. It is never sent to a peer.
     #[error("member {0} already exists at another URL; choose an unused ID")]
@@ -197,8 +197,8 @@ impl fmt::Display for Fitness {
             Fitness::FullDisk => "has a full disk",
             Fitness::Finding => "has failed an integrity check",
             Fitness::SlowDisk => "has a much slower disk than the others",
-            Fitness::LastResort => "is a last resort",
-            Fitness::Fit => "is fit",
+            Fitness::LastResort => "is configured to lead only as a last resort",
+            Fitness::Fit => "is healthy",
         })
     }
 }

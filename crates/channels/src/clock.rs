@@ -182,8 +182,8 @@ impl Clock {
         let current = reading.time.unix_millis;
         let target = agreed_millis(system_clocks, current);
         if current.saturating_sub(target) > SLEWED_MILLIS_MAX {
-            let error = Duration::from_millis(current - target);
-            warn!(?error, "the cluster's time was ahead of the members' system clocks, and is set back");
+            let ahead_by = Duration::from_millis(current - target);
+            warn!(?ahead_by, "the cluster's clock was ahead of the members' system clocks, and has been set back");
             reading.time.unix_millis = target;
             reading.floor.unix_millis = 0;
         } else if current.saturating_sub(target) > ERROR_MILLIS_MIN {

@@ -174,7 +174,7 @@ pub enum Failure {
     #[error("not applied: {0}")]
     Rejected(Rejection),
     /// The write may have been applied, or may be applied later.
-    #[error("outcome unknown: the write was proposed but not seen committed in time, and may still be applied")]
+    #[error("outcome unknown: the write was proposed but timed out, and may still be applied")]
     Unknown,
 }
 
@@ -197,18 +197,21 @@ pub enum Rejection {
     DiskHung,
     #[error("this member is behind the leader and did not catch up in time")]
     Behind,
-    #[error("this member's data contradicts the cluster's; use another member")]
+    #[error("this member's data has diverged from the cluster's; use another member")]
     Diverged,
     /// The command is invalid, or the member's version is too old for it. The version of a member
     /// that has never started is unknown.
-    #[error("member {member} cannot apply this command; upgrade it, or start it if it is new")]
+    #[error(
+        "member {member} cannot apply this command, because its version is too old or unknown; upgrade it, or start it \
+         if it is new"
+    )]
     NotUnderstood { member: u64 },
     #[error("the member is stopping")]
     Stopping,
     #[error("the command is larger than {COMMAND_BYTES_MAX} bytes")]
     TooLarge,
     /// Only the member that receives a typed command reports this. It is never sent to a peer.
-    #[error("the command cannot be serialized and read back; check its serde attributes, and see the logged cause")]
+    #[error("the command cannot be serialized and deserialized; check its serde attributes (the log has the cause)")]
     NotSerializable,
 }
 
@@ -345,7 +348,7 @@ impl<A> CommitSender<A> {
 
 /// The service no longer receives commits.
 #[derive(Debug, thiserror::Error)]
-#[error("the service that applies commits has ended")]
+#[error("the state machine has stopped")]
 pub struct ServiceGone;
 
 /// The service's end of the commit channel.

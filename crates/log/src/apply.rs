@@ -91,9 +91,9 @@ impl<S> SharedState<S> {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum ApplyStopped {
-    #[error("apply entry {index}: {source}")]
+    #[error("cannot apply log entry {index}: {source}")]
     Apply { index: u64, source: Error },
-    #[error("restore the state at entry {index}: {source}")]
+    #[error("cannot load the snapshot at entry {index}: {source}")]
     Restore { index: u64, source: Error },
 }
 
@@ -490,7 +490,7 @@ mod tests {
         let (replies, responses): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let replies = replies.into_iter().map(Some).collect();
         let stopped = applier.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap_err();
-        assert!(stopped.to_string().starts_with("apply entry 2: invalid utf-8"), "{stopped}");
+        assert!(stopped.to_string().starts_with("cannot apply log entry 2: invalid utf-8"), "{stopped}");
         assert_eq!(applier.view.state().commands, 0);
         for response in responses {
             assert!(response.await.is_err(), "the outcome is unknown");

@@ -215,7 +215,7 @@ impl DataDir {
         drop(opened);
         identity.save(self.disk.as_ref(), &self.path)?;
         Wal::remove(self.disk.as_ref(), &log)?;
-        info!("deleted a log without votes or entries, which an interrupted first start has left");
+        info!("deleted an empty WAL left by an interrupted first start");
         Ok(())
     }
 
@@ -310,8 +310,15 @@ impl DataDir {
             match blocking::run(move || set_reloaded(disk.as_ref(), &path)).await {
                 // This is the first such fault.
                 Ok(true) => {}
-                Ok(false) => self.mark(Mark::Corrupt, format!("a restart has not repaired the member: {detail}")).await,
-                Err(cause) => error!(%cause, "cannot record this restart, so the next fault will cause another one"),
+                Ok(false) => {
+                    self.mark(Mark::Corrupt, format!("the integrity check failed again after a restart: {detail}"))
+                        .await
+                }
+                Err(cause) => error!(
+                    %cause,
+                    "cannot record the failed integrity check on disk; if it fails again, this member will restart \
+                     again instead of rejoining with fresh data"
+                ),
             }
         }
 
@@ -343,12 +350,15 @@ impl DataDir {
             && Mark::list(self.disk.as_ref(), &copy)? != [Mark::MemberReplaced]
         {
             return Ok(Some(format!(
-                "{} has files from an earlier fault; check the disk, then move or delete them",
+                "{} still holds the files from an earlier repair; check the disk, then move or delete them",
                 copy.display()
             )));
         }
         Ok(self.mount_point().map(|dir| {
-            format!("{} is a mount point; move the member's files aside yourself, with its mark", dir.display())
+            format!(
+                "{} is a mount point; move the member's files aside yourself, including the mark.* files",
+                dir.display()
+            )
         }))
     }
 
@@ -373,7 +383,7 @@ impl DataDir {
                 former.cluster_id = former.cluster_id.or(meta.cluster_id);
                 former.peers = meta.members.into_iter().filter(|member| Some(member.id) != own_id).collect();
             }
-            Err(error) => info!(%error, "cannot read the other members from the old files"),
+            Err(error) => info!(%error, "cannot read the member list from the old data files"),
         }
         Ok(former)
     }
@@ -400,7 +410,10 @@ impl DataDir {
         clear_reloaded(disk, &self.path)?;
         disk.sync_dir(&target)?;
         disk.sync_dir(&self.path)?;
-        warn!(copy = %target.display(), "set the unsafe files aside; delete them once this member has rejoined");
+        warn!(
+            to = %target.display(),
+            "moved the unusable data files aside; delete them once this member has rejoined"
+        );
         Ok(Mark::clear_all(disk, &self.path)?)
     }
 
@@ -527,7 +540,7 @@ impl DataDir {
             }
             if logged.elapsed() >= PROGRESS_INTERVAL {
                 logged = Instant::now();
-                info!(applied = replay.applied(), last, "reading the log");
+                info!(applied = replay.applied(), last, "replaying the WAL");
             }
         }
         Ok(())

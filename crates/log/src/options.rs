@@ -156,7 +156,7 @@ impl Options {
         } else if self.request_timeout.is_zero() {
             "request_timeout must not be 0".to_owned()
         } else if self.snapshots.writes == 0 || self.snapshots.log_bytes == 0 || self.snapshots.files == 0 {
-            format!("only the interval may be 0 in snapshots: {:?}", self.snapshots)
+            format!("the snapshot options must be greater than 0, except for the interval: {:?}", self.snapshots)
         } else if self.snapshots.memory_bytes_max < 8 << 20 {
             format!("memory_bytes_max is {}, but must be at least 8 MiB", self.snapshots.memory_bytes_max)
         } else if let Some(member) = members.iter().find(is_invalid) {
@@ -166,7 +166,7 @@ impl Options {
         } else if listen.as_ref().is_some_and(Vec::is_empty) {
             "listen needs at least one address".to_owned()
         } else if join.as_ref().is_some_and(Vec::is_empty) && members.len() < 2 {
-            "a joining member has no other member to ask".to_owned()
+            "joining a cluster requires the URL of at least one other member".to_owned()
         } else {
             return Ok(());
         };
@@ -185,14 +185,14 @@ pub enum StartError {
     NotEmpty { data_dir: PathBuf },
     #[error("the data directory belongs to member {owner}, not to {id}")]
     NotTheOwner { id: u64, owner: u64 },
-    #[error("the data directory belongs to another cluster: it knows the members {members}")]
+    #[error("the data directory belongs to another cluster: its members are {members}")]
     AnotherCluster { members: String },
     #[error("the data directory belongs to another cluster: it has the members {members}, not just this one")]
     NotSingle { members: String },
-    #[error("the data directory has the store of a single member, and {url} belongs to another cluster")]
+    #[error("the data directory holds a single-member cluster, so this member cannot join the cluster at {url}")]
     CannotJoin { url: PeerUrl },
     #[error(
-        "this data directory is a copy of the one with which member {id} runs at {url}. A member must never run twice. \
+        "this data directory is a copy of the one that member {id} is using at {url}. A member must never run twice. \
          To join under a new ID, move the directory aside and start again"
     )]
     Copy { id: u64, url: PeerUrl },
@@ -201,21 +201,23 @@ pub enum StartError {
         data_dir.display()
     )]
     NothingToResume { data_dir: PathBuf },
-    #[error("member {id} is not in the list of members, and a first start needs its URL")]
+    #[error("member {id} is not in the initial member list")]
     NotListed { id: u64 },
     #[error("several entries in the member list belong to this machine")]
     AmbiguousEntry,
-    #[error("this member cannot have these URLs: {0}")]
+    #[error("cannot use this member's peer URLs: {0}")]
     OwnUrls(Conflict),
-    #[error("{0}; give each member a URL that all machines reach")]
+    #[error("{0}; give each member a peer URL that all machines can reach")]
     Separated(String),
     #[error("the cluster rejected this member; {url} says: {failure}")]
     JoinRejected { url: PeerUrl, failure: ChangeFailure },
-    #[error("this member is too small to join: {0}")]
+    #[error("this member has too little memory to join: {0}")]
     TooSmall(#[from] TooSmall),
     #[error("this member has too little memory for the cluster's data: {0}")]
     LessMemory(#[from] LowCaps),
-    #[error("the member at {url} keeps its data, and a temporary member would stay in its cluster as a dead voter")]
+    #[error(
+        "a temporary member cannot join the permanent cluster at {url}, because it would remain there as a dead voter"
+    )]
     DurableCluster { url: PeerUrl },
     #[error("this machine has the address of member {here}, not of member {id}")]
     OtherMachine { id: u64, here: u64 },

@@ -128,7 +128,7 @@ impl<T: Replicated> StateMachine for Typed<T> {
             let bytes = serialized.map_err(io::Error::other)?;
             // The member deletes the log behind a snapshot, so an unreadable one would lose writes.
             if let Err(error) = deserialize::<(Timestamp, T)>(&mut &bytes[..]) {
-                let reason = format!("the state cannot be read back: {error}; check its serde attributes");
+                let reason = format!("the state cannot be deserialized: {error}; check its serde attributes");
                 return Err(io::Error::other(reason));
             }
             file.write_all(&bytes)
@@ -152,7 +152,7 @@ impl<T: Replicated> Handle<Typed<T>> {
     /// [`Rejection::NotSerializable`].
     pub async fn propose(&self, command: T::Command) -> Result<T::Output, Failure> {
         let bytes = encode_command::<T>(command).map_err(|error| {
-            error!(%error, "a command cannot be serialized and read back");
+            error!(%error, "a command cannot be serialized and deserialized");
             Failure::Rejected(Rejection::NotSerializable)
         })?;
         Ok(self.write(bytes.into()).await?.output)

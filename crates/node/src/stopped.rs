@@ -18,9 +18,9 @@ pub enum Stopped {
     #[error(transparent)]
     ServiceGone(#[from] ServiceGone),
     #[error(
-        "member {peer} knows this member by another data directory: this one was wiped, or is not its own. A member \
-         that forgot its votes must not vote again. Put the old directory back; if it is lost, move this one aside \
-         and start again, to rejoin under a new ID"
+        "member {peer} reports that this member used a different data directory before, so voting with this one is \
+         unsafe. Put the original directory back. If it is lost, move this one aside and start again to rejoin under a \
+         new ID"
     )]
     OtherDirectory { peer: u64, is_new: bool },
     #[error(
@@ -30,29 +30,29 @@ pub enum Stopped {
     Superseded { peer: u64 },
     #[error(
         "this member acknowledged entries up to {commit} to leader {leader}, but its log ends at {last}: its disk lost \
-         data. The next start sets the files aside, and rejoins under a new ID"
+         data. Restart the member: it will move its files aside and rejoin under a new ID"
     )]
     DataLost { leader: u64, commit: u64, last: u64 },
     #[error(
-        "this member's log lacks the addition of member {id}, which it has committed itself: its disk lost data. The \
-         next start sets the files aside, and rejoins under a new ID"
+        "this member's log lacks the committed entry that added member {id}: its disk lost data. Restart the member: \
+         it will move its files aside and rejoin under a new ID"
     )]
     UnknownVoter { id: u64 },
     #[error(
-        "this member's log contradicts that of member {peer} and the cluster, probably because members were restored \
-         from old copies, or it is thousands of terms behind. It may hold acknowledged writes that the cluster has \
-         lost. Save them, then move the data directory aside and start again"
+        "this member's log has diverged from that of member {peer} and the cluster, probably because members were \
+         restored from old disk copies. It may hold acknowledged writes that the cluster has lost. Save them, then \
+         move the data directory aside and start again"
     )]
     Diverged { peer: u64 },
     #[error(
-        "this member has failed an integrity check: {detail}. Start it again to reload its state. If the fault returns, \
-         it sets its files aside and rejoins; check this machine's memory"
+        "this member has failed an integrity check: {detail}. Restart it to reload its data from disk, and test this \
+         machine's RAM"
     )]
     CorruptState { detail: String },
     #[error(
-        "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. This \
-         member's data is no longer in use: move its directory aside, because it may have newer writes, and start \
-         again with the member list or a join URL of the recovered cluster"
+        "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. Move \
+         this data directory aside, but keep it, because it may have newer writes. Then start again to join the \
+         recovered cluster, with its member list or a join URL"
     )]
     ClusterReplaced { peer: u64 },
     #[error(
@@ -63,25 +63,24 @@ pub enum Stopped {
     Displaced { by: PeerUrl },
     #[error("this member began to bootstrap a cluster, but {by} already has one; start it again to join that cluster")]
     Preempted { by: PeerUrl },
-    #[error("this member was restored and is still alone, but {at} belongs to a working cluster")]
+    #[error(
+        "this member was restored, but has stopped because {at} belongs to a working cluster, which may have newer data"
+    )]
     OtherCluster { at: PeerUrl },
     /// This member was removed. This is a normal shutdown, not a failure.
     #[error(
         "this member was removed from the cluster. To rejoin under a new ID, move its data directory aside and start \
-         it again. With etcd's flags, first run `etcdctl member add`, and use the settings that it prints"
+         it again"
     )]
     Removed,
-    #[error("the cluster has replaced this member. The next start sets the files aside, and rejoins under a new ID")]
+    #[error(
+        "the cluster has replaced this member. Restart the member: it will move its files aside and rejoin under a new \
+         ID"
+    )]
     MemberReplaced,
-    #[error(
-        "entry {index} is of a kind that this version of raftkv does not know: a newer version wrote it. Upgrade this \
-         member"
-    )]
+    #[error("cannot read log entry {index}: a newer version wrote it. Upgrade this member")]
     NewerEntry { index: u64 },
-    #[error(
-        "the members use commands of format {format}, which this version of raftkv does not know: a newer version has \
-         been in use. Upgrade this member"
-    )]
+    #[error("the cluster uses command format {format}, which requires a newer version of raftkv. Upgrade this member")]
     TooOld { format: u32 },
 }
 

@@ -69,7 +69,7 @@ pub async fn log_changes(mut settings: watch::Receiver<SharedSettings>) {
         for setting in &current {
             let before = logged.iter().find(|before| before.name == setting.name);
             if before.is_none_or(|before| before.value != setting.value) {
-                info!("shared setting in effect: {}", setting.describe());
+                info!("cluster-wide setting in effect: {}", setting.describe());
             }
             if before.is_none_or(|before| before.disagreement != setting.disagreement)
                 && let Some(disagreement) = setting.describe_disagreement()

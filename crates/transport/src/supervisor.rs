@@ -99,7 +99,7 @@ impl Supervisor {
         if peers.values().filter(|peer| !peer.is_listed()).count() >= UNLISTED_PEERS_MAX {
             return Err(RequestError::Busy);
         }
-        tracing::info!(peer = id, "a member connected that this member's log does not list yet");
+        tracing::info!(peer = id, "accepted a connection from a peer that is not in the local member list yet");
         let is_listed = false;
         let peer = self.start(id, urls, is_listed);
         peer.check_incarnation(incarnation)?;
@@ -117,7 +117,7 @@ impl Supervisor {
         let discover = async |url| discover(&self.shared.tls, &url).await;
         let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
         if peer.log_throttles.superseded.is_due() {
-            tracing::warn!(peer = id, "rejected a copy of the member that runs at {url}");
+            tracing::warn!(peer = id, "rejected a peer that uses a copy of the data directory of the member at {url}");
         }
         Err(PeerRejection::Superseded)
     }

@@ -4,15 +4,15 @@
 
 use std::path::PathBuf;
 
-use raftkv_cluster::advice::MOVE_FROM_0_2;
+use raftkv_cluster::advice::UPGRADE_FROM_0_2;
 
 use crate::disk::DiskError;
 use crate::mark::{Mark, Marked};
 
 /// What an operator can do about lost or corrupt files.
-const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, the next start sets the files \
-                                  aside and rejoins; otherwise restore a backup, or recover the cluster to \
-                                  continue without the damaged writes";
+const REPLACE_OR_RESTORE: &str = "if the other members have a quorum, restart this member: it will move its files \
+                                  aside and rejoin. Otherwise, restore a backup, or recover the cluster without the \
+                                  damaged writes";
 
 /// An error in a member's data directory: its log, its snapshots or its identity file.
 #[derive(Debug, thiserror::Error)]
@@ -24,15 +24,14 @@ pub enum Error {
     #[error("the data directory {} is in use by another process; stop that process first", .0.display())]
     Locked(PathBuf),
     #[error(
-        "{} is no longer the directory that this member has opened: a volume was mounted or unmounted there, or the \
-         directory was moved or replaced. The member has changed nothing at that path, so its latest writes are not \
-         there. Check that the path holds the right data, and start the member again",
+        "the data directory {} was moved, replaced or remounted while the member was running, so its latest writes are \
+         not at that path. Check that the path holds the right data, and start the member again",
         dir.display()
     )]
     DirectoryReplaced { dir: PathBuf },
     #[error(
-        "{} belongs to another data directory: files were copied or mounted here while the member ran. Stop a member \
-         before you replace its files. If you have copied them, do so again, because it may have written to them",
+        "{} belongs to another data directory: files were copied or mounted here while the member was running. It may \
+         have modified them, so copy them again while it is stopped",
         path.display()
     )]
     ForeignFiles { path: PathBuf },
@@ -41,8 +40,8 @@ pub enum Error {
     #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]
     OtherFormat { file: PathBuf, version: u32 },
     #[error(
-        "{} was written by raftkv 0.2, whose data directories this version neither reads nor changes. Start the \
-         old members again, and {MOVE_FROM_0_2}",
+        "{} was written by raftkv 0.2, whose data directories this version cannot read. Nothing was changed; see \
+         {UPGRADE_FROM_0_2}",
         file.display()
     )]
     From0_2 { file: PathBuf },
@@ -51,19 +50,18 @@ pub enum Error {
     #[error("{0}")]
     Marked(Marked),
     #[error(
-        "the log in {} is missing; check that its volume is mounted. If the log is lost and the other members of the \
-         cluster have a quorum, move the data directory aside and start again to rejoin",
+        "the WAL in {} is missing; check that its volume is mounted. If the WAL is lost and the other members have a \
+         quorum, move the data directory aside and start again to rejoin",
         log.display()
     )]
     LogMissing { log: PathBuf },
     #[error(
-        "{} holds no snapshot of entry {index} or a later one, but the log begins after entry {index}; \
-         {REPLACE_OR_RESTORE}",
+        "{} holds no snapshot of entry {index} or later, but the WAL needs one; {REPLACE_OR_RESTORE}",
         dir.display()
     )]
     SnapshotMissing { dir: PathBuf, index: u64 },
     #[error(
-        "the log was rolled back or has lost its end: it lacks entry {index}, which it had when the member wrote {}; \
+        "the WAL was rolled back or truncated: it lacks entry {index}, which the snapshot {} includes; \
          {REPLACE_OR_RESTORE}",
         snapshot.display()
     )]
@@ -74,13 +72,13 @@ pub enum Error {
     SnapshotTooLarge { needed_bytes: u64, missing_bytes: u64, source: DiskError },
     #[error("cannot write the state into a snapshot: {0}")]
     SnapshotData(std::io::Error),
-    #[error("a log record of {bytes} bytes does not fit into a frame of {max} bytes")]
+    #[error("a WAL record of {bytes} bytes exceeds the limit of {max} bytes")]
     RecordTooLarge { bytes: u64, max: u64 },
-    #[error("the log stopped after an earlier error; restart the member")]
+    #[error("the WAL stopped after an earlier error; restart the member")]
     Stopped,
     #[error("cannot get a random number from the operating system: {0}")]
     Random(getrandom::Error),
-    #[error("cannot start a thread for the log: {0}")]
+    #[error("cannot start a WAL thread: {0}")]
     Thread(std::io::Error),
 }
 

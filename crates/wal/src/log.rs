@@ -175,7 +175,7 @@ impl Wal {
         // new sync alone would skip them.
         disk.sync_dir(&options.dir)?;
         if found.cut_bytes > 0 {
-            tracing::warn!(bytes = found.cut_bytes, "discarded a torn write at the end of the log");
+            tracing::warn!(bytes = found.cut_bytes, "discarded a torn write at the end of the WAL");
         }
         let (offset, sectors) = &found.last_frame;
         found.active.rewrite(*offset, sectors)?;
@@ -267,7 +267,7 @@ impl Wal {
             let retired = match wal.rotate(None) {
                 Ok(retired) => retired,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot begin a new log segment");
+                    tracing::warn!(%error, "cannot start a new WAL segment");
                     return Ok(wal.disk.remove_if_exists(&segment::draft_path(&wal.options.dir))?);
                 }
             };
@@ -401,7 +401,7 @@ impl Wal {
             // The removal of each segment is synced before the next one. Otherwise a crash could
             // leave a gap between segments.
             self.disk.sync_dir(&self.options.dir)?;
-            tracing::info!(segment = oldest.id, "released a log segment that a snapshot covers");
+            tracing::info!(segment = oldest.id, "purged a WAL segment that a snapshot has made obsolete");
         }
         Ok(())
     }

@@ -182,10 +182,10 @@ impl fmt::Display for Marked {
             }
             Remedy::Finish(Operation::Recovery) => write!(f, "disaster recovery of {data_dir} was interrupted"),
             Remedy::Finish(Operation::SetAside) => {
-                write!(f, "the member was interrupted while it set the files in {data_dir} aside; start it again")
+                write!(f, "the member was interrupted while moving the files in {data_dir} aside; start it again")
             }
             Remedy::Heal | Remedy::WaitForOperator => {
-                write!(f, "the data directory {data_dir} is unsafe ({})", self.mark.file_name())?;
+                write!(f, "the data directory {data_dir} is unsafe to use ({})", self.mark.file_name())?;
                 if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", self.details) }
             }
         }
@@ -205,7 +205,7 @@ mod tests {
         Mark::DataLost.set(&disk, data_dir, "details").unwrap();
         disk.crash(&mut || false);
         let marked = Marked::find(&disk, data_dir).unwrap().unwrap();
-        assert_eq!(marked.to_string(), "the data directory /data is unsafe (mark.data-lost)");
+        assert_eq!(marked.to_string(), "the data directory /data is unsafe to use (mark.data-lost)");
     }
 
     #[test]

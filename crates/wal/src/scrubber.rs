@@ -30,7 +30,10 @@ pub enum ScrubError {
     #[error("{}", .0.without_advice())]
     Repairable(Error),
     /// Files are bad, but a repair would delete their only copy.
-    #[error("{}; it is not repaired, because it cannot be set aside: {cause}", error.without_advice())]
+    #[error(
+        "{}; the repair was skipped, because no copy of the corrupt file could be saved: {cause}",
+        error.without_advice()
+    )]
     NotSetAside { error: Error, cause: DiskError },
     /// The verification says nothing about the content, for example for lack of file descriptors.
     #[error(transparent)]
@@ -86,7 +89,7 @@ impl Scrubber {
             // Report the corruption even if this repair fails. The next verification retries it.
             let saved = identity_dirs.iter().try_for_each(|dir| self.identity.save(disk, dir));
             if let Err(error) = saved {
-                warn!(%error, "cannot replace the identity file");
+                warn!(%error, "cannot repair the `identity` file in the data directory");
             }
         }
         Err(ScrubError::Repairable(error))
@@ -107,7 +110,7 @@ impl Scrubber {
 
     fn keep_copy(&self, path: &Path) -> Result<(), DiskError> {
         if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.data_dir, path)? {
-            warn!(file = %path.display(), copy = %copy.display(), "set a bad file aside before its repair");
+            warn!(file = %path.display(), copy = %copy.display(), "saved a copy of a corrupt file before repairing it");
         }
         Ok(())
     }

@@ -173,7 +173,7 @@ impl Spare {
     /// Removes an unfinished spare immediately, because the log may need the disk space.
     fn remove_unfinished(&self) {
         if let Err(error) = self.disk.remove_if_exists(&self.dir.join(UNFINISHED)) {
-            tracing::warn!(%error, "cannot remove an unfinished spare segment; the next start removes it");
+            tracing::warn!(%error, "cannot remove a partly preallocated WAL segment; the next start removes it");
         }
     }
 

@@ -50,7 +50,7 @@ recordings.set('4_deposed_leader', [
   {"message":{"from":1,"to":3,"kind":"PreVote","fields":"term 3, lastLog 7@2","lost":true}},
   {"timer":{"member":3,"readings":[[3041,0,10]]}},
 {"step":{"number":12,"kind":"wait","title":"wait","millis":5040,"answer":false}},
-  {"client":{"id":1,"member":1,"request":"put x old at 1","response":"outcome unknown: the write was proposed but not seen committed in time, and may still be applied"}},
+  {"client":{"id":1,"member":1,"request":"put x old at 1","response":"outcome unknown: the write was proposed but timed out, and may still be applied"}},
   {"timer":{"member":1,"readings":[[3140,1,11],[3240,2,11],[3340,3,11],[3440,4,11],[3540,5,11],[3640,6,11],[3740,7,11],[3840,8,11],[3940,9,11],[4040,10,11],[4140,11,11],[4240,1,11],[4340,2,11],[4440,3,11],[4540,4,11],[4640,5,11],[4740,6,11],[4840,7,11],[4940,8,11],[5040,9,11]]}},
   {"timer":{"member":3,"readings":[[3140,1,10],[3141,0,10],[3240,1,10],[3241,0,10],[3340,1,10],[3341,0,10],[3440,1,10],[3441,0,10],[3540,1,10],[3541,0,10],[3640,1,10],[3641,0,10],[3740,1,10],[3741,0,10],[3840,1,10],[3841,0,10],[3940,1,10],[3941,0,10],[4040,1,10],[4041,0,10],[4140,1,10],[4141,0,10],[4240,1,10],[4241,0,10],[4340,1,10],[4341,0,10],[4440,1,10],[4441,0,10],[4540,1,10],[4541,0,10],[4640,1,10],[4641,0,10],[4740,1,10],[4741,0,10],[4840,1,10],[4841,0,10],[4940,1,10],[4941,0,10],[5040,1,10],[5041,0,10]]}},
 {"step":{"number":13,"kind":"command","title":"reconnect","millis":5485,"answer":false}},

@@ -63,7 +63,10 @@ pub fn warn_during_start(meter: Arc<Meter>) -> AbortOnDropHandle<()> {
             measurement = meter.measure(&no_clients);
         }
         let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = measurement.tightest();
-        warn!(limit_bytes, used_bytes, others_bytes, "memory is nearly exhausted at startup: give this member more");
+        warn!(
+            limit_bytes,
+            used_bytes, others_bytes, "memory is nearly exhausted at startup; give this member more memory"
+        );
     }))
 }
 

@@ -43,7 +43,10 @@ fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<Proble
         "the memory limit of member {id} has fallen from {initial} to {limit}, which is enough for {quota} of data"
     );
     // Only this member rejects a deletion that its memory cannot hold.
-    let action = format!("raise the limit again, and until then send large deletions only to member {id}");
+    let action = format!(
+        "raise the limit again. Until then, send large deletions only to member {id}, which rejects those that would \
+         exhaust its memory"
+    );
     Some(ProblemKind::MemoryTooSmall.problem(Some(id), cause, action))
 }
 

@@ -14,7 +14,7 @@ use super::measurement::Measurement;
 /// for another reason still finishes its snapshots and backups.
 const GROWTH_BYTES_MIN: u64 = 16 << 20;
 
-const REASON: &str = "memory is nearly exhausted, because clients have changed too much of the store meanwhile";
+const REASON: &str = "memory is nearly exhausted, because too much data changed while the store was being copied";
 
 /// Tracks how much the memory has grown while copies exist.
 pub struct CopyLimit {

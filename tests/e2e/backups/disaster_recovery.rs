@@ -440,7 +440,7 @@ fn log_behind_its_snapshot_is_refused_and_recovered() {
     fs::rename(earlier, node.dir.join("wal")).unwrap();
     node.start();
     assert_eq!(node.wait().code(), Some(1), "{}", node.log());
-    node.wait_logged("the log was rolled back or has lost its end", 1);
+    node.wait_logged("the WAL was rolled back or truncated", 1);
 
     must_run(&["recover", "--yes", "--data-dir", text(&node.dir)]);
     node.start();
@@ -462,5 +462,5 @@ fn failed_restore_leaves_etcd_directory_unchanged() {
     }
 
     let (code, _, why) = run(&["--data-dir", text(&data_dir)]);
-    assert!(code == Some(2) && why.contains("has data of etcd"), "{why}");
+    assert!(code == Some(2) && why.contains("contains etcd data"), "{why}");
 }

@@ -92,7 +92,7 @@ fn leader_with_hung_disk_transfers_leadership() {
     assert_eq!(get(hung, "/livez").0, 200);
     assert_eq!(hung.status().unwrap()["wal"]["hung"], true);
     assert!(get(hung, "/metrics").1.contains("\nraftkv_wal_disk_hung 1\n"));
-    assert_eq!(hung.log().matches("the disk is not responding: a write").count(), 1, "{}", hung.log());
+    assert_eq!(hung.log().matches("the disk is not responding: a WAL write").count(), 1, "{}", hung.log());
 
     // The node shuts down without the disk. The kernel may hold the process until the disk
     // responds.
@@ -133,7 +133,7 @@ fn hung_file_at_start_obeys_the_first_signal() {
         fs::create_dir_all(&node.dir).unwrap();
         assert!(run("mkfifo", &[&node.dir.join(name)]));
         node.start();
-        node.wait_logged("clients are rejected until the start", 1);
+        node.wait_logged("rejecting clients until startup completes", 1);
         let probe = wait_for("a response", || request("GET", node.port, "/readyz", b"").ok());
         assert_eq!(probe.status, 503);
         node.signal(signal);

@@ -68,7 +68,7 @@ fn late_volume_stops_the_member_and_stays_intact() {
             run(&["verify", "--timeout=1s", "--endpoints", &node.endpoint()]);
             (!node.put("late", "write").is_ok_and(|response| response.status == 204)).then_some(())
         });
-        must_stop(node, "is no longer the directory that this member has opened");
+        must_stop(node, "was moved, replaced or remounted");
         assert_eq!(checksums(&volume), before, "{part}");
         assert!(!node.log().contains("integrity check"), "{}", node.log());
 
@@ -87,7 +87,7 @@ fn waiting_member_notices_its_volume() {
     node.wait_logged("waiting to start", 1);
     fs::rename(&node.dir, node.dir.with_file_name("underlying")).unwrap();
     fs::create_dir(&node.dir).unwrap();
-    must_stop(node, "is no longer the directory");
+    must_stop(node, "was moved, replaced or remounted");
     assert_eq!(checksums(&node.dir), BTreeMap::new());
 }
 
@@ -113,7 +113,7 @@ fn moved_directories_are_reported_and_stay_in_use() {
         wait_for("a report for each member", || {
             let (code, stdout, stderr) = run(&[command, "--output=plain", "--endpoints", &endpoint]);
             (code == Some(1)
-                && [stdout, stderr].iter().any(|text| text.matches("no longer leads to its files").count() == 3))
+                && [stdout, stderr].iter().any(|text| text.matches("was moved or unmounted while in use").count() == 3))
             .then_some(())
         });
     }
@@ -140,7 +140,7 @@ fn file_at_the_path_is_reported() {
     let node = &cluster.nodes[0];
     fs::rename(&node.dir, node.dir.with_extension("moved")).unwrap();
     fs::write(&node.dir, "no directory").unwrap();
-    node.wait_logged("no longer leads to its files", 1);
+    node.wait_logged("was moved or unmounted while in use", 1);
     node.must_put("key", "value");
 }
 
@@ -188,7 +188,7 @@ fn deleted_directory_is_written_again_from_memory() {
             fs::create_dir(parent.join(deleted)).unwrap();
         }
         // Nobody asks the member to verify its files.
-        node.wait_logged("the integrity finding of member 1 is resolved", 1);
+        node.wait_logged("the integrity problem of member 1 is resolved", 1);
         let (_, _, second) = run(&["--port", "0", "--data-dir", node.dir.to_str().unwrap()]);
         assert!(second.contains("is in use by another process"), "{second}");
 
@@ -208,7 +208,7 @@ fn segment_replaced_by_a_copy_is_written_again() {
     fs::copy(&segment, &copy).unwrap();
     fs::rename(&copy, &segment).unwrap();
     node.must_put("precious", "data");
-    node.wait_logged("the integrity finding of member 1 is resolved", 1);
+    node.wait_logged("the integrity problem of member 1 is resolved", 1);
 
     node.kill();
     node.start();
@@ -231,7 +231,7 @@ fn volume_mounted_during_a_restore_stays_intact() {
     let own = Member { id: 1, urls: vec![PeerUrl::parse(&node.url()).unwrap()] };
     let restored = restore(&backup, replay, &node.dir, own, FirstRevision::FromClock);
     assert_eq!(checksums(&volume), before);
-    assert!(restored.unwrap_err().to_string().contains("is no longer the directory"));
+    assert!(restored.unwrap_err().to_string().contains("was moved, replaced or remounted"));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn volume_mounted_during_a_recovery_stays_intact() {
     mount(&volume, &node.dir);
     let recovered = survivor.recover(FirstRevision::FromClock);
     assert_eq!(checksums(&volume), before);
-    assert!(recovered.unwrap_err().to_string().contains("is no longer the directory"));
+    assert!(recovered.unwrap_err().to_string().contains("was moved, replaced or remounted"));
 }
 
 #[test]

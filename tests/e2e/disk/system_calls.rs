@@ -46,7 +46,7 @@ fn member_relies_only_on_synced_files_and_names() {
     };
 
     // The member begins a new segment, takes snapshots, and releases the old segment.
-    while !traced.log().contains("released a log segment") {
+    while !traced.log().contains("purged a WAL segment") {
         write(traced, 1 << 20);
     }
     stop(traced, &trace);

@@ -217,7 +217,7 @@ fn restored_member_waits_until_etcd_has_stopped() {
 
     let list = format!("a=http://127.0.0.1:{new_peer},b=http://127.0.0.1:{old_peer}");
     let _member = start(dir.path(), "a", &format!("{} --initial-cluster {list}", listen(new, new_peer)));
-    wait_logged(&dir.path().join("a.log"), "stop all members of the previous store");
+    wait_logged(&dir.path().join("a.log"), "stop all members of the old cluster");
     drop(etcd);
     wait_ready(new);
 }

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, free_port};
 use crate::pages::root;
 use crate::shell::{PASSWORD, Shell};
 
-const COMMANDS: [&str; 2] = ["`raftkv backup FILE`", "`raftkv restore FILE --data-dir NEW`"];
+const GUIDE: &str = "docs/upgrade-from-0.2.md";
 
 /// The identity file of a member of 0.2.
 const IDENTITY: &str = "raftkv identity, format 5\nbootstrap-hash 00000000000000c1\nmember 3\n\
@@ -99,7 +99,7 @@ fn directory_is_refused_and_stays_unchanged() {
         assert_eq!(node.wait().code(), Some(1), "{}", node.log());
         let log = node.log();
         let error = log.lines().last().unwrap();
-        assert!(COMMANDS.iter().all(|command| error.contains(command)), "{error}");
+        assert!(error.contains(GUIDE), "{error}");
         for line in [
             "restore old.backup --data-dir raftkv-3".to_owned(),
             "recover --data-dir raftkv-3 --yes".to_owned(),
@@ -111,7 +111,7 @@ fn directory_is_refused_and_stays_unchanged() {
                 free_port()
             ),
         ] {
-            shell.must_fail(&line, 1, &COMMANDS);
+            shell.must_fail(&line, 1, &[GUIDE]);
         }
         assert_eq!(Directory::read(&node.dir), before);
     }
@@ -157,7 +157,7 @@ fn empty_or_restored_member_waits_beside_old_peers() {
         node.wait_logged(&format!("{old} runs raftkv 0.2"), 1);
         let log = node.log();
         let line = log.lines().find(|line| line.contains("runs raftkv 0.2")).unwrap();
-        assert!(line.contains("waiting to start") && COMMANDS.iter().all(|command| line.contains(command)), "{log}");
+        assert!(line.contains("waiting to start") && line.contains(GUIDE), "{log}");
     }
 }
 
@@ -177,6 +177,6 @@ fn old_peer_is_rejected_and_logged() {
     let (head, reason) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 412") && head.contains("x-raft-rejection: version"), "{head}");
     // Version 0.2 quotes only 200 bytes.
-    assert!(reason.len() <= 200 && COMMANDS.iter().all(|command| reason.contains(command)), "{reason}");
+    assert!(reason.len() <= 200 && reason.contains(GUIDE), "{reason}");
     node.wait_logged(&format!("{old} runs raftkv 0.2"), 1);
 }

@@ -114,7 +114,7 @@ fn other_format_is_rejected_for_each_file_kind() {
         let first = block_at(bytes);
         fix_block_checksums(bytes, first);
     });
-    assert!(error.contains("the state has format 99") && !error.contains("remove"), "{error}");
+    assert!(error.contains("the snapshot has format 99") && !error.contains("remove"), "{error}");
 
     let error = rejection(".wal", |bytes| {
         let salt = u64::from_le_bytes(bytes[24..32].try_into().unwrap());

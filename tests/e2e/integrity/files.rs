@@ -81,7 +81,7 @@ fn lack_of_file_descriptors_is_no_corruption() {
     wait_for("the attempt to verify", || {
         let (code, stdout, stderr) = run_at(peer, &["verify"]);
         assert_eq!((code, stdout.as_str()), (Some(1), "members verified: 2, findings: 0\n"), "{stderr}");
-        starved.log().contains("cannot verify the files").then_some(())
+        starved.log().contains("cannot verify the data files").then_some(())
     });
 
     prlimit(Some(starved.pid()), Resource::Nofile, normal).unwrap();

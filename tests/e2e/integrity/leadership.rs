@@ -16,7 +16,7 @@ fn last_resort_leads_only_without_a_fit_voter() {
     for command in [&["leader", "transfer", "1"][..], &["leader", "transfer"]] {
         let (code, _, stderr) = run_at(second, command);
         assert_eq!(code, Some(3), "{stderr}");
-        assert!(stderr.contains("is a last resort, so it would at once transfer leadership to member 3"), "{stderr}");
+        assert!(stderr.contains("a last resort, so it would immediately transfer leadership to member 3"), "{stderr}");
     }
 
     assert_eq!(fit.stop(), Some(0));

@@ -35,7 +35,7 @@ fn newcomer_beside_dead_voter_costs_no_quorum() {
     cluster.nodes[0].put_with_retries("leader", "elected");
     let at = cluster.new_machine(0);
     cluster.nodes[at].start();
-    let reason = "promotion waits, because member 3 does not respond";
+    let reason = "cannot promote learner 4 yet, because member 3 does not respond";
     wait_for("the leader's warning", || cluster.nodes.iter().find(|node| node.log().contains(reason)));
     cluster.nodes[at].kill();
     cluster.nodes[0].put_with_retries("quorum", "two of three");

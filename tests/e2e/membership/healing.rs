@@ -98,7 +98,7 @@ fn corrupt_member_heals_once_without_an_operator() {
     let node = &mut cluster.nodes[2];
     corrupt(node);
     node.start();
-    node.wait_logged("has files from an earlier fault", 1);
+    node.wait_logged("files from an earlier repair", 1);
     // A recursive deletion would race with the member, which refills the directory once it is empty.
     fs::rename(node.dir.join("set-aside"), cluster.root.path().join("first-fault")).unwrap();
     must_have_data(&cluster);

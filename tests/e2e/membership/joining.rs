@@ -66,7 +66,8 @@ fn machine_with_its_own_data_does_not_join() {
     other.nodes[0].set_flags(&[&format!("--join=http://127.0.0.1:{}", cluster.nodes[0].port)]);
     other.nodes[0].start();
     assert_eq!(other.nodes[0].wait().code(), Some(2));
-    other.nodes[0].wait_logged("belongs to another cluster. Add `--data-dir", 1);
+    other.nodes[0].wait_logged("so this member cannot join the cluster at", 1);
+    other.nodes[0].wait_logged(". Add `--data-dir", 1);
 
     // If the cluster is down, the member notices it only later.
     cluster.nodes[0].kill();

@@ -92,7 +92,7 @@ fn join_without_other_members_is_rejected() {
         .output()
         .unwrap();
     assert_eq!(output.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("no other member to ask"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("at least one other member"));
 }
 
 /// An invalid change is rejected before it enters the log, where it could keep every member from
@@ -107,7 +107,7 @@ fn invalid_membership_change_is_rejected() {
         (400, 5, "", "http://"),
         (400, 5, "ftp://127.0.0.1:45279", "http://"),
         (400, 5, "http://127.0.0.1", "no port"),
-        (400, 5, "http://user@127.0.0.1:45279", "user information"),
+        (400, 5, "http://user@127.0.0.1:45279", "a user name"),
         (400, 0, "http://127.0.0.1:45279", "IDs start at 1"),
         (409, 5, own.as_str(), "is the address of member"),
     ];

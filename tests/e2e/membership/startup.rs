@@ -182,14 +182,14 @@ fn unreachable_members_are_rejected() {
     let cluster = Cluster::start(1);
     let rejected = cluster.nodes[0].add(2, "http://192.0.2.1:9021");
     assert_eq!(rejected.status, 409, "{}", rejected.text());
-    assert!(rejected.text().contains("only its own machine reaches member 1"), "{}", rejected.text());
+    assert!(rejected.text().contains("member 1 has the loopback URL"), "{}", rejected.text());
 
     let dir = cluster.root.path().join("new");
     let list = format!("http://127.0.0.1:{},http://192.0.2.1:9021", free_port());
     let started = raftkv(&["--port", "0", "--cluster", &list, "--data-dir", dir.to_str().unwrap()]).output().unwrap();
     let error = String::from_utf8_lossy(&started.stderr);
     assert_eq!(started.status.code(), Some(2), "{error}");
-    assert!(error.contains("only its own machine reaches member 1"), "{error}");
+    assert!(error.contains("member 1 has the loopback URL"), "{error}");
     // The failed start has not tied the directory to its list.
     let mut corrected = Node::at(1, &format!("http://127.0.0.1:{}", free_port()), &dir, &[]);
     corrected.start();
@@ -264,7 +264,7 @@ fn wiped_majority_waits_for_recovery() {
     wiped.iter_mut().for_each(Node::start);
     wiped.iter().for_each(|node| must_wait(node, "recover the cluster from that member"));
     survivor.kill();
-    wiped.iter().for_each(|node| must_wait(node, "has data and is unreachable"));
+    wiped.iter().for_each(|node| must_wait(node, "has data from an existing cluster, but is unreachable"));
     // The survivor's machine boots without its volume.
     let unmounted = survivor.dir.with_extension("unmounted");
     let volume = std::mem::replace(&mut survivor.dir, unmounted);
@@ -368,7 +368,7 @@ fn wrong_advertised_url_does_no_lasting_harm() {
     let advertise = format!("--advertise-peer=http://127.0.0.1:{}", free_port());
     node.set_flags(&[&advertise, &format!("--listen-peer=127.0.0.1:{}", free_port())]);
     node.start();
-    node.wait_logged("cannot move this member", 1);
+    node.wait_logged("cannot change this member's peer URL", 1);
     node.put_with_retries("through", "reverse connections");
     assert_eq!(node.wait_reported("MemberUnreachable: member 3 advertises"), Some(1));
     assert_eq!(urls(node), before);

@@ -125,7 +125,7 @@ fn lower_limits_apply_once_all_voters_have_them() {
     let compacted = |node: &Node| node.status().unwrap()["compacted"].as_u64().unwrap();
     lead(&cluster.nodes[1]);
     write_mebibytes(&cluster.nodes[1], 6, |_| "key".to_owned());
-    wait_for("the limit", || cluster.nodes.iter().find(|node| node.log().contains("limit of the history")));
+    wait_for("the limit", || cluster.nodes.iter().find(|node| node.log().contains("history size limit")));
     // Each change also holds the previous value, so the history grows to 39 MiB.
     write_mebibytes(&cluster.nodes[1], 14, |_| "key".to_owned());
     assert_eq!(compacted(&cluster.nodes[1]), 1);
@@ -225,7 +225,7 @@ fn outgrown_learner_caps_nothing_and_gets_no_vote() {
     write_mebibytes(large, 23, |n| format!("k{n}"));
     assert_eq!(large.wait_reported("member 2 has too little memory"), Some(1));
     let (code, _, why) = run(&["member", "promote", "2", "--endpoints", &large.endpoint()]);
-    assert!(code != Some(0) && why.contains("member 2 is too small to vote"), "{why}");
+    assert!(code != Some(0) && why.contains("member 2 has too little memory to become a voter"), "{why}");
 }
 
 /// The journal has started with the limit of the larger memory.

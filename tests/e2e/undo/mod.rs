@@ -76,7 +76,7 @@ fn history_names_time_and_user_within_permissions() {
     for forbidden in ["history", "history private", "get private --at 3", "revert private --to 1 --yes"] {
         ann.must_fail(forbidden, 3, &["permission"]);
     }
-    root.must_fail("get app/k --at 1h", 3, &["the oldest one is revision 1, at 2", "--from"]);
+    root.must_fail("get app/k --at 1h", 3, &["it starts at revision 1, at 2", "--from"]);
     root.must_fail("get app/k --at 2999-01-01T00:00:00Z", 3, &["in the future"]);
     root.must_fail("get app/k --at yesterday", 2, &["a duration ago"]);
 }
@@ -104,7 +104,7 @@ fn history_pages_notice_a_compaction() {
     request("POST", node.port, &format!("/v1/compact?revision={}", revision(node)), b"").unwrap();
     let next = node.get(&format!("v1/history?prefix=k/&cursor={}", page["cursor"].as_str().unwrap())).unwrap();
     assert_eq!((next.status, next.json()["code"].as_str()), (410, Some("compacted")));
-    shell.must_fail("revert k/ --prefix --to 2 --yes", 3, &["the oldest one is revision 11", "--from"]);
+    shell.must_fail("revert k/ --prefix --to 2 --yes", 3, &["it starts at revision 11", "--from"]);
 }
 
 #[test]

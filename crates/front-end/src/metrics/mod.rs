@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn counter_is_described_under_its_full_name() {
-        let expected = "\n# HELP raftkv_wal_written_bytes_total Bytes written to the log.\n\
+        let expected = "\n# HELP raftkv_wal_written_bytes_total Bytes written to the WAL.\n\
                         # TYPE raftkv_wal_written_bytes_total counter\n\
                         raftkv_wal_written_bytes_total 0\n";
         let text = Metrics::default().encode();

@@ -128,8 +128,8 @@ impl Startup {
         if let Some((url, _)) = survey.clusters_expecting(&seeds, own_urls).next() {
             let why = format!(
                 "this member was restored, but {url} belongs to a working cluster, which may have newer data. Check \
-                 its keys. If it is empty or obsolete, stop its members. To join it instead, move this data directory \
-                 aside and start again"
+                 its keys, and stop its members only if it is empty or obsolete. To join it instead, move this data \
+                 directory aside and start again"
             );
             return wait(OtherCluster, why);
         }
@@ -139,7 +139,7 @@ impl Startup {
             match response {
                 // Another program at a join URL is no obstacle, because it may be a load balancer.
                 Err(error @ DiscoveryError::OtherProgram(_)) if is_listed || !seeds.contains(url) => {
-                    let why = format!("this member was restored, but {error}; stop all members of the previous store");
+                    let why = format!("this member was restored, but {error}; stop all members of the old cluster");
                     return wait(OtherCluster, why);
                 }
                 // Its report is unreadable, so its cluster may be working.
@@ -167,7 +167,7 @@ impl Startup {
             && !survey.has_listened
             && !own_urls.iter().all(PeerUrl::is_loopback)
         {
-            return wait(OtherCluster, "listening for members of an existing cluster before serving restored data");
+            return wait(OtherCluster, "checking for an existing cluster before serving restored data");
         }
         Ok(())
     }
@@ -256,7 +256,8 @@ impl Startup {
         {
             let urls = format_urls(urls);
             let why = format!(
-                "{marked}. The cluster lists it at {urls}; to admit it here, remove member {id} from the cluster"
+                "{marked}. The cluster lists this member at {urls}; to rejoin from this address, remove member {id} \
+                 from the cluster"
             );
             return wait(Operator, why);
         }
@@ -373,7 +374,7 @@ impl Startup {
     ) -> Result<Step, Blocked> {
         if !self.belongs_to(own, directory_id, view, survey) {
             let why = format!(
-                "{url} belongs to a cluster of {}, and the member list does not name a majority of its voters. \
+                "the cluster at {url} has the members {}, but this member's list lacks a majority of its voters. \
                  Correct the list, or add --join to join that cluster",
                 format_members(&view.members)
             );
@@ -433,24 +434,25 @@ impl Startup {
     /// Checks that this machine may replace member `id`, which the log lists at its address.
     fn check_replacement(&self, own: &Member, id: u64, has_responded: bool) -> Result<(), Blocked> {
         if has_responded {
-            let why = format!("member {id} has moved away from this address, but the log does not say so yet");
+            let why =
+                format!("member {id} has moved away from this address, but the cluster has not recorded the move yet");
             return wait(FreeUrl, why);
         }
         // This member has just picked a free loopback port. The member that the log lists there may
         // only be stopped, and still have its data.
         if self.join.is_some() && self.members.is_empty() && self.advertise.is_none() && own.urls[0].is_loopback() {
             let why = format!(
-                "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, \
-                 pass one with another port",
+                "{} belongs to member {id}; set --advertise-peer to a URL with another port, or to this URL to replace \
+                 that member",
                 own.urls[0]
             );
             return wait(FreeUrl, why);
         }
         if self.rejoins_manually {
             let why = format!(
-                "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, \
-                 mount it and start again. To replace member {id} and keep its role and settings, start once with \
-                 --auto-rejoin true. If you remove member {id}, this machine would join as a new voter instead"
+                "member {id} has lost its data, and automatic rejoining is off. Check that its volume is mounted. If \
+                 the data is gone, start once with --auto-rejoin true. Do not remove member {id} first, or it loses \
+                 its role and settings"
             );
             return wait(Operator, why);
         }
@@ -489,13 +491,15 @@ impl Startup {
         let is_up = |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_up(url, &own.urls));
         if listed.iter().filter(is_up).count() < needed {
             let found = survey.describe(&self.seeds());
-            let why =
-                format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})");
+            let why = format!(
+                "a new cluster needs {needed} of its {count} members to be reachable, with empty data directories \
+                 ({found})"
+            );
             return wait(InitialMembers, why);
         }
         // Give former peers time to dial this address. A member on loopback skips that wait.
         if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
-            return wait(PeerWithData, "listening for members of an existing cluster before bootstrapping a new one");
+            return wait(PeerWithData, "checking for an existing cluster before bootstrapping a new one");
         }
         Ok(Step::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
     }
@@ -513,19 +517,25 @@ impl Startup {
         for (url, response) in &survey.responses {
             let their_list = match response {
                 Err(DiscoveryError::Unreachable(_)) => continue,
-                Err(error) => return wait(PeerWithData, format!("a peer may have data: {error}")),
+                Err(error) => {
+                    return wait(PeerWithData, format!("cannot check whether a peer already has data: {error}"));
+                }
                 Ok(Report::Loading { .. }) => return wait(PeerWithData, format!("{url} is loading its data")),
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => {
                     let why = format!(
-                        "{url} belongs to an existing cluster; add it to the member list to join that cluster, or \
-                         stop it and use a new data directory if the cluster is obsolete"
+                        "{url} belongs to an existing cluster; add it to the member list to join that cluster. If that \
+                         cluster is obsolete, stop it and use a new data directory"
                     );
                     return wait(PeerWithData, why);
                 }
                 Ok(Report::Member(view))
                     if view.directories.get(&own.id).is_some_and(|id| *id != directory.directory_id) =>
                 {
-                    let why = format!("{url} knows member {} by another data directory, and has no leader yet", own.id);
+                    let why = format!(
+                        "{url} reports that member {} used a different data directory before; it cannot rejoin while \
+                         that cluster has no leader",
+                        own.id
+                    );
                     return wait(PeerWithData, why);
                 }
                 Ok(Report::Member(view)) => &view.initial_members,
@@ -547,7 +557,10 @@ impl Startup {
 
         let mut former_peers = empty.iter().flat_map(|empty| &empty.former_peers);
         if let Some(url) = former_peers.find(|url| !survey.is_up(url, &own.urls)) {
-            let why = format!("{url} has data and is unreachable; start it, or restart this member if it is obsolete");
+            let why = format!(
+                "{url} has data from an existing cluster, but is unreachable; start it. If that cluster is obsolete, \
+                 restart this member instead"
+            );
             return wait(PeerWithData, why);
         }
         if empty.iter().any(|empty| empty.has_seen_cluster) {
@@ -556,8 +569,8 @@ impl Startup {
                  obsolete, use a new data directory"
             } else {
                 "these members had a cluster, but no reachable member has its data; check that their volumes are \
-                 mounted and start them, or restore a backup. To start over with an empty store, stop all members and \
-                 move their data directories aside"
+                 mounted. If the data is lost, restore a backup. To start over with an empty store, stop all members \
+                 and move their data directories aside"
             };
             return wait(PeerWithData, why);
         }

@@ -38,7 +38,11 @@ pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Resul
             if !is_new_port {
                 continue;
             }
-            info!(%url, "a host name listens on all interfaces; set a listen address to choose one");
+            info!(
+                %url,
+                "listening for peers on all interfaces, because the peer URL has a host name; set a listen address to \
+                 use only one"
+            );
             let bound = raftkv_net::bind_all(url.port()).await;
             let address = format!("port {}", url.port());
             listeners.push(bound.map_err(|source| StartError::Bind { address, source })?);

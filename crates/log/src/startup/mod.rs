@@ -392,7 +392,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let reductions = newest.requirements.reductions(self.settings);
         if !reductions.is_empty() && reductions != self.reductions {
             let limits = reductions.join(", and ");
-            warn!("this member has less memory than the voters; as a voter, it lowers the cluster's {limits}");
+            warn!("this member has less memory than the voters; once promoted, it will lower the cluster's {limits}");
         }
         self.reductions = reductions;
         Ok(())
@@ -464,13 +464,19 @@ impl<'a, E: Environment> Opener<'a, E> {
             Ok(Ok(id)) => {
                 if let Some(old) = request.replaces {
                     let data_dir = self.data_dir.path.display();
-                    warn!(%data_dir, "member {id} replaces member {old}, whose data is not in this data directory");
+                    warn!(
+                        %data_dir,
+                        "this machine no longer has the data of member {old}, so member {id} replaces member {old}"
+                    );
                 }
                 format!("joining the cluster as member {id}")
             }
             Ok(Err(failure @ ChangeFailure::Invalid(_))) => return StartError::JoinRejected { url, failure }.into(),
             Ok(Err(ChangeFailure::Conflict(Conflict::AddressInUse { url, id }))) => {
-                format!("{url} is the address of member {id}, which the leader will replace once it has been silent")
+                format!(
+                    "{url} is the address of member {id}, which the leader will replace once it finds that member \
+                     unreachable"
+                )
             }
             Ok(Err(failure)) => format!("cannot join through {url} yet: {failure}"),
             Err(error) => error.to_string(),

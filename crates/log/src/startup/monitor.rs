@@ -246,7 +246,11 @@ impl Move {
             Err(error) => error.to_string(),
         };
         if error != self.last_error {
-            warn!(error, "cannot move this member to {}; it keeps its old URL meanwhile", format_urls(&own.urls));
+            warn!(
+                error,
+                "cannot change this member's peer URL to {}; it keeps its old URL for now",
+                format_urls(&own.urls)
+            );
             self.last_error = error;
         }
     }
@@ -272,7 +276,7 @@ async fn invite_former_member(url: PeerUrl, environment: impl Environment, node:
     let urls = [url.clone()];
     let is_missing = |own: &ClusterView| awaits(own, &urls);
     if describe(&node).await.as_ref().is_some_and(is_missing) {
-        info!("{} was a member before the restore, and joins once it starts without a store", url.authority());
+        info!("{} was a member before the restore; start it with an empty data directory to rejoin", url.authority());
     }
     while let Some(own) = describe(&node).await.filter(is_missing) {
         environment.clone().invite(url.clone(), own).await;

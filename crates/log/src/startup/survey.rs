@@ -104,7 +104,7 @@ impl Survey {
         let describe = |url| {
             Some(match self.responses.get(url)? {
                 Ok(Report::Loading { .. }) => format!("{url} is loading its data"),
-                Ok(Report::Empty(_)) => format!("{url} is empty"),
+                Ok(Report::Empty(_)) => format!("{url} has no data"),
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => format!("{url} belongs to another cluster"),
                 Ok(Report::Member(_)) => format!("{url} is bootstrapping"),
                 Err(error) => error.to_string(),

@@ -103,8 +103,8 @@ impl HungDisk {
             if !write.is_late {
                 warn!(
                     directory = %wal.directory().display(),
-                    "the disk is not responding: a write has exceeded the election timeout. If other members are \
-                     faster, this one rejects writes and leadership until the disk recovers"
+                    "the disk is not responding: a WAL write has taken longer than the election timeout. Until it \
+                     recovers, this member may reject writes and give up leadership"
                 );
             }
             write.is_late = true;
@@ -127,8 +127,8 @@ impl HungDisk {
         if self.segment_wait == self.request_timeout {
             warn!(
                 directory = %wal.directory().display(),
-                "the log cannot create its next segment, so this member rejects writes and leadership; check the \
-                 disk and the permissions of the directory"
+                "cannot create the next WAL segment, so this member rejects writes and cannot lead; check the disk and \
+                 the directory's permissions"
             );
         }
     }

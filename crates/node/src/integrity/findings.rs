@@ -49,7 +49,7 @@ impl Findings {
                     self.all.insert((member, kind), Record { finding, open_until: u64::MAX });
                 }
                 (Some(Record { finding, open_until }), None) => {
-                    info!(kind = kind.name(), "the integrity finding of member {member} is resolved");
+                    info!(kind = kind.name(), "the integrity problem of member {member} is resolved");
                     self.metrics.integrity_open_findings.dec();
                     finding.is_open = false;
                     *open_until = now;

@@ -326,8 +326,8 @@ impl Integrity {
         self.faults = self.verifier.faults.clone();
         if let Some(path) = &*self.checks.moved_dir.lock() {
             let detail = format!(
-                "{} no longer leads to its files. It keeps using them, but would restart without them. Move the \
-                 directory back, or mount its volume again",
+                "its data directory {} was moved or unmounted while in use. Put it back before you restart the member, \
+                 which would otherwise start without its data",
                 path.display()
             );
             self.faults.insert(FindingKind::File, detail);

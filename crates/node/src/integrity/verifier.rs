@@ -143,7 +143,11 @@ impl Verifier {
                     && memory.is_ok()
                     && let Err(error) = scrubber.clear_reloaded()
                 {
-                    warn!(%error, "cannot record that the reloaded state is sound; the next verification retries");
+                    warn!(
+                        %error,
+                        "cannot record on disk that the restart has repaired this member; retrying at the next \
+                         integrity check"
+                    );
                 }
                 Outcome { memory, files: scrubber.verify(snapshot) }
             };
@@ -161,7 +165,7 @@ impl Verifier {
             // Nothing was verified: the state machine has needed the memory of its copy, or cannot
             // serialize its state.
             Err(error) if error.kind() != io::ErrorKind::InvalidData => {
-                info!(%error, "the verification was aborted; retrying");
+                info!(%error, "the integrity check was aborted; retrying");
                 let delay = self.inconclusive_backoff.next_delay();
                 self.retry_after(delay, now);
                 return false;
@@ -183,7 +187,7 @@ impl Verifier {
                 self.file_failures += 1;
             }
             Err(ScrubError::Inconclusive(error)) => {
-                warn!(%error, "cannot verify the files; retrying, and changing nothing");
+                warn!(%error, "cannot verify the data files; retrying");
                 let delay = self.inconclusive_backoff.next_delay();
                 self.retry_after(delay, now);
                 self.error = Some(error.to_string());

@@ -84,7 +84,7 @@ impl Election {
         let is_suspect = self.detector.tick(silent_ticks);
         if is_suspect && may_campaign(core, members) {
             count_reached("node: the leader has fallen silent");
-            info!(leader = self.leader(), "the leader has fallen silent");
+            info!(leader = self.leader(), "no heartbeat from the leader");
             self.speed_up_election(core);
         }
     }
@@ -114,7 +114,7 @@ impl Election {
     /// alarm cannot keep disrupting the cluster.
     pub fn on_leader_gone(&mut self, core: &mut Core, members: &Members) {
         if self.reported_gone != self.leadership && may_campaign(core, members) {
-            info!(leader = self.leader(), "the leader's process is gone");
+            info!(leader = self.leader(), "the leader's process has stopped");
             self.speed_up_election(core);
             self.reported_gone = self.leadership;
         }
@@ -164,8 +164,8 @@ impl Election {
         if leadership.leader != self.leadership.leader {
             match leadership.leader {
                 0 => info!(term = leadership.term, "no leader"),
-                leader if leader == self.id => info!(term = leadership.term, "this member leads"),
-                leader => info!(term = leadership.term, leader, "following"),
+                leader if leader == self.id => info!(term = leadership.term, "became the leader"),
+                leader => info!(term = leadership.term, leader, "following the leader"),
             }
             if leadership.leader != 0 {
                 self.metrics.raft_leader_changes.inc();

@@ -108,7 +108,7 @@ impl Succession {
         if let Some(successor) = self.transfer_among(&voters, core, table, now) {
             warn!(
                 successor,
-                "transferring leadership, because this member's commits are overdue, and it misses a voter"
+                "transferring leadership, because commits are timing out and this member cannot reach a voter"
             );
             self.stalled_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
         }
@@ -129,7 +129,7 @@ impl Succession {
             return;
         }
         count_reached("node: an outranked leader transfers leadership");
-        warn!(?fitter, "transferring leadership to a fitter voter, because this member {fitness}");
+        warn!(candidates = ?fitter, "transferring leadership, because this member {fitness}");
         self.successor = self.transfer_among(&fitter, core, table, now);
     }
 
@@ -213,7 +213,7 @@ impl Succession {
         if !was_reachable {
             self.back_off(previous, "was unreachable as the leader", core, table, now);
         } else if fitness(previous, core, table, now) < Fitness::LastResort {
-            self.back_off(previous, "was unfit as the leader", core, table, now);
+            self.back_off(previous, "had a disk or integrity problem as the leader", core, table, now);
         }
     }
 
@@ -222,7 +222,7 @@ impl Succession {
         if let Some(successor) = self.successor.take()
             && successor != core.status().leader
         {
-            self.back_off(successor, "did not take over", core, table, now);
+            self.back_off(successor, "did not complete a leadership transfer", core, table, now);
             // Raft accepts no writes during a transfer. So even a leader that must use this member
             // again first serves for one election timeout, and twice as long after each failure.
             let pause_timeouts = self.backoffs[&successor].timeouts / BACKOFF_TIMEOUTS_MIN;
@@ -240,7 +240,9 @@ impl Succession {
             Some(_) | None => BACKOFF_TIMEOUTS_MIN,
         };
         if core.is_leader() {
-            info!("member {member} {reason}, and is passed over for {timeouts} election timeouts");
+            info!(
+                "member {member} {reason}; avoiding it as a leadership transfer target for {timeouts} election timeouts"
+            );
         }
         self.backoffs.insert(member, BackoffPeriod { timeouts, until: now + timeouts * table.timeout_ticks() });
     }

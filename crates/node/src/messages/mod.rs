@@ -202,9 +202,9 @@ impl<A: Send + 'static> Node<A> {
             let urls = connections.iter().filter(|other| other.id == peer).flat_map(|other| &other.urls);
             let urls: Vec<String> = urls.map(ToString::to_string).collect();
             warn!(
-                "member {peer} at {} belongs to an older cluster, which knows this machine by another data directory. \
-                 This member waits and does not vote. Restart it to join that cluster. If the cluster is obsolete, \
-                 stop member {peer} first",
+                "member {peer} at {} belongs to an older cluster, in which this machine had a different data \
+                 directory, so this member does not vote. Restart this member to join that cluster. If that cluster is \
+                 obsolete, stop member {peer} first",
                 urls.join(" and ")
             );
         }
@@ -439,7 +439,7 @@ impl<A: Send + 'static> Node<A> {
         let is_valid =
             |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
         if !writes.iter().all(is_valid) {
-            warn!(from, "forwarded commands rejected: too large, or with another member's request ID");
+            warn!(from, "rejected writes forwarded by a peer: they are too large, or have another member's request ID");
             self.count_rejected("forwarded command");
             return reject_all(not_understood);
         }
@@ -511,7 +511,10 @@ impl<A: Send + 'static> Node<A> {
             DirectoryCheck::Other => {
                 if self.members.is_new_rejection(peer, directory_id) {
                     count_reached("node: a wiped peer is rejected");
-                    warn!(peer, "peer rejected: it used another data directory before");
+                    warn!(
+                        peer,
+                        "rejected a peer whose data directory was wiped or replaced; it must rejoin under a new ID"
+                    );
                 }
                 channel::respond(reply, Err(PeerRejection::OtherDirectory));
             }

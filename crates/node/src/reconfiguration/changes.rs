@@ -482,8 +482,8 @@ impl Changes {
             if let Some((member, health)) = promotion_obstacle(id, &core.conf_state().voters, table, now) {
                 if self.catch_up.report_wait(id) {
                     warn!(
-                        "the learner's promotion waits, because member {member} {health}; repair or remove that \
-                         member, or promote member {id} manually"
+                        "cannot promote learner {id} yet, because member {member} {health}; repair or remove member \
+                         {member}"
                     );
                 }
                 continue;

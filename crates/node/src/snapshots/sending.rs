@@ -82,7 +82,7 @@ fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTa
             && responds
             && let Some(reached) = core.reached(id)
         {
-            info!(member = id, "the member is not accepting entries: sending a snapshot");
+            info!(member = id, "a follower is not accepting log entries; sending it a snapshot");
             // Drop all entries from memory up to the one that the member needs next (a size limit
             // of 0). Raft can then only send a snapshot.
             core.shrink(reached + 1, 0);

@@ -231,12 +231,12 @@ impl Taker {
         let attempt = self.running.take().expect("a snapshot was being taken");
         // The service may abort the snapshot, to free its old state.
         if attempt.is_overtaken {
-            info!(%error, "gave up a snapshot that is no longer needed");
+            info!(%error, "canceled a snapshot that is no longer needed");
             return;
         }
         count_reached("snapshot: writing it fails");
         if self.error.is_none() {
-            warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
+            warn!(%error, "cannot take a snapshot or purge old ones; the WAL keeps growing until the next attempt");
         }
         let state_error = if let wal::Error::SnapshotData(source) = error { Some(source.kind()) } else { None };
         self.error = Some(SnapshotFailure { message: error.to_string(), state_error });

@@ -183,7 +183,7 @@ async fn removed_member_does_not_come_back() {
     assert_eq!(node.change(Change::Remove(3)).await, Ok(()), "an operator who got no response asks again");
     assert!(is_conflict(&node.change(Change::Remove(9)).await, "there is no member 9"));
     let node = node.restart(Policy::default()).await;
-    assert!(is_conflict(&node.change(Change::Add(member(3))).await, "never used again"));
+    assert!(is_conflict(&node.change(Change::Add(member(3))).await, "cannot be reused"));
 }
 
 /// The first response may be lost, so a retry must be idempotent.
@@ -250,7 +250,7 @@ async fn held_learner_votes_once_promoted() {
         assert_eq!(node.handle.reconfigure(Change::Join(join_request.clone())).await, Ok(4), "the same request");
     }
     let rejected = node.change(Change::Promote(4)).await;
-    assert!(is_conflict(&rejected, "lacks a part of the log"), "{rejected:?}");
+    assert!(is_conflict(&rejected, "is behind the leader"), "{rejected:?}");
     node.others.state().behind.remove(&4);
     sleep(50 * TICK).await;
     let node = node.restart(Policy::default()).await;

@@ -38,9 +38,9 @@ pub struct Envelope<'a> {
 pub enum DecodeError {
     #[error("a command has format {0}, which a newer version of raftkv wrote: upgrade this member")]
     NewerFormat(u8),
-    #[error("a command has format {0}, which no release reads: copy the keys with the build that wrote it")]
+    #[error("a command has format {0}, from an unreleased build of raftkv; export the keys with that build")]
     OlderFormat(u8),
-    #[error("an unknown command: a newer version of raftkv may have written it, so upgrade this member")]
+    #[error("unknown command in the log: a newer version of raftkv may have written it, so upgrade this member")]
     Unknown,
 }
 

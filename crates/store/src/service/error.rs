@@ -39,11 +39,15 @@ pub enum Error {
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]
     OverBudget { max: usize },
     #[error(
-        "the position belongs to another cluster: the cluster was re-created, or this address now belongs to a \
-         different one; retry without the position"
+        "the position in the request belongs to another cluster: the cluster was re-created, or this address now \
+         belongs to a different one; retry without the position"
     )]
     AnotherCluster,
-    #[error("that moment is before the history; the oldest one is revision {}, at {}", .0.revision, Time(.0.unix_millis))]
+    #[error(
+        "the history does not go back that far; it starts at revision {}, at {}",
+        .0.revision,
+        Time(.0.unix_millis)
+    )]
     BeforeHistory(OldestMoment),
     #[error("that time is in the future; the cluster's time is {}", Time(*now_millis))]
     FutureTime { now_millis: u64 },
@@ -51,7 +55,7 @@ pub enum Error {
     InvalidName,
     #[error("a password must have 1 to {max} bytes")]
     InvalidPassword { max: usize },
-    #[error("the range has no keys: its end must follow its start")]
+    #[error("the key range is empty: its end must be greater than its start")]
     EmptyRange,
     #[error("too many passwords are waiting to be checked; try again")]
     TooManyLogins,
@@ -61,7 +65,7 @@ pub enum Error {
     /// The write was not applied and never will be.
     #[error("not applied: {0}")]
     NotApplied(Rejection),
-    #[error("outcome unknown: the write was proposed but not seen committed in time, and may still be applied")]
+    #[error("outcome unknown: the write was proposed but timed out, and may still be applied")]
     Unknown,
 }
 

@@ -73,7 +73,7 @@ async fn limit_history(log: &Handle<Store>) {
     }
     if let Some(history_bytes_max) = new_history_limit(log) {
         let from_bytes = history_limit(log);
-        info!(from_bytes, to_bytes = history_bytes_max, "changing the limit of the history");
+        info!(from_bytes, to_bytes = history_bytes_max, "changing the history size limit");
         propose(log, Command::Settings { history_bytes_max }.into()).await;
     }
 }

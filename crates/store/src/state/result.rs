@@ -143,7 +143,7 @@ pub enum ApplyError {
     KeyNotFound,
     #[error("the value is not a whole number from -2^63 to 2^63-1")]
     NotANumber,
-    #[error("the number would leave the range from -2^63 to 2^63-1")]
+    #[error("the result would overflow a signed 64-bit integer")]
     Overflow,
     #[error("the value would be larger than 4 MiB")]
     ValueTooLarge,
@@ -155,16 +155,16 @@ pub enum ApplyError {
     Compacted { revision: u64, oldest: u64 },
     #[error("revision {revision} is in the future; the newest one is {newest}")]
     FutureRevision { revision: u64, newest: u64 },
-    #[error("this Idempotency-Key belongs to another request")]
+    #[error("this Idempotency-Key was already used for a different request")]
     OtherCommand,
-    #[error("too many results are stored for retries; try again in a minute")]
+    #[error("too many recent requests have an Idempotency-Key; try again in a minute")]
     TooManyResults,
     #[error(
-        "too many large results are stored for retries; try again in a minute, or read the values in a request \
-         without Idempotency-Key"
+        "too many recent requests with an Idempotency-Key have large results; try again in a minute, or read the \
+         values without that header"
     )]
     TooManyLargeResults,
-    #[error("the request would visit more than {max} keys; narrow its ranges, or send a large deletion on its own")]
+    #[error("the request would scan more than {max} keys; narrow its ranges, or send a large deletion on its own")]
     TooManyKeys { max: u64 },
     #[error("an operator has raised the NOSPACE alarm; clear it with `etcdctl alarm disarm`")]
     NoSpace,
@@ -180,7 +180,7 @@ pub enum ApplyError {
 pub enum Denial {
     #[error("authentication is required: use a password, a token or a client certificate")]
     NoCredentials,
-    #[error("the user name or the password is wrong, or the login has ended")]
+    #[error("the user name or the password is wrong, or the token has expired or was revoked")]
     InvalidCredentials,
     #[error("a client certificate is required, because authentication is off")]
     NoCertificate,
@@ -212,7 +212,7 @@ pub enum AuthError {
     NoRootRole,
     #[error("the user root must keep the role root while authentication is on")]
     RootRequired,
-    #[error("authentication is off, so there are no logins")]
+    #[error("cannot log in, because authentication is off")]
     NotEnabled,
     #[error("the user has too many tokens in use; reuse a token, or retry in a few seconds")]
     TooManyTokens,

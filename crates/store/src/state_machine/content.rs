@@ -54,7 +54,7 @@ pub struct Loading;
 pub async fn free(state: State, copies: Arc<SnapshotCopies>) {
     let readers = blocking::run(move || {
         while !copies.is_empty() {
-            copies.abort_oldest("this member has fallen behind, and loads a snapshot from the leader");
+            copies.abort_oldest("this member has fallen behind and is loading a snapshot from the leader");
         }
         state.free()
     })
@@ -63,7 +63,10 @@ pub async fn free(state: State, copies: Arc<SnapshotCopies>) {
     let deadline = Instant::now() + READERS_TIMEOUT;
     while readers.strong_count() > 0 {
         if Instant::now() >= deadline {
-            warn!("a script or a long read still holds the old state; loading the snapshot beside it");
+            warn!(
+                "a Lua script or a long read is still using the old data; loading the snapshot anyway, which takes \
+                 extra memory"
+            );
             return;
         }
         sleep(POLL_INTERVAL).await;

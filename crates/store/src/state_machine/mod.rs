@@ -237,7 +237,11 @@ impl StateMachine for Store {
 
 /// Checks that the state in a snapshot belongs to the snapshot's log index.
 fn check_index(applied: u64, index: u64) -> Result<(), Error> {
-    if applied == index { Ok(()) } else { Err(format!("the snapshot holds the state at {applied}").into()) }
+    if applied == index {
+        Ok(())
+    } else {
+        Err(format!("the snapshot's data is from a different log index, {applied}").into())
+    }
 }
 
 #[cfg(test)]

@@ -13,26 +13,26 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
         Symptom::CommitsOverdue { waiting_bytes } => ProblemKind::ReplicationSlow.problem(
             Some(id),
             format!(
-                "member {id} leads, but a majority has not stored its entries within the request timeout; {} KiB are \
-                 waiting",
+                "member {id} is the leader, but a majority has not stored its entries within the request timeout; {} \
+                 KiB are waiting",
                 waiting_bytes.div_ceil(1024)
             ),
-            "check the members' disks, and whether their links have the bandwidth for the load",
+            "check the members' disk latency and the network bandwidth between them",
         ),
         Symptom::WriteTimedOut => ProblemKind::WritesTimingOut.problem(
             Some(id),
             format!("the last write at member {id} has timed out"),
-            "check the disks, and the bandwidth and the MTU of the links between the members",
+            "check the members' disks and the network between them",
         ),
         Symptom::SnapshotFailed(SnapshotFailure { message, state_error }) => ProblemKind::SnapshotsFailing.problem(
             Some(id),
-            format!("member {id} cannot take snapshots, so its log keeps growing: {message}"),
+            format!("member {id} cannot take snapshots, so its WAL keeps growing: {message}"),
             snapshot_action(state_error),
         ),
         Symptom::DiskLow(DiskSpace { free_bytes, needed_bytes }) => ProblemKind::DiskFilling.problem(
             Some(id),
             format!(
-                "the disk of member {id} has {} MiB free, but its next snapshot and its log may need {} MiB",
+                "the disk of member {id} has {} MiB free, but its next snapshot and its WAL may need {} MiB",
                 free_bytes >> 20,
                 needed_bytes.div_ceil(1 << 20)
             ),
@@ -40,7 +40,7 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
         ),
         Symptom::SegmentFailed { error } => ProblemKind::DiskFilling.problem(
             Some(id),
-            format!("the log of member {id} will run out of space, because it cannot create a segment: {error}"),
+            format!("the WAL of member {id} will run out of space, because it cannot create a segment: {error}"),
             "check the permissions of its data directory, and read `dmesg` on its machine",
         ),
         Symptom::ClockSkewed { seconds } => ProblemKind::ClockSkewed.problem(
@@ -51,7 +51,7 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
         Symptom::MoveOverdue { urls } => ProblemKind::MemberUnreachable.problem(
             Some(id),
             format!("member {id} advertises {urls}, but the cluster still lists it at its old address"),
-            "read its log, and correct its peer URL or open that port to the other members",
+            "check that the other members can reach its new peer URL",
         ),
         Symptom::VerificationFailed { error } => ProblemKind::VerificationFailing.problem(
             Some(id),
@@ -65,9 +65,9 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
         ),
         Symptom::ForeignMember(url) => ProblemKind::OtherCluster.problem(
             Some(id),
-            format!("member {id} and {url} belong to different clusters, but one lists the other"),
-            "check which cluster has your data, and restart the members of the other one with new data directories. \
-             If you need both clusters, correct the wrong URL",
+            format!("member {id} and {url} belong to different clusters, but one lists the other as a member"),
+            "check which cluster has your data, and restart the members of the other one with new data directories. To \
+             keep both clusters, correct the peer URL instead",
         ),
         Symptom::LearnerTooSmall { learner } => ProblemKind::MemoryTooSmall.problem(
             Some(learner),
@@ -76,7 +76,7 @@ pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
         ),
         Symptom::PromotionBlocked { learner, member, health } => ProblemKind::PromotionWaiting.problem(
             Some(member),
-            format!("the promotion of member {learner} waits, because member {member} {health}"),
+            format!("learner {learner} cannot be promoted yet, because member {member} {health}"),
             format!("repair member {member}, or run `raftkv member remove {member}`"),
         ),
     }
@@ -86,7 +86,7 @@ fn snapshot_action(state_error: Option<ErrorKind>) -> &'static str {
     match state_error {
         None => "run `df` on its machine, and check the space and the permissions of its data directory",
         // The store aborts a snapshot when it needs the memory of its copy.
-        Some(ErrorKind::ConnectionAborted) => "give it more memory or a faster disk, or slow down the writes",
+        Some(ErrorKind::ConnectionAborted) => "give it more memory",
         Some(_) => "read its log, and run `raftkv verify`",
     }
 }

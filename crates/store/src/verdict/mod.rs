@@ -211,7 +211,7 @@ impl<'a> Evidence<'a> {
     fn no_leader(&self, id: u64) -> Problem {
         let cause = match self.reports[&id].leader {
             0 => format!("member {id} has no leader, although a majority of the voters is running"),
-            leader => format!("member {id} follows member {leader}, which does not confirm that it leads"),
+            leader => format!("member {id} follows member {leader}, but cannot confirm that it is still the leader"),
         };
         let action = "if this lasts longer than an election, check the members' disks and the links between them";
         ProblemKind::NoLeader.problem(Some(id), cause, action)
@@ -257,7 +257,7 @@ impl<'a> Evidence<'a> {
             MemberHealth::Stuck => problem(
                 ProblemKind::MemberStuck,
                 "",
-                "if it does not catch up, read its log, and check its link with `ping -M do -s 1472`",
+                "if it does not catch up, read its log, and check its disk and network",
             ),
         }
     }
@@ -272,13 +272,11 @@ impl<'a> Evidence<'a> {
             None => format!(" to member {observer}, although its connection is open"),
         };
         let action = if error.is_some_and(|error| error.is_rejection) {
-            "a process runs at its address, so correct the secret, the certificate or the flag that the error names"
+            "it is running, but the TLS connection fails; correct the secret, the certificate or the flag that the \
+             error names"
                 .to_owned()
         } else if self.reports.contains_key(&id) {
-            format!(
-                "it is running, so check its link to member {observer}, also with `ping -M do -s 1472`. If the \
-                 fault is on the side of the leader, run `raftkv leader transfer ID`"
-            )
+            format!("it is running, so check its link to member {observer} for MTU problems with `ping -M do -s 1472`")
         } else if may_remove {
             format!(
                 "read its log, and start it or repair its network. If it is gone for good, run \

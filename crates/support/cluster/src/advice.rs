@@ -1,6 +1,4 @@
 //! Advice that the errors of several modules share.
 
-/// The commands that move a cluster's data from version 0.2. That version quotes only 200 bytes of
-/// a peer's rejection, so this must stay short.
-pub const MOVE_FROM_0_2: &str =
-    "run `raftkv backup FILE` with 0.2, then `raftkv restore FILE --data-dir NEW` with the new version";
+/// The page that explains how to move a cluster's data from version 0.2.
+pub const UPGRADE_FROM_0_2: &str = "docs/upgrade-from-0.2.md";

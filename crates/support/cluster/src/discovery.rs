@@ -137,7 +137,7 @@ pub enum DiscoveryError {
     Unusable(String),
     /// A server responds, but does not know the peer protocol. During a migration, it may be the
     /// previous store.
-    #[error("the server at {0} does not know the peer protocol")]
+    #[error("the server at {0} does not speak raftkv's peer protocol; check the URL")]
     OtherProgram(PeerUrl),
     /// A process runs a version of raftkv with another peer protocol. It may have data.
     #[error("{0}")]

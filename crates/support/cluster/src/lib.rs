@@ -173,7 +173,7 @@ impl PeerUrl {
             return reject("has a path, a query or a trailing slash");
         }
         if authority.contains('@') {
-            return reject("has user information");
+            return reject("contains a user name or a password");
         }
 
         let Some((host, port)) = authority.rsplit_once(':') else {
@@ -454,7 +454,7 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
     let local_url = local.urls.first()?;
     let remote_url = remote.urls.first()?;
     Some(format!(
-        "only its own machine reaches member {} at {local_url}, but member {} is at {remote_url}",
+        "member {} has the loopback URL {local_url}, which member {} at {remote_url} cannot reach",
         local.id, remote.id
     ))
 }
@@ -523,7 +523,7 @@ mod tests {
             ("http://:1", "valid host"),
             ("http://a b:1", "valid host"),
             ("http://::1:80", "valid host"),
-            ("http://u@a:1", "user information"),
+            ("http://u@a:1", "a user name"),
             ("http://a:1?x", "query"),
             ("http://0.0.0.0:1", "all interfaces"),
             ("http://[::]:1", "all interfaces"),

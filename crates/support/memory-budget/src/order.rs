@@ -176,8 +176,8 @@ impl Connection {
         if budget.log_throttle.is_due() {
             let why = match reason {
                 Reason::Unauthenticated => "has not authenticated",
-                Reason::Slow => "transfers too slowly",
-                Reason::HeaviestUser => "belongs to the user with the most memory",
+                Reason::Slow => "sends or reads too slowly",
+                Reason::HeaviestUser => "belongs to the user whose connections use the most memory",
             };
             let bytes = self.bytes;
             let budget_bytes = budget.bytes_max;

@@ -122,8 +122,8 @@ impl Acceptor {
 fn why_plain_is_rejected(port: Port) -> &'static str {
     match port {
         Port::Peer => {
-            "it sent plain text; if it is a member, start it with the secret or its certificates, or start this one \
-             with --allow-plain"
+            "it sent plain text; if it is a member, start it with the secret or its certificates (while you migrate to \
+             TLS, start this member with --allow-plain)"
         }
         Port::Client | Port::Redis => "it sent plain text, and the port requires TLS",
     }

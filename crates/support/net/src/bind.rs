@@ -50,7 +50,8 @@ pub async fn bind_when_available(address: &str) -> io::Result<TcpListener> {
 async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<TcpListener> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
-        let mut failure = io::Error::new(io::ErrorKind::AddrNotAvailable, "the name has no address");
+        let mut failure =
+            io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name does not resolve to an address");
         for address in &addresses {
             match listen(*address) {
                 Ok(listener) => return Ok(listener),

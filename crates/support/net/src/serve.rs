@@ -176,7 +176,7 @@ impl<P: Protocol> Connections<P> {
     fn remove(&mut self, ended: Result<u64, JoinError>) {
         match ended {
             Ok(id) => self.served.remove(id),
-            Err(error) => error!(%error, "a connection's task failed"),
+            Err(error) => error!(%error, "internal error while serving a connection"),
         }
     }
 }

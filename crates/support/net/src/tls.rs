@@ -118,7 +118,7 @@ impl Tls {
                 Err(_) if self.allows_plain => {}
                 Err(_) => {
                     let why = "the other member speaks plain text, not TLS; start it with the secret or its \
-                               certificates, or start this one with --allow-plain";
+                               certificates (while you migrate to TLS, start this member with --allow-plain)";
                     return Err(DialError::Handshake(io::Error::new(io::ErrorKind::InvalidData, why)));
                 }
             }

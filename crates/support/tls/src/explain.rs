@@ -165,9 +165,12 @@ pub fn describe_certificate(error: &CertificateError) -> String {
         // rustls passes these errors of webpki on without a type of its own.
         CertificateError::Other(error) => match &*error.to_string() {
             "UnsupportedCertVersion" => {
-                "has version 1; issue it with an extension, which makes it version 3".to_owned()
+                "is X.509 version 1; reissue it as version 3, for example by adding a subject alternative name"
+                    .to_owned()
             }
-            "CaUsedAsEndEntity" => "is a CA, as a self-signed one usually is; issue it with a separate CA".to_owned(),
+            "CaUsedAsEndEntity" => {
+                "is a CA certificate, probably self-signed; use a certificate issued by a separate CA".to_owned()
+            }
             error => format!("was rejected: {error}"),
         },
         error => format!("was rejected: {error}"),

@@ -139,11 +139,14 @@ impl PeerNames {
 pub enum NotAMember {
     #[error("it has no subject alternative name; a member's certificate must name its host")]
     NoHost,
-    #[error("it names {0:?}, but no host of a member or of --cluster; to admit a new member, use --peer-tls-name")]
+    #[error(
+        "it names {0:?}, which matches no member's host and none in --cluster; to admit a new member, use \
+         --peer-tls-name"
+    )]
     OtherHosts(Vec<String>),
     #[error(
-        "it names {0:?}, but the connection comes from {1}; add that address to the certificate or to DNS, start \
-         the peer with --feature-gates=SetMemberLocalAddr=true, or set --peer-skip-client-san-verification"
+        "it names {0:?}, but the connection comes from {1}; add that address to the certificate, or see \
+         docs/etcd-flags.md#translated-settings"
     )]
     OtherAddress(Vec<String>, IpAddr),
 }

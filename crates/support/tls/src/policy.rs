@@ -45,6 +45,6 @@ impl FromStr for Tls12Suite {
             return Ok(Tls12Suite(*suite));
         }
         let names = Vec::from_iter(suites().filter_map(|suite| suite.suite().as_str()));
-        Err(format!("{name:?} is not a supported cipher suite; use some of {}", names.join(",")))
+        Err(format!("{name:?} is not a supported cipher suite; choose from {}", names.join(",")))
     }
 }

@@ -46,7 +46,8 @@ pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
         },
         Some(Route::Reverse) => {
             let connection = timeout(CONNECT_TIMEOUT, peer.reverse_slot.next()).await;
-            connection.map_err(|_| io::Error::other("the peer has opened no reverse connection"))
+            connection
+                .map_err(|_| io::Error::other("the peer cannot be dialed, and has not connected to this member either"))
         }
     }
 }
@@ -109,7 +110,7 @@ async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
             }
         }
     }
-    Err(failure.unwrap_or_else(|| DialError::Connect(io::Error::other("the host name has no address"))))
+    Err(failure.unwrap_or_else(|| DialError::Connect(io::Error::other("the host name does not resolve to an address"))))
 }
 
 /// Returns whether a process has accepted the connection, but the TLS handshake with it failed.

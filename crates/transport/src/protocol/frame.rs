@@ -64,7 +64,7 @@ pub enum FrameError {
     WrongSender(u64),
     #[error("the message is for member {0}, which is not the receiver")]
     WrongReceiver(u64),
-    #[error("the frame is from boot {0}, but the sender has since restarted")]
+    #[error("the message is from before the sender's last restart (start number {0})")]
     OldBoot(u64),
 }
 

@@ -236,7 +236,7 @@ impl LocalIdentity {
             return Err(PeerRejection::WrongReceiver.into());
         }
         if id == self.id {
-            return Err(RequestError::Malformed("X-Raft-From is the receiver"));
+            return Err(RequestError::Malformed("X-Raft-From has the receiver's own member ID"));
         }
         if self.is_another_cluster(cluster_id) {
             return Err(PeerRejection::AnotherCluster.into());

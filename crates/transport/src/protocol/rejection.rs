@@ -5,7 +5,7 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
-use raftkv_cluster::advice::MOVE_FROM_0_2;
+use raftkv_cluster::advice::UPGRADE_FROM_0_2;
 use strum::VariantArray;
 
 use super::frame::FrameError;
@@ -39,10 +39,12 @@ pub enum PeerRejection {
     #[error("another member is listening at this address")]
     WrongReceiver,
     /// The receiver does not support the sender's protocol version.
-    #[error("the members speak different versions of the peer protocol; to move from raftkv 0.2, {MOVE_FROM_0_2}")]
+    #[error(
+        "the members speak different versions of the peer protocol; to upgrade from raftkv 0.2, see {UPGRADE_FROM_0_2}"
+    )]
     Version,
     /// The receiver has a different directory ID on record for the sender.
-    #[error("the sender's ID belongs to another data directory")]
+    #[error("the sender's member ID was used with a different data directory before")]
     OtherDirectory,
     /// Another process with the same data directory responds at the sender's logged address, or has
     /// a higher boot number.
@@ -55,9 +57,9 @@ pub enum PeerRejection {
     #[error("the sender was removed from the cluster")]
     Removed,
     /// The sender was removed automatically, and may rejoin under a new ID.
-    #[error("the sender was replaced by another data directory")]
+    #[error("the sender was replaced by a new member")]
     MemberReplaced,
-    #[error("the sender was replaced, and its log contradicts the cluster's")]
+    #[error("the sender was replaced, and its log has diverged from the cluster's")]
     /// The sender was replaced, and its log contradicts the cluster's. It must keep its files,
     /// which may hold the only copy of acknowledged writes.
     Diverged,

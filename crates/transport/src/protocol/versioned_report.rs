@@ -5,7 +5,7 @@
 //! empty member of either one waits instead of bootstrapping or joining.
 
 use raftkv_cluster::PeerUrl;
-use raftkv_cluster::advice::MOVE_FROM_0_2;
+use raftkv_cluster::advice::UPGRADE_FROM_0_2;
 use raftkv_cluster::discovery::{DiscoveryError, Report};
 use serde::Serialize;
 use serde_json::Value;
@@ -27,7 +27,8 @@ impl From<Report> for VersionedReport {
 
 /// Returns the report in the response from `url`, if it has a version that this member speaks.
 pub fn parse_report(url: &PeerUrl, mut body: Value) -> Result<Report, DiscoveryError> {
-    let unusable = |why: &str| DiscoveryError::Unusable(format!("request to {url}: the report is invalid: {why}"));
+    let unusable =
+        |why: &str| DiscoveryError::Unusable(format!("request to {url}: the discovery response is invalid: {why}"));
     let is_bare_report = ["loading", "empty", "member"].iter().any(|kind| body.get(kind).is_some());
     let version = if is_bare_report { Some(VERSION_OF_0_2) } else { body["peer_protocol"].as_u64() };
     match version {
@@ -35,11 +36,11 @@ pub fn parse_report(url: &PeerUrl, mut body: Value) -> Result<Report, DiscoveryE
             serde_json::from_value(body["report"].take()).map_err(|error| unusable(&error.to_string()))
         }
         Some(VERSION_OF_0_2) => Err(DiscoveryError::OtherVersion(format!(
-            "{url} runs raftkv 0.2, which cannot be in a cluster with this version. To move its data, \
-             {MOVE_FROM_0_2}. Stop all members of 0.2 before you start the new ones"
+            "{url} runs raftkv 0.2, which cannot be in a cluster with this version. Stop all members of 0.2 before you \
+             start the new ones; see {UPGRADE_FROM_0_2}"
         ))),
         Some(version) => Err(DiscoveryError::OtherVersion(format!(
-            "{url} speaks version {version} of the peer protocol, which this member does not; install the same \
+            "{url} speaks version {version} of the peer protocol, which this member does not support; install the same \
              version of raftkv on both"
         ))),
         None => Err(unusable("it has no protocol version")),

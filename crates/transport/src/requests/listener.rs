@@ -85,7 +85,9 @@ impl Protocol for Port {
     async fn reject(self, connection: Connection, why: ConnectionRejection) {
         match why {
             ConnectionRejection::TooManyConnections => {
-                tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open")
+                tracing::warn!(
+                    "rejected a connection to the peer port: the limit of {CONNECTIONS_MAX} connections is reached"
+                )
             }
             ConnectionRejection::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,
         }

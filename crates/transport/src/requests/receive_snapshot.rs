@@ -84,13 +84,13 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
 /// Checks that a frame holds a new `MsgSnapshot` without data, and returns that message.
 fn check_message(shared: &Shared, peer: &Peer, frame: Frame) -> Result<Message, RequestError> {
     let Some(Packet { message, .. }) = shared.check_frame(peer, frame)? else {
-        return Err(RequestError::Malformed("the snapshot's message is a duplicate"));
+        return Err(RequestError::Malformed("the snapshot request is a duplicate"));
     };
     if message.get_msg_type() != MessageType::MsgSnapshot || message.get_snapshot().get_metadata().index == 0 {
-        return Err(RequestError::Malformed("the message names no snapshot"));
+        return Err(RequestError::Malformed("the raft message has no snapshot metadata"));
     }
     if !message.get_snapshot().data.is_empty() {
-        return Err(RequestError::Malformed("the message itself contains the snapshot"));
+        return Err(RequestError::Malformed("the raft message has unexpected inline snapshot data"));
     }
     Ok(message)
 }

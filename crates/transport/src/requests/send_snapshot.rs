@@ -56,7 +56,7 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
             Ok(()) => tracing::info!(peer = to, index, "delivered a snapshot"),
             Err(error) => {
                 if peer.is_none_or(|peer| peer.log_throttles.snapshot_not_delivered.is_due()) {
-                    tracing::warn!(peer = to, index, error, "a snapshot was not delivered");
+                    tracing::warn!(peer = to, index, error, "cannot send a snapshot");
                 }
             }
         }
@@ -86,7 +86,7 @@ impl Slot {
         let sent = peer.connections().run_until_cancelled_owned(send_file(shared, peer, message, snapshot)).await;
         let sent = sent.unwrap_or_else(|| Err(peer.why_cancelled().to_owned()));
         if let Err(error) = &sent {
-            peer.record_error(format!("send a snapshot: {error}"));
+            peer.record_error(format!("the snapshot request failed: {error}"));
         }
         sent
     }
@@ -115,7 +115,8 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     request.headers_mut().insert(ABOUT_BYTES, snapshot.about_bytes.into());
 
     let exchanged = drive(connection, async {
-        let response = sender.send_request(request).await.map_err(|error| format!("send the file: {error}"))?;
+        let response =
+            sender.send_request(request).await.map_err(|error| format!("cannot send the snapshot data: {error}"))?;
         read_response(response, RESPONSE_BYTES_MAX).await
     });
     let response = tokio::select! {
@@ -125,7 +126,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     };
 
     let verified = verify_response(shared, peer, &response).await;
-    verified.map_err(|error| format!("the response is not from the peer: {error}"))?;
+    verified.map_err(|error| format!("the response is not from the expected peer: {error}"))?;
     if response.headers().get(REJECTION).is_some_and(|code| code == RequestError::SnapshotCorrupt.code()) {
         shared.events.send(Event::SnapshotRejected).await;
     }

@@ -335,8 +335,8 @@ impl Peer {
                 let newest = received.incarnation.boot;
                 tracing::warn!(
                     peer,
-                    boot,
-                    newest,
+                    start_number = boot,
+                    newest_start_number = newest,
                     "rejected an older process of this peer; check whether it is running twice"
                 );
             }
@@ -411,7 +411,7 @@ impl Peer {
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
             StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),
-            StreamState::TlsFailed => tracing::warn!(peer, error, "cannot secure the connection to peer"),
+            StreamState::TlsFailed => tracing::warn!(peer, error, "cannot establish TLS with peer"),
             StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer rejected this member: {rejection}"),
         }
     }

@@ -51,7 +51,7 @@ pub struct RecoveredLog {
 pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     let ids = segment::ids(disk, dir)?;
     let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else {
-        return Err(corrupt(dir, 0, "the directory contains no segments"));
+        return Err(corrupt(dir, 0, "the directory contains no WAL segments"));
     };
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(corrupt(&segment::path(dir, pair[0] + 1), 0, "this segment in the middle of the log is missing"));
@@ -91,7 +91,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     }
     // A segment gets its name only after its first frame is durable.
     let Some(last_frame) = scan.last_frame else {
-        return Err(invalid("is invalid, but the first frame of a segment cannot be torn".to_owned()));
+        return Err(invalid("is invalid, and a torn write cannot explain that at the start of a segment".to_owned()));
     };
 
     let Scanner { replay, closed, .. } = scanner;

@@ -93,7 +93,7 @@ impl Meta {
             return Err("a learner of the snapshot is also a voter");
         }
         if self.learners_next.iter().any(|id| !self.voters_outgoing.contains(id)) {
-            return Err("a future learner of the snapshot is not an old voter");
+            return Err("the snapshot demotes a member that is not a voter");
         }
         Ok(())
     }

@@ -158,7 +158,7 @@ impl Snapshots {
                 if index > base.index && self.is_local(index, term)? {
                     return Err(Error::LogBehindSnapshot { snapshot: self.path(index, term), index });
                 }
-                tracing::info!(index, term, "skipped a snapshot that does not belong to the log");
+                tracing::info!(index, term, "skipped a snapshot that does not match the WAL");
                 continue;
             }
             match self.verify(index, term) {

@@ -445,7 +445,7 @@ fn segment_with_zeroed_frames_is_rejected() {
     bytes[HEADER_BYTES as usize..].fill(0);
     disk.set_content(&segment_path(3), bytes);
     let error = open(&disk).err().unwrap().to_string();
-    assert!(error.contains("the first frame of a segment cannot be torn"), "{error}");
+    assert!(error.contains("a torn write cannot explain that"), "{error}");
 }
 
 /// The last frame is torn. Its header shows that the frame before it was durable, so that one is

@@ -55,7 +55,7 @@ impl SparePreparer {
         if let Err(error) = &result
             && !self.is_failing
         {
-            tracing::warn!(%error, "cannot prepare a spare log segment; retrying every second");
+            tracing::warn!(%error, "cannot preallocate the next WAL segment; retrying every second");
         }
         self.is_failing = result.is_err();
     }

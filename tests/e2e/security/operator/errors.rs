@@ -31,7 +31,7 @@ fn password_for_other_machine_defaults_to_tls() {
     assert!(error("http://0.0.0.0").contains(warning));
     assert!(!error("127.0.0.1").contains(warning) && !error("127.0.0.1").contains("https://"));
     // A machine without CAs fails before it connects.
-    assert!(["https://0.0.0.0", "no CA is known"].iter().any(|part| error("0.0.0.0").contains(part)));
+    assert!(["https://0.0.0.0", "without a CA"].iter().any(|part| error("0.0.0.0").contains(part)));
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn user_writes_while_connections_are_used_up() {
     // This leaves 100 connections for each port.
     node.launcher = ["sh", "-c", "ulimit -n 712 && exec \"$@\"", "sh"].map(String::from).into();
     node.start();
-    node.wait_logged("this member leads", 2);
+    node.wait_logged("became the leader", 2);
     flood_at_each_stage(&secured, 150);
 }
 

@@ -103,7 +103,7 @@ fn client_of_same_ca_cannot_open_peer_port() {
     for name in ["web", "apiserver-etcd-client", "127.0.0.1", "client-on-member"] {
         assert!(discover(name).is_err(), "{name}");
     }
-    cluster.nodes[0].wait_logged(r#"it names ["web.example"], but no host of a member"#, 1);
+    cluster.nodes[0].wait_logged(r#"it names ["web.example"], which matches no member's host"#, 1);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn reload_rejects_unusable_peer_files() {
     let mut cluster = pki.start(1, &[]);
     let (node, ca) = (&mut cluster.nodes[0], pki.dir.path().join("ca.crt"));
     pki.issue("peer", &["127.0.0.1"], 2020);
-    node.wait_logged("peer.crt has expired or is not valid yet; the previous content stays", 1);
+    node.wait_logged("peer.crt has expired or is not valid yet; still using the previous", 1);
     pki.issue_for(&[ServerAuth], "peer", &["127.0.0.1"], 2100);
     node.wait_logged("it does not allow client authentication", 1);
     pki.issue("peer", &["127.0.0.1"], 2100);
@@ -166,7 +166,7 @@ fn member_rejects_impostor_at_peer_address() {
     let mut cluster = pki.start(2, &[]);
     pki.issue("web", &["web.example"], 2100);
     pki.issue("old", &["127.0.0.1"], 2020);
-    for (name, why) in [("web", "but no host of a member"), ("old", "certificate expired at 2020-01-01")] {
+    for (name, why) in [("web", "which matches no member's host"), ("old", "certificate expired at 2020-01-01")] {
         cluster.nodes[1].kill();
         start(&mut cluster.nodes[1], pki.dir.path(), name, &[]);
         cluster.nodes[0].wait_logged(why, 1);
@@ -189,7 +189,7 @@ fn new_host_joins_only_if_operator_names_it() {
         let (new, url) = (cluster.new_machine(0), format!("https://{host}:{}", free_port()));
         start(&mut cluster.nodes[new], pki.dir.path(), host, &[&join, &format!("--advertise-peer={url}")]);
         if !is_matched {
-            cluster.nodes[0].wait_logged(&format!("it names [\"{host}\"], but no host of a member"), 1);
+            cluster.nodes[0].wait_logged(&format!("it names [\"{host}\"], which matches no member's host"), 1);
             admin.until(&cluster.nodes[0], "POST /v1/members", &url, 201);
         }
         admin.wait_ready(&cluster.nodes[new]);

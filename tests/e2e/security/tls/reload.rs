@@ -47,7 +47,7 @@ fn bad_file_keeps_old_secret_and_is_reported() {
     let TlsCluster { cluster, secret, root } = TlsCluster::start(1, &[]);
     let node = &cluster.nodes[0];
     write_private(&secret_file(node), "half a secr");
-    node.wait_logged("the previous content stays in use", 1);
+    node.wait_logged("still using the previously loaded version", 1);
     node.signal(Signal::HUP);
     node.wait_logged("received SIGHUP", 1);
     root.put(node, "key", "value");
@@ -55,7 +55,7 @@ fn bad_file_keeps_old_secret_and_is_reported() {
     wait_verdict("TlsReloadFailing");
     set_secrets(node, &[&secret, &Secret::generate().unwrap()]);
     wait_verdict("The cluster is healthy");
-    assert_eq!(node.log().matches("the previous content stays in use").count(), 1);
+    assert_eq!(node.log().matches("still using the previously loaded version").count(), 1);
 
     let end = root.metric(node, r#"raftkv_tls_certificate_expiry_timestamp_seconds{certificate="server"}"#).unwrap();
     assert_eq!((end + 3600 - UNIX_EPOCH.elapsed().unwrap().as_secs()) / (24 * 3600), 90);

@@ -94,7 +94,7 @@ fn member_with_wrong_secret_says_so_and_waits() {
         give_secret(node, &other, &[]);
     }
     nodes[1..].iter_mut().for_each(Node::start);
-    nodes[1..].iter().for_each(|node| node.wait_logged("a peer may have data: connect to https://", 1));
+    nodes[1..].iter().for_each(|node| node.wait_logged("a peer already has data: connect to https://", 1));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn secured_directory_refuses_plain_start() {
     node.set_flags(&[]);
     node.start();
     assert_eq!(node.wait().code(), Some(2));
-    node.wait_logged("has run with TLS between members; add its --secret-file", 1);
+    node.wait_logged("was last used with TLS between members, which is now off; add --secret-file", 1);
     for flags in [&["--allow-plain"][..], &[]] {
         node.set_flags(flags);
         node.start();

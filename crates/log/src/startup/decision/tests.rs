@@ -107,7 +107,7 @@ fn explicit_id_selects_the_entry() {
     check(list(NAMES).id(2).behind_nat().identify(&named("kv1")), Is(member(2, "kv2")));
     check(list(IPS).id(2).identify(&at("")), Waits("does not have the address"));
     check(list(IPS).id(2).behind_nat().identify(&at("")), Is(member(2, "10.0.0.2")));
-    check(list(NAMES).id(4).identify(&at("")), Fails("member 4 is not in the list"));
+    check(list(NAMES).id(4).identify(&at("")), Fails("member 4 is not in the initial member list"));
     check(list(NAMES).id(4).advertise("kv4").identify(&at("")), Is(member(4, "kv4")));
 }
 
@@ -115,7 +115,7 @@ fn explicit_id_selects_the_entry() {
 fn member_without_list_finds_its_url() {
     check(list("").identify(&at("")), Is(member(1, "127.0.0.1")));
     check(list("").advertise("kv1").identify(&at("")), Is(member(1, "kv1")));
-    check(list("").id(2).identify(&at("")), Fails("member 2 is not in the list"));
+    check(list("").id(2).identify(&at("")), Fails("member 2 is not in the initial member list"));
     check(join("kv1").identify(&routed("10.0.0.2")), Is(member(0, "10.0.0.2")));
     check(join("kv1").id(5).identify(&routed("10.0.0.2")), Is(member(5, "10.0.0.2")));
     check(join("kv1").identify(&at("")), Waits("no route"));
@@ -314,15 +314,15 @@ fn bootstrap_needs_all_or_a_majority_with_id() {
 fn sign_of_data_blocks_bootstrap() {
     let majority = || with_id().empty("kv2");
     let unusable = Err(DiscoveryError::Unusable("412".to_owned()));
-    check(majority().response("kv3", unusable).decide(), Waits("may have data: 412"));
+    check(majority().response("kv3", unusable).decide(), Waits("already has data: 412"));
     check(majority().response("kv3", Ok(Report::Loading { directory_id: 33, boot: 1 })).decide(), Waits("is loading"));
     check(majority().just_started().decide(), Waits("listening"));
-    check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data and is unreachable"));
+    check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data from an existing cluster"));
     check(majority().called_by("kv4").running(view(4, 4)).decide(), Waits("kv4:9021 belongs to an existing"));
     check(majority().has_seen_cluster().decide(), Waits("had a cluster"));
     // What a peer has seen counts, too.
     let peer = |directory| with_id().response("kv2", Ok(Report::Empty(directory))).decide();
-    check(peer(EmptyDirectory { former_peers: urls("kv3"), ..empty() }), Waits("has data and is unreachable"));
+    check(peer(EmptyDirectory { former_peers: urls("kv3"), ..empty() }), Waits("has data from an existing cluster"));
     check(peer(EmptyDirectory { has_seen_cluster: true, ..empty() }), Waits("had a cluster"));
     // The last member with data has started without its volume.
     check(majority().called_by("kv3").has_seen_cluster().empty("kv3").decide(), Waits("volumes are mounted"));
@@ -331,7 +331,7 @@ fn sign_of_data_blocks_bootstrap() {
 #[test]
 fn bootstrap_needs_consistent_flags() {
     check(Facts::new(list("kv1 kv3 kv2")).empty("kv2").empty("kv3").decide(), Waits("the same list"));
-    check(Facts::new(list("kv1 127.0.0.1")).decide(), Fails("only its own machine"));
+    check(Facts::new(list("kv1 127.0.0.1")).decide(), Fails("has the loopback URL"));
     for flags in [join("kv2"), list(NAMES).id(4)] {
         check(Facts::new(flags.advertise("kv4")).empty("kv2").empty("kv3").decide(), Waits("no cluster to join"));
     }
@@ -342,7 +342,7 @@ fn interrupted_bootstrap_completes() {
     let peer = |view| without_id().running(ClusterView { cluster_id: None, ..view }).empty("kv3").decide();
     check(peer(unaware(2, 0)), bootstraps(NAMES));
     check(peer(ClusterView { directories: [(1, OWN_DIRECTORY)].into(), ..view(2, 0) }), bootstraps(NAMES));
-    check(peer(view(2, 0)), Waits("by another data directory"));
+    check(peer(view(2, 0)), Waits("used a different data directory"));
     check(peer(ClusterView { initial_members: members("kv1 kv2"), ..unaware(2, 0) }), Waits("the same list"));
 }
 
@@ -352,7 +352,7 @@ fn single_node_listens_for_former_peers() {
     check(single().just_started().decide(), Waits("listening"));
     check(single().decide(), bootstraps("kv1"));
     check(single().called_by("kv2").running(view(2, 2)).decide(), replaces("kv2", "kv1"));
-    check(single().called_by("kv2").decide(), Waits("has data and is unreachable"));
+    check(single().called_by("kv2").decide(), Waits("has data from an existing cluster"));
     check(single().has_seen_cluster().decide(), Waits("this address belongs to an existing cluster"));
 }
 
@@ -459,8 +459,8 @@ fn restored_member_waits_while_a_cluster_claims_it() {
     check(check_restored(without_id().running(view(2, 0)).running(view(3, 0))), Waits("working cluster"));
     check(check_restored(without_id().running(view(2, 0)).empty("kv3")), Is(()));
     let other_program = |facts: Facts| facts.response("kv2", Err(DiscoveryError::OtherProgram(url("kv2"))));
-    check(check_restored(other_program(without_id())), Waits("previous store"));
-    check(check_restored(other_program(single())), Waits("previous store"));
+    check(check_restored(other_program(without_id())), Waits("old cluster"));
+    check(check_restored(other_program(single())), Waits("old cluster"));
     check(check_restored(other_program(Facts::new(join("kv2")))), Is(()));
     let loading =
         |host| Facts::new(list("kv0 kv1 kv2")).response(host, Ok(Report::Loading { directory_id: 2, boot: 1 }));
@@ -519,7 +519,7 @@ fn only_removal_while_it_waits_admits_corrupt_member() {
 fn corrupt_member_at_new_address_awaits_removal() {
     let moved = |id| ClusterView { members: members("kv9 kv2 kv3"), ..view(id, 2) };
     let facts = without_id().running(moved(2)).running(moved(3));
-    check(facts.check_healing(&corrupt()), Waits("lists it at http://kv9:9021"));
+    check(facts.check_healing(&corrupt()), Waits("lists this member at http://kv9:9021"));
 }
 
 impl Facts {

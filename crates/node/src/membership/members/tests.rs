@@ -120,7 +120,7 @@ fn harmful_change_is_rejected_with_reason() {
     assert_eq!(validate(&three, Change::Remove(1)), Ok(Decision::LeadershipTransfer(None)));
     assert!(rejection(&members(1, 1, false), Change::Remove(1)).contains("last voter"));
     three.apply(&Change::Remove(3), &(vec![1, 2], vec![]).into());
-    assert!(rejection(&three, Change::Add(member(3, 9003))).contains("never used again"));
+    assert!(rejection(&three, Change::Add(member(3, 9003))).contains("cannot be reused"));
     assert!(matches!(validate(&three, Change::Add(member(4, 9003))), Ok(Decision::Propose(_))), "its successor");
     assert_eq!(three.check_process(3, process(1)), DirectoryCheck::Removed);
 }
@@ -130,15 +130,15 @@ fn harmful_change_is_rejected_with_reason() {
 fn member_out_of_reach_is_rejected() {
     let mut members = members(1, 1, false);
     let at = |id, url| Change::Add(Member { id, urls: vec![PeerUrl::parse(url).unwrap()] });
-    assert!(rejection(&members, at(2, "http://10.0.0.2:1")).contains("only its own machine reaches member 1"));
+    assert!(rejection(&members, at(2, "http://10.0.0.2:1")).contains("member 1 has the loopback URL"));
     let moved = at(1, "http://10.0.0.1:1");
     assert!(validate(&members, moved.clone()).is_ok());
     members.apply(&moved, &(vec![1], vec![]).into());
-    assert!(rejection(&members, at(2, "http://localhost:1")).contains("only its own machine reaches member 2"));
+    assert!(rejection(&members, at(2, "http://localhost:1")).contains("member 2 has the loopback URL"));
     let added = at(2, "http://10.0.0.2:1");
     assert!(validate(&members, added.clone()).is_ok());
     members.apply(&added, &(vec![1], vec![2]).into());
-    assert!(rejection(&members, at(2, "http://localhost:1")).contains("only its own machine"), "no way back");
+    assert!(rejection(&members, at(2, "http://localhost:1")).contains("has the loopback URL"), "no way back");
 }
 
 /// Another version may forward such a change. The member could not be stored in a snapshot, or no

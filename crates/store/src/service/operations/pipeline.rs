@@ -39,7 +39,7 @@ pub enum PipelineError {
     #[error(transparent)]
     Failed(#[from] Error),
     /// A write may still be applied, and this operation must not overtake it.
-    #[error("not applied: the outcome of another command is unknown")]
+    #[error("not applied: the outcome of another command in the pipeline is unknown")]
     Skipped,
 }
 

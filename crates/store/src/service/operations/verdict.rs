@@ -137,7 +137,7 @@ impl Service {
         let is_at_cap = self.log.read_settings(|settings| settings.lowest_cap(QUOTA_BYTES)) == Some(bytes);
         let (quota, remedy) = match capped_by {
             Some(id) => (
-                format!("the {} that the memory of member {id} holds", format_bytes(bytes)),
+                format!("its quota of {}, which is limited by the memory of member {id}", format_bytes(bytes)),
                 "give that member more memory",
             ),
             None if is_at_cap => (format!("its quota of {}", format_bytes(bytes)), "give the members more memory"),

@@ -18,11 +18,11 @@ use crate::state::result::Output;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum ReplayError {
-    #[error("it does not continue the file before it")]
+    #[error("it does not start where the previous file ends")]
     Discontinuity,
     #[error("it has an invalid record")]
     InvalidRecord,
-    #[error("the keys after its changes differ from the hash in its header")]
+    #[error("the data after replaying it does not match the hash in its header")]
     StateMismatch,
 }
 

@@ -131,8 +131,8 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
     let response = match timeout(IO_TIMEOUT, peer.unless_restarted(opening)).await.map(Result::flatten) {
         Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {error}")),
-        Err(_) => return Ended::NotOpened("open the stream: timed out".to_owned()),
+        Ok(Err(error)) => return Ended::NotOpened(format!("cannot open the raft stream: {error}")),
+        Err(_) => return Ended::NotOpened("cannot open the raft stream: timed out".to_owned()),
     };
 
     if needs_tls(response.headers()) {
@@ -146,12 +146,16 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
             None if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 Ended::NotOpened("the peer is running, but is still starting or is overloaded".to_owned())
             }
-            None => Ended::NotOpened(format!("open the stream: the peer returned {}", response.status())),
+            None => Ended::NotOpened(format!("cannot open the raft stream: the peer returned {}", response.status())),
         };
     }
     let leader = match verify_response(shared, peer, &response).await {
         Ok(responder) => responder.leader,
-        Err(error) => return Ended::NotOpened(format!("open the stream: the response is not from the peer: {error}")),
+        Err(error) => {
+            return Ended::NotOpened(format!(
+                "cannot open the raft stream: the response is not from the expected peer: {error}"
+            ));
+        }
     };
 
     peer.set_route(Some(route));
@@ -168,7 +172,11 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
             never = reverse::supply(shared, peer, address) => match never {},
         },
         Route::Reverse => {
-            tracing::warn!(peer = peer.id, "the peer cannot be dialed; using the connections that it opens");
+            tracing::warn!(
+                peer = peer.id,
+                "cannot connect to the peer, so using its inbound connections instead; check the firewall and its peer \
+                 URL"
+            );
             reading.await
         }
     })
@@ -195,7 +203,7 @@ pub async fn read_frames(
             () = &mut deadline => {
                 // Reads do not reset the timer, so it also fires on a busy stream.
                 if last_read.elapsed() >= IO_TIMEOUT {
-                    return format!("the stream was silent for {} s", IO_TIMEOUT.as_secs());
+                    return format!("no response on the raft stream for {} s", IO_TIMEOUT.as_secs());
                 }
                 deadline.as_mut().reset(last_read + IO_TIMEOUT);
                 continue;
@@ -203,9 +211,9 @@ pub async fn read_frames(
         };
         let chunk = match part {
             Some(Ok(chunk)) => chunk,
-            Some(Err(error)) => return format!("the stream broke: {error}"),
-            None if decoder.is_empty() => return "the peer ended the stream".to_owned(),
-            None => return format!("the peer ended the stream: {}", FrameError::Truncated),
+            Some(Err(error)) => return format!("the raft stream failed: {error}"),
+            None if decoder.is_empty() => return "the peer closed the raft stream".to_owned(),
+            None => return format!("the peer closed the raft stream: {}", FrameError::Truncated),
         };
 
         peer.received_bytes.inc_by(chunk.len() as u64);
@@ -218,7 +226,7 @@ pub async fn read_frames(
             };
             if let Err(error) = delivered {
                 shared.count_rejected(error.code());
-                return format!("closed the stream: {error}");
+                return format!("closed the raft stream: {error}");
             }
             last_event = Instant::now();
         }

@@ -237,7 +237,7 @@ impl Queue {
         }
         warn!(
             user = self.id.user,
-            "a script cannot be interrupted; it blocks other scripts of this user until it ends"
+            "a Lua script cannot be interrupted; it blocks other scripts of this user until it ends"
         );
         loop {
             self.jobs.append(self.service.scheduler.arrivals.lock().entry(self.id.clone()).or_default());

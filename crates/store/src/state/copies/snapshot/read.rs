@@ -32,11 +32,11 @@ const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidSnapshot {
-    #[error("the state has format {0}, but this version of raftkv reads {FORMAT}: use the version that wrote it")]
+    #[error("the snapshot has format {0}, but this version of raftkv reads {FORMAT}: use the version that wrote it")]
     OtherFormat(u8),
     #[error("the snapshot data is corrupt: {0}")]
     Corrupt(&'static str),
-    #[error("read the snapshot data: {0}")]
+    #[error("cannot read the snapshot data: {0}")]
     Read(#[from] io::Error),
 }
 
@@ -156,7 +156,7 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode)
         let key_len = input.len()?;
         let value_len = input.len()?;
         let pair_len = key_len.saturating_add(value_len);
-        ensure(pair_len <= PAIR_BYTES_MAX, "a key and its value are longer than a command can be")?;
+        ensure(pair_len <= PAIR_BYTES_MAX, "a key and its value exceed the maximum size")?;
         let [create, modify, version, lease] = input.numbers()?;
         let is_ordered = create <= modify && modify <= state.revision && version > 0;
         ensure(is_ordered, "the revisions of a key are not in order")?;
@@ -184,7 +184,7 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode)
 }
 
 fn read_journal(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Journal, InvalidSnapshot> {
-    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its journal is invalid");
+    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its list of changes for continuous backup is invalid");
     let mut journal: Journal = command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
     let mut sealed_bytes = 0;
     for _ in 0..input.number()? {
@@ -310,7 +310,7 @@ fn read_stored_results(input: &mut HashedReader<impl Read>, mode: Mode) -> Resul
         let id = input.bytes()?;
         let [command, deadline_millis] = input.numbers()?;
         let result = input.bytes()?;
-        ensure(last.as_ref().is_none_or(|last| id > *last), "its stored results are not in order")?;
+        ensure(last.as_ref().is_none_or(|last| id > *last), "its results of idempotent requests are not in order")?;
         if mode == Mode::Load {
             stored_results.add(&id, StoredResult { command, result, deadline_millis });
         }
@@ -335,7 +335,7 @@ impl<R: Read> HashedReader<R> {
         match self.input.read_exact(buffer) {
             Ok(()) => Ok(self.hash.write_all(buffer)?),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(InvalidSnapshot::Corrupt("it is cut short"))
+                Err(InvalidSnapshot::Corrupt("it is truncated"))
             }
             Err(error) => Err(error.into()),
         }
@@ -348,7 +348,7 @@ impl<R: Read> HashedReader<R> {
         ensure(self.number()? == hash, "its checksum does not match")?;
         // A file reader detects truncation only at its end.
         let next = self.input.bytes().next().transpose()?;
-        ensure(next.is_none(), "bytes follow its end")
+        ensure(next.is_none(), "it has trailing bytes")
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], InvalidSnapshot> {
@@ -372,7 +372,7 @@ impl<R: Read> HashedReader<R> {
     }
 
     fn text(&mut self) -> Result<String, InvalidSnapshot> {
-        String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a text is not UTF-8"))
+        String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a string is not valid UTF-8"))
     }
 
     /// Reads a length and that many bytes. The length may be corrupt, so the buffer grows only as

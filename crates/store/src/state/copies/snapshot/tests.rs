@@ -92,7 +92,7 @@ fn cut_or_flipped_snapshot_is_rejected() {
     assert_damage_is_rejected(&whole, 1);
     assert_damage_is_rejected(&encode(&state_with_users(10_000)), 997);
     let longer = [&whole[..], &[0]].concat();
-    assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("bytes follow"));
+    assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("trailing bytes"));
     let other = [&[FORMAT + 1], &whole[1..]].concat();
     assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("use the version that wrote it"));
 }
@@ -148,7 +148,7 @@ fn unordered_results_or_deletions_are_rejected() {
     let mut data = encode(&state);
     let at = data.windows(8).position(|bytes| bytes == b"later ID").unwrap();
     data[at] = b'a';
-    assert!(read_snapshot(&data[..]).unwrap_err().to_string().contains("stored results are not in order"));
+    assert!(read_snapshot(&data[..]).unwrap_err().to_string().contains("idempotent requests are not in order"));
     state.deletions.insert(Span { first: b"b", last: b"a", revision: 1 });
     assert!(read_snapshot(&encode(&state)[..]).unwrap_err().to_string().contains("deletions are not in order"));
 }
