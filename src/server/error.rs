@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raftkv_log::{Conflict, DiskError, Mark, Marked, StartError, Stopped, WalError};
+use tracing::info;
 
 /// The exit code of a removed member. A service manager must not restart it.
 const REMOVED: u8 = 0;
@@ -137,7 +138,19 @@ fn disk_hint(error: &DiskError) -> &'static str {
      data directory to rejoin; without a quorum, restore a backup"
 }
 
+/// Logs the extra step that a removed member needs if it runs with etcd's flags.
+pub(super) fn log_rejoin_hint(is_drop_in: bool) {
+    if is_drop_in {
+        info!("before this removed member rejoins, run `etcdctl member add`, and use the settings that it prints");
+    }
+}
+
 impl Error {
+    /// Returns whether the member did not start because it was removed from its cluster.
+    pub(super) fn is_removed(&self) -> bool {
+        self.exit_code() == REMOVED
+    }
+
     /// Returns 2 for a usage error, 0 for a removed member, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {

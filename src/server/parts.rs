@@ -9,7 +9,7 @@ use raftkv_store::Store;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::error::Error;
+use super::error::{Error, log_rejoin_hint};
 use super::listen::Clients;
 
 /// Time for the last responses to reach their clients at shutdown, on top of the request timeout.
@@ -27,7 +27,12 @@ pub struct Parts {
 
 impl Parts {
     /// Runs until `stop` is cancelled, or until the member is removed or fails.
-    pub async fn run_until(mut self, stop: CancellationToken, request_timeout: Duration) -> Result<(), Error> {
+    pub async fn run_until(
+        mut self,
+        stop: CancellationToken,
+        request_timeout: Duration,
+        is_drop_in: bool,
+    ) -> Result<(), Error> {
         let outcome = match stop.run_until_cancelled(self.log.ended()).await {
             Some(outcome) => outcome,
             None => self.stop(request_timeout).await,
@@ -36,6 +41,7 @@ impl Parts {
             Ok(()) => info!("stopped"),
             Err(stopped) if stopped.is_removed() => {
                 info!("{stopped}");
+                log_rejoin_hint(is_drop_in);
                 // The client that requested the removal through this member still gets its
                 // response.
                 self.clients.close(GRACE).await;

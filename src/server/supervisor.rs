@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::error::Error;
+use super::error::{Error, log_rejoin_hint};
 use super::parts::Parts;
 use super::resources;
 use super::setup::Setup;
@@ -73,11 +73,16 @@ impl Supervisor {
         let stopping = stop.clone();
         let member = move |config: Config, raft: Handle| async move {
             let request_timeout = config.request_timeout;
+            let is_drop_in = config.etcd.drop_in.is_some();
             let setup = Setup::new(config, raft).await?;
-            let (parts, result) = start(setup).await?;
+            let (parts, result) = start(setup).await.inspect_err(|error| {
+                if error.is_removed() {
+                    log_rejoin_hint(is_drop_in);
+                }
+            })?;
             // If the caller has given up, this task is about to be aborted.
             started_sender.send(result).ok();
-            parts.run_until(stopping, request_timeout).await
+            parts.run_until(stopping, request_timeout, is_drop_in).await
         };
 
         let abort = CancellationToken::new();
