@@ -152,7 +152,7 @@ pub use raftkv_channels::{
 };
 pub use raftkv_cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
-    URLS_MAX, discovery, health, metrics, settings, status,
+    URLS_MAX, discovery, health, metrics, quorum, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources, resolve};
 pub use raftkv_node::{Policy as SnapshotPolicy, Stopped as NodeStopped};

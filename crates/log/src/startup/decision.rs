@@ -21,7 +21,7 @@
 
 use raftkv_channels::Conflict;
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
-use raftkv_cluster::{ClusterId, Member, PeerUrl, ReplacedMember, format_members, format_urls, separation};
+use raftkv_cluster::{ClusterId, Member, PeerUrl, ReplacedMember, format_members, format_urls, quorum, separation};
 use raftkv_wal as wal;
 use raftkv_wal::mark::Marked;
 
@@ -340,7 +340,7 @@ impl Startup {
                 named += 1;
             }
         }
-        named > view.voters.len() / 2
+        named >= quorum(view.voters.len())
     }
 
     /// Returns the member that the log lists at this machine, perhaps under another URL than the
@@ -487,7 +487,7 @@ impl Startup {
 
         let count = listed.len();
         // A majority is enough if the flags give this member's ID. Otherwise all must be up.
-        let needed = if self.id.is_some() { count / 2 + 1 } else { count };
+        let needed = if self.id.is_some() { quorum(count) } else { count };
         let is_up = |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_up(url, &own.urls));
         if listed.iter().filter(is_up).count() < needed {
             let found = survey.describe(&self.seeds());

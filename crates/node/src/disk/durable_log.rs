@@ -14,6 +14,7 @@ use raft::eraftpb::HardState;
 use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::Space;
+use raftkv_cluster::quorum;
 use raftkv_cluster::status::WalStatus;
 use raftkv_transport::{DiskLatency, PeerCheck};
 use raftkv_wal::writer::{Event, Writer};
@@ -187,8 +188,8 @@ impl DurableLog {
     /// store. Such writes could not commit, and would block a later deletion behind them.
     pub fn note_full_followers(&mut self, voters: &[u64], down: usize, is_full_follower: impl Fn(u64) -> bool) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
-        // If at least half of the voters are full or down, the rest are not a majority.
-        let needs_full_followers = !members.is_empty() && 2 * (members.len() + down) >= voters.len();
+        let healthy = voters.len() - members.len() - down;
+        let needs_full_followers = !members.is_empty() && healthy < quorum(voters.len());
         if needs_full_followers && self.needed_full_follower.is_none() {
             error!(?members, "the disks of these members are full: only writes that free space are accepted");
         }

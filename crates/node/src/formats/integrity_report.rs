@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use raftkv_cluster::quorum;
 use raftkv_cluster::status::FindingKind;
 use raftkv_transport::Header;
 use serde::{Deserialize, Serialize};
@@ -97,7 +98,7 @@ impl Comparison {
 
 /// Whether `group` includes a majority of `voters`.
 pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
-    voters.iter().filter(|id| group.contains(id)).count() > voters.len() / 2
+    voters.iter().filter(|id| group.contains(id)).count() >= quorum(voters.len())
 }
 
 #[cfg(test)]

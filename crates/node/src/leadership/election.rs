@@ -11,6 +11,7 @@ use std::time::Duration;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::Leadership;
 use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::quorum;
 use raftkv_cluster::status::Role;
 use tokio::sync::watch;
 use tracing::info;
@@ -193,7 +194,7 @@ fn first_candidate(core: &Core, table: &PeerTable) -> Option<u64> {
         *id == core.status().id || (peer.is_attached && peer.is_leaderless)
     };
     let connected = Vec::from_iter(voters.iter().copied().filter(is_connected));
-    if connected.len() > voters.len() / 2 { connected.into_iter().min() } else { None }
+    if connected.len() >= quorum(voters.len()) { connected.into_iter().min() } else { None }
 }
 
 fn may_campaign(core: &Core, members: &Members) -> bool {

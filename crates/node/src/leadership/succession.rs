@@ -21,6 +21,7 @@ use std::mem;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::{Conflict, Fitness};
+use raftkv_cluster::quorum;
 use raftkv_transport::Health;
 use tracing::{info, warn};
 
@@ -284,7 +285,7 @@ fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool 
     let fast_millis = (median_millis / SLOW_FACTOR).min(median_millis.saturating_sub(SLOW_MILLIS_MIN));
     let latencies = table.live_voters(core, now).into_iter().filter_map(latency);
     let much_faster = latencies.filter(|latency| latency.slowest_millis < fast_millis).count();
-    much_faster > core.conf_state().voters.len() / 2
+    much_faster >= quorum(core.conf_state().voters.len())
 }
 
 /// Whether the disks allow a quick election of `member`. See [`ELECTABLE_MILLIS_MAX`].
@@ -292,7 +293,7 @@ fn would_win_quickly(member: u64, core: &Core, table: &PeerTable, now: u64) -> b
     let latency = |id| table.get(id).health.disk_latency;
     let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
     let fast_voters = table.live_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
-    is_fast(member) && fast_voters > core.conf_state().voters.len() / 2
+    is_fast(member) && fast_voters >= quorum(core.conf_state().voters.len())
 }
 
 #[cfg(test)]

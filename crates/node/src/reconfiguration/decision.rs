@@ -3,7 +3,7 @@
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
 use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
-use raftkv_cluster::{Member, PeerUrl, URLS_MAX, separation};
+use raftkv_cluster::{Member, PeerUrl, URLS_MAX, quorum, separation};
 
 use crate::formats::logged_change::LoggedChange;
 use crate::membership::members::Members;
@@ -210,7 +210,6 @@ fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChang
 /// mistake in its setup would stop all writes. With four healthy voters of five, the new quorum of
 /// four does not need the newcomer.
 pub fn promotion_must_wait(voters: usize, healthy_voters: usize) -> bool {
-    let quorum = |voters: usize| voters / 2 + 1;
     healthy_voters < voters && quorum(voters + 1) > quorum(voters) && healthy_voters < quorum(voters + 1)
 }
 

@@ -9,6 +9,7 @@
 //! healthy member. For example, all disks are full, and the operator moves to larger machines.
 
 use raftkv_channels::Change;
+use raftkv_cluster::quorum;
 use raftkv_cluster::status::MemberHealth;
 
 use crate::core::Core;
@@ -70,7 +71,8 @@ impl LivenessCheck {
 
         let own = core.status().id;
         let current_voters = &core.conf_state().voters;
-        let has_healthy_majority = 2 * table.unhealthy(current_voters, now).len() < current_voters.len();
+        let healthy_voters = current_voters.len() - table.unhealthy(current_voters, now).len();
+        let has_healthy_majority = healthy_voters >= quorum(current_voters.len());
         let removes_healthy = change.removed().is_some_and(|id| table.health(id, now) == MemberHealth::Healthy);
         let needs_health = has_healthy_majority || removes_healthy;
         let mut unhealthy = Vec::new();
@@ -82,7 +84,7 @@ impl LivenessCheck {
                 unhealthy.push((id, health));
             }
         }
-        if 2 * unhealthy.len() < voters.len() {
+        if voters.len() - unhealthy.len() >= quorum(voters.len()) {
             self.current = None;
             return Liveness::Majority;
         }

@@ -109,9 +109,8 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
     let master = if client.period.is_available { last_master } else { None };
     let others: Vec<_> = node.members.iter().filter(|member| member.id != node.id).filter_map(Endpoint::of).collect();
     let describe_master = |master: &Endpoint| {
-        let quorum = node.members.iter().filter(|member| member.votes).count() / 2 + 1;
         let sentinels = ("num-other-sentinels", others.len() as u64);
-        let numbers = [("config-epoch", node.term), ("num-slaves", 0), sentinels, ("quorum", quorum as u64)];
+        let numbers = [("config-epoch", node.term), ("num-slaves", 0), sentinels, ("quorum", node.quorum() as u64)];
         describe(Frame::Bulk(name.clone()), master, "master", &numbers)
     };
 

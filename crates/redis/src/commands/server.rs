@@ -79,9 +79,8 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
 
 /// `WAIT replicas timeout`. It never waits, because a majority has every acknowledged write.
 pub async fn wait(api: &Api) -> Parsed<'static> {
-    let members = api.service.node_status().await.map_err(|error| error_reply(error.into()))?.members;
-    // The size of a majority, minus one member.
-    let others = members.iter().filter(|member| member.votes).count() / 2;
+    let node = api.service.node_status().await.map_err(|error| error_reply(error.into()))?;
+    let others = node.quorum() - 1;
     Ok(Step::new(Vec::new(), move |_| Frame::Integer(others as i64)))
 }
 

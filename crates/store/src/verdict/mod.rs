@@ -14,6 +14,7 @@ use raftkv_base::counted;
 pub use raftkv_json_types::{MemberVerdict, Verdict};
 use raftkv_log::health::{HealthReport, HealthReports};
 pub use raftkv_log::health::{Problem, Severity};
+use raftkv_log::quorum;
 use raftkv_log::status::{Lag, MemberHealth, MemberStatus};
 
 pub(crate) use self::advice::advise;
@@ -80,11 +81,11 @@ fn tolerated_without(members: &[MemberVerdict], left_out: &[u64]) -> usize {
     spare
 }
 
-/// Returns the number of matching voters beyond a quorum, or `None` if they are no quorum.
+/// Returns the number of matching voters beyond a quorum, or `None` if there are too few.
 fn spare_voters(members: &[MemberVerdict], counts: impl Fn(&MemberVerdict) -> bool) -> Option<usize> {
     let voters = members.iter().filter(|member| member.votes);
-    let quorum = voters.clone().count() / 2 + 1;
-    voters.filter(|voter| counts(voter)).count().checked_sub(quorum)
+    let needed = quorum(voters.clone().count());
+    voters.filter(|voter| counts(voter)).count().checked_sub(needed)
 }
 
 /// The reports from which member `id` computes its verdict.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::Requirements;
-use crate::{ClusterId, LogPosition, Member, PeerUrl, ReplacedMember};
+use crate::{ClusterId, LogPosition, Member, PeerUrl, ReplacedMember, quorum};
 
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,7 +122,7 @@ impl ClusterView {
     /// Whether a majority of this cluster's voters is among the running members in `views`.
     pub fn has_majority_in<'a>(&self, views: impl Iterator<Item = &'a ClusterView> + Clone) -> bool {
         let runs = |id: &&u64| views.clone().any(|view| view.id == **id && view.cluster_id == self.cluster_id);
-        self.voters.iter().filter(runs).count() > self.voters.len() / 2
+        self.voters.iter().filter(runs).count() >= quorum(self.voters.len())
     }
 }
 

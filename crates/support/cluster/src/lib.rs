@@ -40,6 +40,11 @@ pub const HOST_BYTES_MAX: usize = 253;
 /// Characters of an invalid URL that an error message shows.
 const SHOWN_CHARS_MAX: usize = 64;
 
+/// Returns the smallest majority of this many voters.
+pub fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
 /// A position in the log. If two logs have an entry of the same term at the same index, they are
 /// equal up to there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LogPosition, PeerUrl, Profile};
+use crate::{LogPosition, PeerUrl, Profile, quorum};
 
 /// A larger difference between two system clocks is reported. Replication does not depend on them.
 pub const CLOCK_DRIFT_SECONDS_MAX: f64 = 1.0;
@@ -54,6 +54,13 @@ pub struct NodeStatus {
     /// The directories with files that this member has set aside, until an operator deletes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<String>,
+}
+
+impl NodeStatus {
+    /// Returns the number of voters that must store a write.
+    pub fn quorum(&self) -> usize {
+        quorum(self.members.iter().filter(|member| member.votes).count())
+    }
 }
 
 /// A failed integrity check.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use raft::eraftpb::Message;
+use raftkv_cluster::quorum;
 
 /// What the handshakes with the peers have shown.
 #[derive(Debug, Default)]
@@ -71,7 +72,7 @@ impl VoteGuard {
             return false;
         }
         let accepting = voters.iter().filter(|id| **id == self.id || self.accepted_by.contains(id));
-        accepting.count() > voters.len() / 2
+        accepting.count() >= quorum(voters.len())
     }
 
     /// Holds a vote request until this node may vote.
