@@ -51,6 +51,7 @@ mod leadership;
 mod membership;
 mod messages;
 mod reads;
+mod recent_indexes;
 mod reconfiguration;
 mod replay;
 mod report;

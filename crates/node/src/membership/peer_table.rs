@@ -14,7 +14,7 @@
 //!   receiving a snapshot. Only the leader sees this.
 //! - *Healthy*: it can store new entries. Only the leader can tell, see [`PeerTable::health`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
 use raftkv_cluster::status::MemberHealth;
@@ -22,6 +22,7 @@ use raftkv_transport::Health;
 
 use super::members::Members;
 use crate::core::{Core, raft_rs};
+use crate::recent_indexes::RecentIndexes;
 
 /// A member is stuck if it lacks an entry that was committed this many election timeouts ago.
 const STUCK_TIMEOUTS: u64 = 5;
@@ -31,9 +32,9 @@ pub struct PeerTable {
     id: u64,
     timeout_ticks: u64,
     rows: BTreeMap<u64, Peer>,
-    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`], oldest first. It outlasts
+    /// The commit index at each tick of the last [`STUCK_TIMEOUTS`]. It outlasts
     /// an election, so that a stuck member never counts as healthy under a new leader.
-    commits: VecDeque<u64>,
+    commits: RecentIndexes,
 }
 
 /// What is known about one member.
@@ -72,7 +73,8 @@ struct Stall {
 
 impl PeerTable {
     pub fn new(id: u64, timeout_ticks: u64) -> Self {
-        PeerTable { id, timeout_ticks, rows: BTreeMap::new(), commits: VecDeque::new() }
+        let commits = RecentIndexes::new(STUCK_TIMEOUTS * timeout_ticks);
+        PeerTable { id, timeout_ticks, rows: BTreeMap::new(), commits }
     }
 
     pub fn get(&self, id: u64) -> Peer {
@@ -103,7 +105,7 @@ impl PeerTable {
             MemberHealth::HungDisk
         } else if peer.health.is_full {
             MemberHealth::FullDisk
-        } else if peer.matched.is_some_and(|matched| Some(&matched) < self.commits.front()) {
+        } else if peer.matched.is_some_and(|matched| matched < self.commits.oldest()) {
             MemberHealth::Stuck
         } else {
             MemberHealth::Healthy
@@ -160,10 +162,7 @@ impl PeerTable {
     ///
     /// `published` is the index of the last entry that this node has passed to its state machine.
     pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
-        if self.commits.len() as u64 > STUCK_TIMEOUTS * self.timeout_ticks {
-            self.commits.pop_front();
-        }
-        self.commits.push_back(published);
+        self.commits.push(published);
 
         self.rows.retain(|id, _| !members.is_removed(*id));
         for id in members.iter().map(|member| member.id) {
@@ -306,7 +305,7 @@ mod tests {
         let mut table = PeerTable::new(1, 10);
         assert_eq!(table.unhealthy(&[1, 2], 0), [(2, MemberHealth::Unreachable)]);
         // The entries that member 3 lacks are committed at tick 1.
-        table.commits.push_back(0);
+        table.commits.push(0);
         for now in 1..=51 {
             assert!(table.health(3, now - 1) != MemberHealth::Stuck, "at tick {now}");
             table.note_message(2, now);

@@ -1,0 +1,38 @@
+//! A sliding window over a log index, which tells where that index was some ticks ago.
+
+use std::collections::VecDeque;
+
+/// One sample of a log index per tick.
+pub struct RecentIndexes {
+    window_ticks: usize,
+    /// Oldest first. A full window has a sample at both of its ends.
+    samples: VecDeque<u64>,
+}
+
+impl RecentIndexes {
+    pub fn new(window_ticks: u64) -> Self {
+        RecentIndexes { window_ticks: window_ticks as usize, samples: VecDeque::new() }
+    }
+
+    /// Records the index at this tick.
+    pub fn push(&mut self, index: u64) {
+        if self.is_full() {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(index);
+    }
+
+    /// Whether the samples span the whole window.
+    pub fn is_full(&self) -> bool {
+        self.samples.len() > self.window_ticks
+    }
+
+    /// Returns the oldest sample, or 0 if there is none.
+    pub fn oldest(&self) -> u64 {
+        self.samples.front().copied().unwrap_or(0)
+    }
+
+    pub fn clear(&mut self) {
+        self.samples.clear();
+    }
+}
