@@ -77,10 +77,9 @@ impl<A: Send + 'static> Node<A> {
 
     /// Returns this member's view of the cluster, for discovery.
     pub(crate) fn view(&self) -> ClusterView {
-        let view = self.members.view(self.election.leader(), self.core.status().commit);
         let index = self.core.last_index();
         let last = LogPosition { term: self.core.term_at(index).unwrap_or(0), index };
-        ClusterView { last, is_temporary: self.settings.is_temporary, ..view }
+        self.members.view(self.election.leader(), self.core.status().commit, last, self.settings.is_temporary)
     }
 
     /// Returns the first in-memory entry of each recent term, newest first.

@@ -504,7 +504,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     ];
     let mut changes: Vec<Vec<u8>> =
         changes.map(|change| serde_json::to_vec(&LoggedChange { request, change }).expect("plain data")).into();
-    let view = ClusterView { cluster_id: ClusterId::new(9), ..node.members.view(1, 7) };
+    let view = ClusterView { cluster_id: ClusterId::new(9), ..node.members.view(1, 7, BOOTSTRAP, false) };
     let empty = EmptyDirectory { listed: vec![member(1)], former_peers: member(2).urls, ..EmptyDirectory::default() };
     let reports = [Report::Loading { directory_id: 7, boot: 1 }, Report::Empty(empty), Report::Member(view)];
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));

@@ -23,7 +23,7 @@ use raftkv_channels::usage::Usage;
 use raftkv_channels::{Change, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LearnerReason, Member, PeerUrl, Process, Profile, ReplacedMember};
+use raftkv_cluster::{ClusterId, LearnerReason, LogPosition, Member, PeerUrl, Process, Profile, ReplacedMember};
 use raftkv_wal::snapshot::Meta;
 use tokio::sync::watch;
 
@@ -260,7 +260,7 @@ impl Members {
     }
 
     /// Returns this member's view of the cluster, for discovery.
-    pub fn view(&self, leader: u64, commit: u64) -> ClusterView {
+    pub fn view(&self, leader: u64, commit: u64, last: LogPosition, is_temporary: bool) -> ClusterView {
         ClusterView {
             id: self.id,
             boot: self.processes.get(&self.id).map_or(0, |own| own.boot),
@@ -269,7 +269,7 @@ impl Members {
             cluster_id: self.cluster_id,
             leader,
             commit,
-            last: BOOTSTRAP,
+            last,
             command_format: self.command_format,
             initial_members: self.initial_members.clone(),
             members: self.list(),
@@ -277,7 +277,7 @@ impl Members {
             directories: self.processes.iter().map(|(id, process)| (*id, process.directory_id)).collect(),
             replaced: self.replaced.clone(),
             former_members: self.former_members.clone(),
-            is_temporary: false,
+            is_temporary,
             requirements: self.requirements(),
         }
     }

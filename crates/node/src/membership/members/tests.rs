@@ -226,7 +226,7 @@ fn removed_voter_no_longer_counts() {
 fn view_includes_directories_from_handshakes() {
     let mut three = members(1, 3, false);
     three.check_process(2, process(22));
-    let directories = three.view(0, 1).directories;
+    let directories = three.view(0, 1, LogPosition::default(), false).directories;
     assert_eq!([1, 2, 3].map(|id| directories.get(&id)), [Some(&11), Some(&22), None]);
 }
 
