@@ -55,7 +55,7 @@ pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
 use self::limits::large_writes::LargeWrites;
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR};
-use self::limits::quota::{self, Quota};
+use self::limits::quota::{self, AlarmCause, Quota};
 pub use self::operations::backup::{Backup, Encoder};
 pub use self::operations::leases::LeaseStatus;
 pub use self::operations::lists::{Parts, rest_after};
@@ -241,11 +241,10 @@ impl Service {
     /// An alarm that an operator has raised comes first. Otherwise, a full store names the voter
     /// whose memory caps the quota, or this member if there is no such voter.
     pub fn alarm(&self) -> Option<u64> {
-        let (alarm, size_bytes) = self.log.read_stale(|store| (store.summary().alarm, store.summary().size_bytes));
-        if alarm.is_none() && quota::is_full(size_bytes, self.quota_bytes()) {
-            return Some(self.quota_capped_by().unwrap_or(self.id));
+        match quota::alarm_cause(&self.log)? {
+            AlarmCause::Operator { member } => Some(member),
+            AlarmCause::Quota => Some(self.quota_capped_by().unwrap_or(self.id)),
         }
-        alarm
     }
 
     /// Returns the voter whose memory keeps the quota below another voter's value.

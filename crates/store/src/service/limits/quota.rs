@@ -53,6 +53,24 @@ pub fn is_full(size_bytes: u64, quota_bytes: u64) -> bool {
     size_bytes + (quota_bytes / FULL_DIVISOR).min(COMMAND_BYTES_MAX as u64) > quota_bytes
 }
 
+/// Why the store rejects writes that take space. etcd calls this the `NOSPACE` alarm.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum AlarmCause {
+    /// An operator has raised the alarm in the name of this member.
+    Operator { member: u64 },
+    /// The store has reached its quota.
+    Quota,
+}
+
+/// Returns the cause of the alarm, if there is one. An operator's alarm comes first.
+pub fn alarm_cause(log: &Handle<Store>) -> Option<AlarmCause> {
+    let (alarm, size_bytes) = log.read_stale(|store| (store.summary().alarm, store.summary().size_bytes));
+    match alarm {
+        Some(member) => Some(AlarmCause::Operator { member }),
+        None => is_full(size_bytes, quota_bytes(log)).then_some(AlarmCause::Quota),
+    }
+}
+
 /// The space of a write in flight. Dropping it releases the space.
 pub enum Reservation<'a> {
     /// The write takes no space, or the store is far below its quota.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use raftkv_log::{Handle, internal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::service::limits::quota;
+use crate::service::limits::quota::{self, AlarmCause};
 use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
 use crate::state::Requirement;
@@ -126,8 +126,8 @@ impl Service {
     }
 
     fn quota_problem(&self) -> Option<Problem> {
-        let (alarm, size_bytes) = self.log.read_stale(|store| (store.summary().alarm, store.summary().size_bytes));
-        if let Some(member) = alarm {
+        let alarm = quota::alarm_cause(&self.log);
+        if let Some(AlarmCause::Operator { member }) = alarm {
             let cause = "an operator has raised the NOSPACE alarm, so the store rejects new values";
             return Some(ProblemKind::StoreFull.problem(Some(member), cause, "run `etcdctl alarm disarm`"));
         }
@@ -144,8 +144,8 @@ impl Service {
             None => (format!("its quota of {}", format_bytes(bytes)), "raise --quota-bytes"),
         };
         let action = format!("delete keys, or {remedy}");
-        let percent = size_bytes.saturating_mul(100) / bytes.max(1);
-        if quota::is_full(size_bytes, bytes) {
+        let percent = self.size_bytes().saturating_mul(100) / bytes.max(1);
+        if alarm == Some(AlarmCause::Quota) {
             let cause = format!("the store is full, and rejects new values: it has reached {quota}");
             Some(ProblemKind::StoreFull.problem(capped_by, cause, action))
         } else if percent >= FILLING_PERCENT {
