@@ -69,7 +69,8 @@ impl Monitor {
         let mut own_move = Move::default();
         let mut invitations = Vec::new();
         for url in &self.invitations {
-            let task = tasks.spawn(invite(url.clone(), environment.clone(), node.clone()));
+            // The loop below aborts this task once the host has joined.
+            let task = tasks.spawn(invite_while(|_| true, url.clone(), environment.clone(), node.clone()));
             invitations.push((url, task));
         }
         for url in self.expected.iter().flat_map(|member| &member.urls) {
@@ -264,8 +265,13 @@ async fn describe(node: &mpsc::Sender<Event>) -> Option<ClusterView> {
 }
 
 /// Keeps calling `url`. Each URL has its own task, so that a slow host does not delay the others.
-async fn invite(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<Event>) {
-    while let Some(own) = describe(&node).await {
+async fn invite_while(
+    is_missing: impl Fn(&ClusterView) -> bool,
+    url: PeerUrl,
+    environment: impl Environment,
+    node: mpsc::Sender<Event>,
+) {
+    while let Some(own) = describe(&node).await.filter(&is_missing) {
         environment.clone().invite(url.clone(), own).await;
         sleep(INTERVAL).await;
     }
@@ -278,10 +284,7 @@ async fn invite_former_member(url: PeerUrl, environment: impl Environment, node:
     if describe(&node).await.as_ref().is_some_and(is_missing) {
         info!("{} was a member before the restore; start it with an empty data directory to rejoin", url.authority());
     }
-    while let Some(own) = describe(&node).await.filter(is_missing) {
-        environment.clone().invite(url.clone(), own).await;
-        sleep(INTERVAL).await;
-    }
+    invite_while(is_missing, url, environment, node).await;
 }
 
 /// Whether `view` shows an established cluster other than this member's.
