@@ -63,7 +63,7 @@ impl Monitor {
     async fn watch(self, environment: impl Environment, node: &mpsc::Sender<Event>) -> Option<()> {
         let mut due = Instant::now();
         let mut located = BTreeMap::new();
-        let mut warned = BTreeSet::new();
+        let mut other_versions = BTreeSet::new();
         let mut foreign = BTreeSet::new();
         let mut tasks = JoinSet::new();
         let mut own_move = Move::default();
@@ -101,8 +101,14 @@ impl Monitor {
             self.trust_members(&environment, &own, &mut ahead);
 
             self.report_clusters(&own, &survey, node).await?;
-            warn_of_other_clusters(&own, &survey, &mut warned);
+            warn_of_other_versions(&survey, &mut other_versions);
             let found = self.foreign_members(&own, &survey);
+            for url in found.difference(&foreign) {
+                warn!(
+                    "{url} belongs to another cluster. Check which of the two is current before you stop or \
+                     delete anything"
+                );
+            }
             if found != foreign {
                 foreign = found;
                 node.send(Event::ForeignMembers { urls: foreign.iter().cloned().collect() }).await.ok()?;
@@ -186,18 +192,8 @@ impl Monitor {
     }
 }
 
-/// Logs a warning for each URL that belongs to another cluster or runs an incompatible version,
-/// unless it is already in `warned`.
-fn warn_of_other_clusters(own: &ClusterView, survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
-    for (url, view) in survey.views() {
-        if is_other_cluster(view, own) && !warned.contains(url) {
-            warned.insert(url.clone());
-            warn!(
-                "{url} belongs to another cluster. Check which of the two is current before you stop or \
-                 delete anything"
-            );
-        }
-    }
+/// Logs a warning for each URL that runs an incompatible version, unless it is already in `warned`.
+fn warn_of_other_versions(survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
     for (url, response) in &survey.responses {
         if let Err(error @ DiscoveryError::OtherVersion(_)) = response
             && warned.insert(url.clone())
