@@ -8,8 +8,8 @@
 //! into the [`commit_channel`], and the service applies them in log order. Commands are bytes and
 //! the service's output `A` is opaque, so the node can replicate any service.
 //!
-//! The modules have what both sides share besides: the [`clock`], the [`state_checks`] and the
-//! [`usage`]. The service turns the node's symptoms into advice through the [`advisor`].
+//! Shared state: the [`clock`], the [`state_checks`] and the [`usage`]. The service turns the
+//! node's symptoms into advice through the [`advisor`].
 
 #![warn(clippy::disallowed_types)]
 

@@ -106,7 +106,7 @@ impl Etcd {
     /// by its SHA-256.
     pub async fn snapshot(self, _: SnapshotRequest) -> Result<Messages<SnapshotResponse>, Status> {
         let backup = self.begin_snapshot().await.map_err(error::of)?.value;
-        let about_bytes = backup.about_bytes;
+        let estimated_bytes = backup.estimated_bytes;
         let mut parts = backup.parts();
         let failed = |error: std::io::Error| match error.downcast() {
             Ok(denial) => error::status(denial),
@@ -125,7 +125,7 @@ impl Etcd {
                 hash.update(&blob);
                 sent_bytes += blob.len() as u64;
                 // The size is an estimate, and only the last message may report 0.
-                let remaining_bytes = about_bytes.saturating_sub(sent_bytes).max(1);
+                let remaining_bytes = estimated_bytes.saturating_sub(sent_bytes).max(1);
                 yield SnapshotResponse { remaining_bytes, blob, version: version.clone(), header: None };
             }
             yield SnapshotResponse { blob: hash.finalize().to_vec().into(), version, ..Default::default() };

@@ -19,7 +19,7 @@ use crate::reconfiguration::changes::promotion_obstacle;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// For how many request timeouts a write that has timed out counts, unless a later one succeeds.
-const TIMED_OUT_TIMEOUTS: u64 = 2;
+const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
 
 impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their reports.
@@ -52,7 +52,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn are_writes_timing_out(&self) -> bool {
-        self.proposals.timed_out_at.is_some_and(|tick| self.now - tick <= TIMED_OUT_TIMEOUTS * self.request_ticks)
+        self.proposals.timed_out_at.is_some_and(|tick| self.now - tick <= FAILURE_WINDOW_TIMEOUTS * self.request_ticks)
     }
 
     fn connection_errors(&self) -> BTreeMap<u64, ConnectionError> {
@@ -73,7 +73,7 @@ impl<A: Send + 'static> Node<A> {
             // Without a leader, the verdict has a better explanation.
             symptoms.push(Symptom::WriteTimedOut);
         }
-        symptoms.extend(self.snapshotter.taker.error.clone().map(Symptom::SnapshotFailed));
+        symptoms.extend(self.snapshotter.local.error.clone().map(Symptom::SnapshotFailed));
         symptoms.extend(self.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
         let disk = *self.usage.disk.lock();
         if disk.free_bytes < disk.needed_bytes && !self.wal.is_full() {

@@ -114,9 +114,9 @@ impl<A: Send + 'static> Node<A> {
                 self.changes.on_change_ignored();
             }
             self.core.record_term_hash(&entry);
-            self.snapshotter.taker.count_published(entry_writes(&entry));
+            self.snapshotter.local.count_published(entry_writes(&entry));
             if self.wal.is_full() && self.rules.may_free_space(&entry) {
-                self.snapshotter.taker.note_free_space();
+                self.snapshotter.local.note_free_space();
             }
             // A diverged state would give wrong results. Dropping the reply channel instead tells
             // the client that the outcome is unknown.

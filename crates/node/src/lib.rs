@@ -438,10 +438,10 @@ impl<A: Send + 'static> Node<A> {
         if is_complete {
             self.metrics.integrity_verifications.inc();
             if self.integrity.needs_new_files() {
-                return self.snapshotter.taker.repair.begin(&self.core, &self.wal);
+                return self.snapshotter.local.repair.begin(&self.core, &self.wal);
             }
         }
-        if let Some(snapshot) = self.snapshotter.taker.snapshot_to_verify() {
+        if let Some(snapshot) = self.snapshotter.local.snapshot_to_verify() {
             self.integrity.verifier.start_if_due(&mut self.commits, snapshot, self.now);
         }
     }

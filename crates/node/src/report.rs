@@ -53,7 +53,7 @@ impl<A: Send + 'static> Node<A> {
             position: self.position(),
             members: members.collect(),
             upgrade_waits_for: self.outdated_members(),
-            snapshot: self.snapshotter.taker.status(),
+            snapshot: self.snapshotter.local.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
             queues: Queues {
                 proposals: self.proposals.pending.len(),

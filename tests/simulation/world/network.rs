@@ -825,7 +825,7 @@ impl World {
         }
         self.process_mut(from).snapshots_sent += 1;
         let delay = self.delay() * 5;
-        let size_bytes = snapshot.about_bytes;
+        let size_bytes = snapshot.estimated_bytes;
         let finish = move |world: &mut World| {
             let delivered = world.copy_snapshot(from, generation, message, snapshot);
             if !delivered {

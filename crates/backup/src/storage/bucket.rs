@@ -160,8 +160,8 @@ impl Bucket {
 
     /// Writes an object, reads it back and returns its checksum. The object may exist even after an
     /// error.
-    pub async fn put(&self, name: &str, about_bytes: u64, content: impl Parts) -> Result<Checksum, Error> {
-        let part_bytes = PART_BYTES_MIN.max(about_bytes / PARTS_MAX) as usize;
+    pub async fn put(&self, name: &str, estimated_bytes: u64, content: impl Parts) -> Result<Checksum, Error> {
+        let part_bytes = PART_BYTES_MIN.max(estimated_bytes / PARTS_MAX) as usize;
         let mut parts = EqualParts {
             content: content.fuse(),
             part_bytes,

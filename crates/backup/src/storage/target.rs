@@ -78,14 +78,14 @@ impl Target {
     }
 
     /// Writes a file, reads it back and returns its checksum.
-    pub(crate) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    pub(crate) async fn put(&self, name: Name, estimated_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
         let parts = match name.checksum {
             Some(_) => parts.left_stream(),
             None => self.add_checksum_marker(name, parts).right_stream(),
         };
         match self {
             Target::Directory(directory) => directory.put(name, parts).await,
-            Target::Bucket(bucket) => put_object(bucket, name, about_bytes, parts).await,
+            Target::Bucket(bucket) => put_object(bucket, name, estimated_bytes, parts).await,
             #[cfg(any(debug_assertions, feature = "testing"))]
             Target::Memory(memory) => memory.put(name, parts).await,
         }
@@ -167,8 +167,8 @@ impl Target {
 
 /// Deletes a backup that reads back wrong. An archive file stays, because another member may have
 /// verified the same file, and released its changes from the journal.
-async fn put_object(bucket: &Bucket, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
-    let written = bucket.put(&name.to_string(), about_bytes, parts).await;
+async fn put_object(bucket: &Bucket, name: Name, estimated_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    let written = bucket.put(&name.to_string(), estimated_bytes, parts).await;
     if matches!(written, Err(Error::Mismatch { .. })) && !name.is_archive() {
         bucket.delete(&name.to_string()).await?;
     }

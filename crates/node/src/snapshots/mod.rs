@@ -41,8 +41,8 @@ pub use self::meta::metadata;
 use self::receiving::Receiver;
 use self::retention::{Policy, SLOW_BYTES_MAX};
 use self::sending::Sender;
+use self::taking::LocalSnapshots;
 pub use self::taking::Origin;
-use self::taking::Taker;
 pub use self::tasks::{Finished, Received};
 use self::tasks::{Taken, Tasks};
 use crate::commits::Commits;
@@ -56,7 +56,7 @@ const SLOW_TIMEOUTS: u64 = 10;
 
 /// The parts of the node that handle snapshots.
 pub struct Snapshotter {
-    pub taker: Taker,
+    pub local: LocalSnapshots,
     pub sender: Sender,
     pub receiver: Receiver,
     tasks: Tasks,
@@ -65,7 +65,7 @@ pub struct Snapshotter {
 impl Snapshotter {
     pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin, tick: Duration, is_temporary: bool) -> Self {
         Snapshotter {
-            taker: Taker::new(id, origin, is_temporary),
+            local: LocalSnapshots::new(id, origin, is_temporary),
             sender: Sender::new(tick),
             receiver: Receiver::default(),
             tasks: Tasks::new(files),
@@ -74,7 +74,7 @@ impl Snapshotter {
 
     /// Returns the limits for snapshots and for the log's memory.
     pub fn policy(&self) -> &Policy {
-        self.taker.retention.policy()
+        self.local.retention.policy()
     }
 
     /// Waits for the next background task to finish.
@@ -91,19 +91,19 @@ impl Snapshotter {
         wal: &DurableLog,
         now: u64,
     ) {
-        self.taker.take_if_due(core, members, commits, wal, &mut self.tasks, now);
+        self.local.take_if_due(core, members, commits, wal, &mut self.tasks, now);
     }
 
     /// Handles the result of [`Snapshotter::take_if_due`].
     pub fn on_taken(&mut self, result: Result<Taken, wal::Error>, core: &Core, wal: &DurableLog, now: u64) {
         match result {
             Ok(taken) => {
-                let is_newest = self.taker.on_success(taken, core, wal, now);
+                let is_newest = self.local.on_success(taken, core, wal, now);
                 if !is_newest {
                     self.receiver.note_overtaken(taken.position);
                 }
             }
-            Err(error) => self.taker.on_failure(&error, wal, now),
+            Err(error) => self.local.on_failure(&error, wal, now),
         }
     }
 
@@ -121,7 +121,7 @@ impl Snapshotter {
         let has_begun = core.begin_snapshot_transfer(&message, commits.published());
         if has_begun {
             let state = copy_state(core, members, commits);
-            self.tasks.copy(state, message, self.taker.retention.file_bytes());
+            self.tasks.copy(state, message, self.local.retention.file_bytes());
         }
     }
 
@@ -132,7 +132,7 @@ impl Snapshotter {
 
     /// Deletes the snapshot files that were received or written, but never came into use.
     pub fn drop_unused(&mut self, core: &Core) {
-        self.receiver.drop_unused(self.taker.retention.index(), core, &mut self.tasks);
+        self.receiver.drop_unused(self.local.retention.index(), core, &mut self.tasks);
     }
 
     /// Restores the membership and the service's state from the received snapshot, now durable.
@@ -149,7 +149,7 @@ impl Snapshotter {
 
         members.restore(&meta);
         core.set_hashes(&meta);
-        self.taker.on_installed(meta.position(), size_bytes, core);
+        self.local.on_installed(meta.position(), size_bytes, core);
         self.tasks.purge(self.policy().files, meta.index);
         commits.restore(meta.index, meta.cluster_id, data);
     }
@@ -166,7 +166,7 @@ impl Snapshotter {
         let replicated = slowest_follower(core, members, table, now).unwrap_or(published);
         core.shrink(published.min(replicated), policy.tail_bytes());
         // Then drop the entries up to the newest snapshot. A slow follower gets a snapshot instead.
-        core.shrink(self.taker.retention.index(), SLOW_BYTES_MAX);
+        core.shrink(self.local.retention.index(), SLOW_BYTES_MAX);
         // At the limit, drop any applied entry. A slow follower must wait until the writes slow
         // down.
         core.shrink(published, policy.memory_bytes_max);
@@ -174,7 +174,7 @@ impl Snapshotter {
 
     /// Panics if the snapshots do not fit the log, or a job waits for a task that does not exist.
     pub fn check_invariants(&self, core: &Core, published: u64) {
-        self.taker.check_invariants(published, &self.tasks);
+        self.local.check_invariants(published, &self.tasks);
         self.receiver.check_invariants(core, &self.tasks);
     }
 }

@@ -38,7 +38,7 @@ const FULL_TICKS: u64 = 10;
 const FULL_FACTOR: u64 = 10;
 
 /// This member's newest snapshot, and the attempt to take the next one.
-pub struct Taker {
+pub struct LocalSnapshots {
     id: u64,
     /// A temporary member never restarts, so its snapshots omit the state. They only let it compact
     /// the log.
@@ -86,9 +86,9 @@ pub struct Origin {
     pub log_base: u64,
 }
 
-impl Taker {
+impl LocalSnapshots {
     pub(super) fn new(id: u64, origin: Origin, is_temporary: bool) -> Self {
-        Taker {
+        LocalSnapshots {
             id,
             is_temporary,
             retention: origin.retention,

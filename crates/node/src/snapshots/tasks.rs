@@ -101,19 +101,19 @@ impl Tasks {
     }
 
     /// Prepares `state` for a transfer with raft's snapshot `message`. It writes no file.
-    /// `about_bytes` is an estimate of its size.
+    /// `estimated_bytes` is its expected size.
     pub fn copy(
         &mut self,
         state: impl Future<Output = (Meta, WriteSnapshot)> + Send + 'static,
         mut message: Message,
-        about_bytes: u64,
+        estimated_bytes: u64,
     ) {
         let files = self.files.clone();
         self.running.spawn(async move {
             let (meta, data) = state.await;
             raft_rs::set_snapshot_metadata(&mut message, metadata(&meta));
             let write: WriteSnapshot = Box::new(move |out| files.send(&meta, out, data).map_err(io::Error::other));
-            Finished::Copied(Box::new(message), OutgoingSnapshot { about_bytes, write })
+            Finished::Copied(Box::new(message), OutgoingSnapshot { estimated_bytes, write })
         });
     }
 

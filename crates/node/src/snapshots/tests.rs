@@ -39,7 +39,7 @@ fn next_start(snapshotter: &mut Snapshotter, core: &Core, wal: &DurableLog, now:
     let mut commits = Commits::<()>::new(channel::commit_channel().0, 72);
     (now..now + 200).find(|tick| {
         snapshotter.take_if_due(core, &members, &mut commits, wal, *tick);
-        snapshotter.taker.running.is_some()
+        snapshotter.local.running.is_some()
     })
 }
 
@@ -107,14 +107,14 @@ async fn failed_snapshot_is_retried_after_a_pause() {
         let (mut wal, _disk) = new_log(16 << 10, 100);
         wal.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
         let mut snapshotter = new_snapshotter(1, 1, 0);
-        snapshotter.taker.retry_at = Some(4);
+        snapshotter.local.retry_at = Some(4);
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 4), Some(4));
         let error = DiskError { operation: "write", path: "/data".into(), source: io::Error::other("bad sector") };
         snapshotter.on_taken(Err(error.into()), &core, &wal, 7);
-        assert!(snapshotter.taker.status().error.is_some());
+        assert!(snapshotter.local.status().error.is_some());
         if is_due {
-            snapshotter.taker.count_published(Policy::default().writes);
-            snapshotter.taker.note_free_space();
+            snapshotter.local.count_published(Policy::default().writes);
+            snapshotter.local.note_free_space();
         }
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 7), Some(expected), "{free_space:?}, due: {is_due}");
     }
@@ -124,14 +124,14 @@ async fn failed_snapshot_is_retried_after_a_pause() {
 async fn full_log_is_compacted_before_next_snapshot() {
     let ((mut wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
     let mut snapshotter = new_snapshotter(1, 1, 0);
-    snapshotter.taker.retry_at = Some(0);
+    snapshotter.local.retry_at = Some(0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
     snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, 0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
-    assert_eq!(snapshotter.taker.status().log_from, 2);
+    assert_eq!(snapshotter.local.status().log_from, 2);
     wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(210));
-    assert_eq!(snapshotter.taker.status().log_from, 31);
+    assert_eq!(snapshotter.local.status().log_from, 31);
 }
 
 #[tokio::test]
@@ -139,10 +139,10 @@ async fn large_snapshots_are_staggered_by_member_id() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), leader());
     for (id, due_mib) in [(1, 32), (2, 36), (3, 40)] {
         let mut snapshotter = new_snapshotter(id, 1, 2 << 20);
-        snapshotter.taker.count_published(Policy::default().writes);
-        snapshotter.taker.recovered_bytes = (due_mib << 20) - core.appended_bytes() - 1;
+        snapshotter.local.count_published(Policy::default().writes);
+        snapshotter.local.recovered_bytes = (due_mib << 20) - core.appended_bytes() - 1;
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None, "member {id}");
-        snapshotter.taker.recovered_bytes += 1;
+        snapshotter.local.recovered_bytes += 1;
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(200), "member {id}");
     }
 }
@@ -151,9 +151,9 @@ async fn large_snapshots_are_staggered_by_member_id() {
 fn own_snapshot_does_not_replace_a_newer_one() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
     let mut snapshotter = new_snapshotter(1, 30, 0);
-    snapshotter.taker.running = Some(Attempt::default());
+    snapshotter.local.running = Some(Attempt::default());
     snapshotter.on_taken(Ok(Taken { position: meta_at(29).position(), size_bytes: 100 }), &core, &wal, 0);
-    assert_eq!(snapshotter.taker.status().index, 30);
+    assert_eq!(snapshotter.local.status().index, 30);
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub struct Backup {
     /// The backup has all writes up to this revision, and perhaps later ones.
     pub revision: u64,
     /// The estimated size in bytes.
-    pub about_bytes: Option<u64>,
+    pub estimated_bytes: Option<u64>,
     body: Incoming,
 }
 
@@ -57,7 +57,7 @@ impl Client {
                 Ok((headers, body)) => {
                     let number = |name: &str| headers.get(name)?.to_str().ok()?.parse().ok();
                     let revision = number("x-raft-revision").unwrap_or(0);
-                    return Ok(Backup { revision, about_bytes: number("x-estimated-length"), body });
+                    return Ok(Backup { revision, estimated_bytes: number("x-estimated-length"), body });
                 }
                 Err(error @ (Error::Unauthenticated(_) | Error::Forbidden(_))) => return Err(error),
                 Err(error) => last = Some(error),

@@ -23,8 +23,8 @@ use crate::protocol::header::Packet;
 use crate::protocol::rejection::RequestError;
 use crate::snapshot::progress::Meter;
 use crate::snapshot::{
-    ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles,
-    SnapshotSink,
+    BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT,
+    SnapshotFiles, SnapshotSink,
 };
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -55,13 +55,13 @@ pub async fn receive_snapshot(
 }
 
 async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incoming>) -> Result<(), RequestError> {
-    let about_bytes = request.headers().get(ABOUT_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+    let estimated_bytes = request.headers().get(ESTIMATED_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
     let mut body = request.into_body();
     let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
     let (frame, rest) = read_frame(&mut body).await?;
     let message = check_message(shared, peer, frame)?;
 
-    let meter = peer.snapshots.start_receiving(about_bytes.unwrap_or(0));
+    let meter = peer.snapshots.start_receiving(estimated_bytes.unwrap_or(0));
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     let files = shared.snapshot_files.clone();
     let writing = shared.tasks.spawn_blocking(move || write_file(files.as_ref(), blocks));

@@ -24,7 +24,7 @@ use crate::protocol::frame::encode;
 use crate::protocol::handshake::SNAPSHOT;
 use crate::protocol::rejection::{REJECTION, RequestError};
 use crate::snapshot::progress::Meter;
-use crate::snapshot::{ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
+use crate::snapshot::{BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
@@ -108,11 +108,11 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     // The thread exits when the request body, which owns the receiver, is dropped.
     drop(shared.tasks.spawn_blocking(move || write_blocks(snapshot.write, blocks_in)));
-    let meter = peer.snapshots.start_sending(snapshot.about_bytes);
+    let meter = peer.snapshots.start_sending(snapshot.estimated_bytes);
     let parts = stream::iter([Ok(frame.freeze())]).chain(metered(blocks, meter.clone()));
     let body = StreamBody::new(parts.map_ok(Frame::data));
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
-    request.headers_mut().insert(ABOUT_BYTES, snapshot.about_bytes.into());
+    request.headers_mut().insert(ESTIMATED_BYTES, snapshot.estimated_bytes.into());
 
     let exchanged = drive(connection, async {
         let response =

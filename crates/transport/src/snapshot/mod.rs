@@ -34,13 +34,13 @@ pub const SENDING_MAX: usize = 4;
 /// The maximum number of concurrent incoming snapshots.
 pub const RECEIVING_MAX: usize = 2;
 
-/// The header with [`OutgoingSnapshot::about_bytes`].
-pub const ABOUT_BYTES: HeaderName = HeaderName::from_static("x-raft-snapshot-bytes");
+/// The header with [`OutgoingSnapshot::estimated_bytes`].
+pub const ESTIMATED_BYTES: HeaderName = HeaderName::from_static("x-raft-snapshot-bytes");
 
 /// A snapshot for a peer. It holds on to a copy of the state until it is written or dropped.
 pub struct OutgoingSnapshot {
     /// An estimate of the size, for progress reports.
-    pub about_bytes: u64,
+    pub estimated_bytes: u64,
     /// Writes the whole file. The transport calls it on a thread that may block.
     pub write: WriteSnapshot,
 }

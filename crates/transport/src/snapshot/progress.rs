@@ -40,15 +40,15 @@ impl Transfers {
     }
 
     /// Starts to measure a snapshot that is sent to the peer.
-    pub fn start_sending(&self, about_bytes: u64) -> Arc<Meter> {
-        let meter = Meter::start(self.peer, "sending a snapshot", about_bytes, self.sent_bytes.clone());
+    pub fn start_sending(&self, estimated_bytes: u64) -> Arc<Meter> {
+        let meter = Meter::start(self.peer, "sending a snapshot", estimated_bytes, self.sent_bytes.clone());
         *self.sending.lock() = Arc::downgrade(&meter);
         meter
     }
 
     /// Starts to measure a snapshot that the peer sends.
-    pub fn start_receiving(&self, about_bytes: u64) -> Arc<Meter> {
-        let meter = Meter::start(self.peer, "receiving a snapshot", about_bytes, self.received_bytes.clone());
+    pub fn start_receiving(&self, estimated_bytes: u64) -> Arc<Meter> {
+        let meter = Meter::start(self.peer, "receiving a snapshot", estimated_bytes, self.received_bytes.clone());
         *self.receiving.lock() = Arc::downgrade(&meter);
         meter
     }
@@ -70,7 +70,7 @@ pub struct Meter {
     peer: u64,
     action: &'static str,
     /// The estimated size of the snapshot.
-    about_bytes: u64,
+    estimated_bytes: u64,
     counter: Counter,
     state: Mutex<MeterState>,
 }
@@ -83,11 +83,11 @@ struct MeterState {
 }
 
 impl Meter {
-    fn start(peer: u64, action: &'static str, about_bytes: u64, counter: Counter) -> Arc<Meter> {
-        tracing::info!(peer, about_bytes, "{action}");
+    fn start(peer: u64, action: &'static str, estimated_bytes: u64, counter: Counter) -> Arc<Meter> {
+        tracing::info!(peer, estimated_bytes, "{action}");
         let now = Instant::now();
         let state = Mutex::new(MeterState { done_bytes: 0, is_complete: false, last_progress: now, last_logged: now });
-        Arc::new(Meter { peer, action, about_bytes, counter, state })
+        Arc::new(Meter { peer, action, estimated_bytes, counter, state })
     }
 
     /// Records more transferred bytes.
@@ -99,8 +99,8 @@ impl Meter {
         state.last_progress = now;
         if now - state.last_logged >= LOG_INTERVAL {
             state.last_logged = now;
-            let Meter { peer, action, about_bytes, .. } = self;
-            tracing::info!(peer, done_bytes = state.done_bytes, about_bytes, "still {action}");
+            let Meter { peer, action, estimated_bytes, .. } = self;
+            tracing::info!(peer, done_bytes = state.done_bytes, estimated_bytes, "still {action}");
         }
     }
 
@@ -114,7 +114,7 @@ impl Meter {
     }
 
     fn total_bytes(&self) -> u64 {
-        self.about_bytes.max(self.done_bytes())
+        self.estimated_bytes.max(self.done_bytes())
     }
 
     /// Returns when the transfer has made no progress for [`STALL_TIMEOUT`].

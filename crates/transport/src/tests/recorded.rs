@@ -10,7 +10,7 @@ use crate::connections::reverse::insert_upgrade_headers;
 use crate::protocol::frame::KEEP_ALIVE;
 use crate::protocol::handshake::{REVERSE, invitation, join_request};
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, RequestError};
-use crate::snapshot::ABOUT_BYTES;
+use crate::snapshot::ESTIMATED_BYTES;
 
 fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     lines.into_iter().fold(format!("{title}\n"), |text, line| format!("{text}  {line}\n"))
@@ -71,7 +71,7 @@ fn headers_and_frames_match_recorded_bytes() {
         head("response", &response),
         head("reverse connection", &upgrade),
         section("other paths", [REVERSE, CALL, SNAPSHOT, PROBING].map(String::from)),
-        section("snapshot size header", [format!("{ABOUT_BYTES}")]),
+        section("snapshot size header", [format!("{ESTIMATED_BYTES}")]),
         hex_dump("frame with a full header", &frame_with_full_header()),
         hex_dump("keep-alive", &KEEP_ALIVE),
         section("probe", [serde_json::to_string(&probe).unwrap()]),

@@ -76,7 +76,10 @@ impl SnapshotFiles for SharedFiles {
 
 fn content(files: &Arc<Files>) -> OutgoingSnapshot {
     let mut source = Source { files: files.clone(), offset: 0 };
-    OutgoingSnapshot { about_bytes: files.size_bytes, write: Box::new(move |out| io::copy(&mut source, out).map(drop)) }
+    OutgoingSnapshot {
+        estimated_bytes: files.size_bytes,
+        write: Box::new(move |out| io::copy(&mut source, out).map(drop)),
+    }
 }
 
 struct Source {

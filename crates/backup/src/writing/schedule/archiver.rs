@@ -255,7 +255,7 @@ struct ArchiveFile {
     name: Name,
     /// These are already encrypted if the name has their checksum.
     parts: Vec<Bytes>,
-    about_bytes: u64,
+    estimated_bytes: u64,
 }
 
 impl ArchiveFile {
@@ -279,7 +279,7 @@ impl ArchiveFile {
             parts = stored.map_err(|source| Error::Content { url: target.url_of(name), source })?;
             name.checksum = Some(Checksum::of(&parts));
         }
-        Ok(ArchiveFile { name, parts, about_bytes: journal.size_bytes() })
+        Ok(ArchiveFile { name, parts, estimated_bytes: journal.size_bytes() })
     }
 
     async fn put(&self, scheduler: &Scheduler, target: &Target) -> Result<Checksum, Error> {
@@ -288,7 +288,7 @@ impl ArchiveFile {
             Some(_) => parts.left_stream(),
             None => scheduler.encrypt(self.name, parts)?.right_stream(),
         };
-        target.put(self.name, self.about_bytes, stored).await
+        target.put(self.name, self.estimated_bytes, stored).await
     }
 }
 

@@ -180,8 +180,8 @@ impl FullBackups<'_> {
     async fn take(&self, target: &Target, listing: &Listing) -> Result<Success, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
-        let about_bytes = source.size_bytes();
-        let bytes = about_bytes + source.journal().size_bytes;
+        let estimated_bytes = source.size_bytes();
+        let bytes = estimated_bytes + source.journal().size_bytes;
         leader.scheduler.check_room(target, Space { bytes, files: BACKUP_FILES }).await?;
 
         let head = leader.head();
@@ -212,7 +212,7 @@ impl FullBackups<'_> {
                 Err(io::Error::other(LeaderError::NewTimeline))?;
             }
         };
-        let checksum = target.put(name, about_bytes, leader.scheduler.encrypt(name, Box::pin(content))?).await?;
+        let checksum = target.put(name, estimated_bytes, leader.scheduler.encrypt(name, Box::pin(content))?).await?;
 
         Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
         leader.record.lock().requires_encryption = is_encrypted;

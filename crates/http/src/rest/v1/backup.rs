@@ -11,8 +11,8 @@ use super::{HandlerResult, Request, Success};
 pub async fn get(request: Request<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
-    let about_bytes = Some(backup.about_bytes);
+    let estimated_bytes = Some(backup.estimated_bytes);
     let mut parts = backup.parts();
     let parts = poll_fn(move |cx| parts.poll_recv(cx)).map_err(|error| StreamAborted(error.to_string()));
-    Ok(Success { about_bytes, ..Success::stream(header, BYTES, ResponseBody::stream(parts)) })
+    Ok(Success { estimated_bytes, ..Success::stream(header, BYTES, ResponseBody::stream(parts)) })
 }

@@ -69,7 +69,7 @@ struct Success {
     /// The revision of the key.
     etag: Option<u64>,
     /// The estimated size of a stream, if known.
-    about_bytes: Option<u64>,
+    estimated_bytes: Option<u64>,
     content: Content,
 }
 
@@ -86,7 +86,7 @@ enum Content {
 
 impl Success {
     fn new(status: StatusCode, header: Header, content: Content) -> Self {
-        Success { status, header, etag: None, about_bytes: None, content }
+        Success { status, header, etag: None, estimated_bytes: None, content }
     }
 
     fn done(header: Header) -> Self {
@@ -137,7 +137,7 @@ pub async fn respond(
 
     let builder_at =
         |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
-    let Success { status, header, etag, about_bytes, content } = match result {
+    let Success { status, header, etag, estimated_bytes, content } = match result {
         Ok(success) => success,
         // A browser's `EventSource` would never reconnect after a 503.
         Err(rejection) if is_event_source && rejection.status == StatusCode::SERVICE_UNAVAILABLE => {
@@ -153,7 +153,7 @@ pub async fn respond(
     if let Some(revision) = etag {
         builder = builder.revision(revision);
     }
-    if let Some(bytes) = about_bytes {
+    if let Some(bytes) = estimated_bytes {
         builder = builder.estimated_length(bytes);
     }
     match content {

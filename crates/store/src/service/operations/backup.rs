@@ -31,7 +31,7 @@ pub type Encoder = fn(&SnapshotCopy, &[MemberStatus], &mut dyn Write) -> io::Res
 pub struct Backup {
     write: WriteSnapshot,
     /// Approximate size of the file.
-    pub about_bytes: u64,
+    pub estimated_bytes: u64,
     /// `None` for a scheduled backup.
     download: Option<Download>,
 }
@@ -80,7 +80,7 @@ impl Service {
     /// Returns a backup, and the journal at the same position.
     pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, JournalCopy), Error> {
         self.caught_up().await?;
-        let (header, journal, about_bytes, content) = self.log.read_stale(|store| {
+        let (header, journal, estimated_bytes, content) = self.log.read_stale(|store| {
             let state = store.loaded()?;
             let content = state.for_backup();
             Ok::<_, Error>((
@@ -93,12 +93,12 @@ impl Service {
         let copy = self.log.backup().await.map_err(Error::NotApplied)?;
         let copy = copy.with_state(header.index, Box::new(move |out| content.write(out)));
         let write = Box::new(|out: &mut dyn Write| copy.write(out).map_err(io::Error::other));
-        Ok((Revisioned { header, value: Backup { write, about_bytes, download: None } }, journal))
+        Ok((Revisioned { header, value: Backup { write, estimated_bytes, download: None } }, journal))
     }
 
     async fn begin_export(&self, encode: Encoder) -> std::result::Result<Revisioned<Backup>, Error> {
         let members = self.node_status().await?.members;
-        let (header, about_bytes, copy) = self.log.read_stale(|store| {
+        let (header, estimated_bytes, copy) = self.log.read_stale(|store| {
             let state = store.loaded()?;
             Ok::<_, Error>((self.header(store), state.snapshot_bytes(), store.copies.add(state.clone())))
         })?;
@@ -107,7 +107,7 @@ impl Service {
             copy.write(&mut io::sink())?;
             encode(&copy, &members, out)
         });
-        Ok(Revisioned { header, value: Backup { write, about_bytes, download: None } })
+        Ok(Revisioned { header, value: Backup { write, estimated_bytes, download: None } })
     }
 }
 

@@ -275,7 +275,7 @@ fn starts_like_backup(file: &Path) -> bool {
 /// Streams a backup from the cluster to `out`. `destination` names `out` in an error.
 async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display) -> Result<()> {
     let mut backup = client.backup().await?;
-    let progress = progress("receiving", backup.about_bytes.unwrap_or(0));
+    let progress = progress("receiving", backup.estimated_bytes.unwrap_or(0));
     while let Some(chunk) = backup.next().await? {
         out.write_all(&chunk)
             .map_err(|error| CommandError::File(format!("write the backup to {destination}: {error}")))?;

@@ -66,7 +66,7 @@ impl Request for ShowStatus {
         if cluster_ids.len() > 1 {
             let ids = Vec::from_iter(cluster_ids).join(" and ");
             errors.push(format!("the endpoints belong to different clusters, with the IDs {ids}; ask each one alone"));
-        } else if let Some(response) = most_telling(&responses) {
+        } else if let Some(response) = response_to_show(&responses) {
             if out.output() != Output::Json {
                 print_verdict(response, out)?;
             }
@@ -116,7 +116,7 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
 
 /// Returns the response to show. It has a problem if any has one. Among those, it comes from the
 /// side of a partition that still works, because the other side cannot see the whole cluster.
-fn most_telling(responses: &[Response]) -> Option<&Response> {
+fn response_to_show(responses: &[Response]) -> Option<&Response> {
     // Of equal elements, `max_by_key` returns the last.
     responses.iter().rev().max_by_key(|Response { verdict, .. }| {
         (!verdict.problems.is_empty(), verdict.accepts_writes, verdict.problems.len())
