@@ -47,7 +47,7 @@ pub struct JoinRequest {
     pub stays_learner: bool,
     /// The data directory. `None` if an operator adds the member before its first start.
     pub directory: Option<Directory>,
-    /// The silent member at these URLs that has lost its data. The same log entry removes it.
+    /// The unreachable member at these URLs that has lost its data. The same log entry removes it.
     pub replaces: Option<u64>,
 }
 
@@ -153,10 +153,17 @@ pub enum Conflict {
     #[error("member {0} did not take over leadership; check that it is running, and that its disk responds")]
     DoesNotTakeOver(u64),
     #[error(
-        "member {member} {fitness}, so it would immediately transfer leadership to member {fitter}; choose another \
-         member"
+        "member {member} {priority}, so it would immediately transfer leadership to member {preferred}; choose \
+         another member"
     )]
-    LessFit { member: u64, fitness: Fitness, fitter: u64 },
+    #[serde(rename = "LessFit")]
+    LowerPriority {
+        member: u64,
+        #[serde(rename = "fitness")]
+        priority: LeaderPriority,
+        #[serde(rename = "fitter")]
+        preferred: u64,
+    },
     #[error("cannot {change}: that would leave no quorum, because {}", describe_unhealthy(unhealthy))]
     NoQuorum { change: Box<Change>, unhealthy: Vec<(u64, MemberHealth)> },
     #[error(
@@ -171,10 +178,10 @@ pub enum Conflict {
     IdInUse(u64),
 }
 
-/// How well a voter would lead, from worst to best. A leader transfers leadership to a fitter
-/// voter.
+/// How well a voter would lead, from worst to best. A leader transfers leadership to a voter with a
+/// higher priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Fitness {
+pub enum LeaderPriority {
     /// Its disk hangs, while the others commit entries.
     HungDisk,
     /// Its disk is full.
@@ -186,19 +193,20 @@ pub enum Fitness {
     /// It is healthy, but has `Options::is_last_resort`.
     LastResort,
     /// None of the above applies.
-    Fit,
+    #[serde(rename = "Fit")]
+    Normal,
 }
 
 /// Completes a sentence whose subject is the member.
-impl fmt::Display for Fitness {
+impl fmt::Display for LeaderPriority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Fitness::HungDisk => "has a hung disk",
-            Fitness::FullDisk => "has a full disk",
-            Fitness::Finding => "has failed an integrity check",
-            Fitness::SlowDisk => "has a much slower disk than the others",
-            Fitness::LastResort => "is configured to lead only as a last resort",
-            Fitness::Fit => "is healthy",
+            LeaderPriority::HungDisk => "has a hung disk",
+            LeaderPriority::FullDisk => "has a full disk",
+            LeaderPriority::Finding => "has failed an integrity check",
+            LeaderPriority::SlowDisk => "has a much slower disk than the others",
+            LeaderPriority::LastResort => "is configured to lead only as a last resort",
+            LeaderPriority::Normal => "is healthy",
         })
     }
 }

@@ -31,7 +31,7 @@ use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
 use raftkv_cluster::{ClusterId, Member};
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, Fitness, JoinRequest};
+pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, JoinRequest, LeaderPriority};
 pub use self::writes::{SHARED_COMMAND_BYTES_MAX, Writes};
 
 /// The largest command in bytes.

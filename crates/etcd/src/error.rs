@@ -169,7 +169,7 @@ pub fn change(failure: ChangeFailure) -> Status {
                 precondition("re-configuration failed due to not enough started members")
             }
             Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
-            Conflict::LessFit { .. }
+            Conflict::LowerPriority { .. }
             | Conflict::TooOld { .. }
             | Conflict::TooSmall { .. }
             | Conflict::JoinerUnreachable(_)

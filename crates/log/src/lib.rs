@@ -147,8 +147,8 @@ pub mod testing;
 
 pub use raftkv_channels::clock::Timestamp;
 pub use raftkv_channels::{
-    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, Fitness, JoinRequest, Leadership,
-    Rejection, ServiceGone, Space, WriteSnapshot,
+    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, LeaderPriority,
+    Leadership, Rejection, ServiceGone, Space, WriteSnapshot,
 };
 pub use raftkv_cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,

@@ -44,8 +44,9 @@ pub struct Options {
     pub settings: MemberSettings,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,
-    /// Whether this member leads only if no other voter is [fit](crate::Fitness) to. It also
-    /// campaigns later than the others. The default is false.
+    /// Whether this member leads only if no other voter has a higher
+    /// [priority](crate::LeaderPriority). It also campaigns later than the others. The default is
+    /// false.
     pub is_last_resort: bool,
     /// How members authenticate each other. The default is plain text without authentication.
     pub tls: Tls,

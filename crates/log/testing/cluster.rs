@@ -201,7 +201,7 @@ impl<S: StateMachine> TestCluster<S> {
         let directory = Some(Directory { directory_id: identity.directory_id, command_format: S::newest_format() });
         let request = JoinRequest { urls: vec![machine.url.clone()], directory, replaces, ..JoinRequest::default() };
         let deadline = Instant::now() + JOIN_TIMEOUT;
-        // The leader replaces a member only after it has been silent for an election timeout.
+        // The leader replaces a member only after it has been unreachable for an election timeout.
         let (id, cluster_id) = loop {
             let leader = self.leader().await;
             let leader = self.handle(leader);

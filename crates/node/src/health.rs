@@ -36,7 +36,7 @@ impl<A: Send + 'static> Node<A> {
             term: core.term,
             leader: core.leader,
             applied: self.commits.applied(),
-            // If all disks hang, none is left behind, so the peer table knows nothing of it.
+            // If all disks hang, no member is faster, so the peer table knows nothing of it.
             health: if self.hung_disk.hangs() {
                 MemberHealth::HungDisk
             } else {
@@ -104,7 +104,7 @@ impl<A: Send + 'static> Node<A> {
         if self.members.check_memory(learner).is_err() {
             return Some(Symptom::LearnerTooSmall { learner });
         }
-        if self.members.awaits_operator(learner) || !self.peer_table.is_up(learner, self.now) {
+        if self.members.awaits_operator(learner) || !self.peer_table.is_reachable(learner, self.now) {
             return None;
         }
         let (member, health) = promotion_obstacle(learner, &self.core.conf_state().voters, &self.peer_table, self.now)?;

@@ -17,7 +17,7 @@
 //! | `messages` | what peers send, and its validation |
 //! | `disk` | appends in flight, free space, hung disks |
 //! | `snapshots` | taking, sending and installing them, and how much of the log is kept |
-//! | `membership` | the members, and which of them are up |
+//! | `membership` | the members, and which of them are healthy |
 //! | `reconfiguration` | membership changes and their validation |
 //! | `leadership` | early elections, and which member should lead |
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
@@ -135,7 +135,8 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
-    /// Whether this member leads only if no other voter is fit to. It also campaigns late.
+    /// Whether this member leads only if no other voter has a higher priority. It also campaigns
+    /// late.
     pub is_last_resort: bool,
     /// How often the member verifies its memory and its files.
     pub verify_interval: Duration,
@@ -450,11 +451,12 @@ impl<A: Send + 'static> Node<A> {
         // Only the leader hears from all members. What a follower knows about a disk may be stale.
         let is_follower = |id| self.core.is_leader() && id != self.settings.id;
         let is_full = |id| self.peer_table.get(id).health.is_full;
-        // A voter that has only just fallen silent may be back before a write times out.
-        let is_down = |id| self.peer_table.down_ticks(id, self.now) > self.peer_table.timeout_ticks();
+        // A voter that has only just become unreachable may be back before a write times out.
+        let is_unreachable = |id| self.peer_table.unreachable_ticks(id, self.now) > self.peer_table.timeout_ticks();
         let voters = &self.core.conf_state().voters;
-        let down = voters.iter().filter(|id| is_follower(**id) && !is_full(**id) && is_down(**id)).count();
-        self.wal.note_full_followers(voters, down, |id| is_follower(id) && is_full(id));
+        let unreachable =
+            voters.iter().filter(|id| is_follower(**id) && !is_full(**id) && is_unreachable(**id)).count();
+        self.wal.note_full_followers(voters, unreachable, |id| is_follower(id) && is_full(id));
     }
 
     /// Tells the parts of the node if the term or the leader has changed.

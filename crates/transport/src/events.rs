@@ -36,7 +36,7 @@ pub enum Event {
     /// A deduplicated raft message from a verified sender. The transport has not checked its
     /// content.
     Message(Packet),
-    /// A part of a long message has arrived: the link is slow, but the peer is alive.
+    /// A part of a long message has arrived: the link is slow, but the peer is reachable.
     PartialMessage { peer: u64 },
     /// A request from another member's node, such as a membership change.
     ///

@@ -157,7 +157,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
         Event::Nothing => {}
         Event::Transfer => drop(tokio::spawn(async move { reconfigure(&leader, Change::Lead(others[0])).await })),
         Event::Kill => {
-            // A fitter voter may have taken over meanwhile.
+            // A higher-priority voter may have taken over meanwhile.
             let current = self::leader(&lock(world)).unwrap_or(leader);
             lock(world).kill(current.id());
         }
@@ -181,7 +181,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     if elections != Some(u64::from(event != Event::Nothing)) {
         return Ok(());
     }
-    // The leader may have handed over to a fitter voter just before it was killed.
+    // The leader may have handed over to a higher-priority voter just before it was killed.
     let event = if lock(world).oracle.began_with_transfer(term + 1) { Event::Transfer } else { event };
     // A probe that has returned above could not judge, and counts as not run.
     match event {

@@ -41,7 +41,7 @@ const SLOW_SYNC_MILLIS: Millis = 1100;
 const SLOW_WRITES: usize = 4;
 const SLOW_WRITES_MILLIS_MAX: Millis = 30_000;
 /// Leadership has settled after this time without an election. A leader waits up to 8.3 s before a
-/// transfer to a fitter voter.
+/// transfer to a higher-priority voter.
 const QUIET_MILLIS: Millis = 12_000;
 /// Elections before it settles: one for a faulty link, a transfer, and one if that transfer fails.
 const SETTLING_ELECTIONS_MAX: usize = 3;

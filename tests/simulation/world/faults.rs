@@ -253,7 +253,7 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
     let duration = match fault {
         // The leader must notice it, and another member must take over.
         Fault::FullDisk | Fault::HungDisk => world.rng.u64(500..50_000),
-        // It must outlast the wait before a transfer to a fitter voter.
+        // It must outlast the wait before a transfer to a higher-priority voter.
         Fault::Link(_) => world.rng.u64(500..20_000),
         Fault::Replace => world.rng.u64(3000..15_000),
         _ => world.rng.u64(100..10_000),

@@ -134,8 +134,8 @@ async fn write_after_the_node_stops_is_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_node_accepts_only_a_few_batches() {
-    let (handle, _stalled_node) = connect();
+async fn blocked_node_accepts_only_a_few_batches() {
+    let (handle, _blocked_node) = connect();
     let mut bursts = Vec::new();
     for _ in 0..2 * CHANNEL_CAPACITY / 32 {
         bursts.push(start_reads(&handle, 32));
@@ -147,7 +147,7 @@ async fn stalled_node_accepts_only_a_few_batches() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_that_does_not_fit_is_rejected_as_busy() {
-    let (handle, _stalled_node) = connect();
+    let (handle, _blocked_node) = connect();
     let mut context = Context::from_waker(Waker::noop());
     let mut first = pin!(handle.barrier());
     assert!(first.as_mut().poll(&mut context).is_pending());

@@ -96,7 +96,7 @@ pub enum WaitsFor {
     Leader,
     /// A peer may have data, so a bootstrap is not safe.
     PeerWithData,
-    /// Too few initial members are up and have the same list.
+    /// Too few initial members are reachable and have the same list.
     InitialMembers,
 }
 
@@ -486,10 +486,11 @@ impl Startup {
         self.check_peers_are_new(own, directory, &listed, survey)?;
 
         let count = listed.len();
-        // A majority is enough if the flags give this member's ID. Otherwise all must be up.
+        // A majority is enough if the flags give this member's ID. Otherwise all must be reachable.
         let needed = if self.id.is_some() { quorum(count) } else { count };
-        let is_up = |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_up(url, &own.urls));
-        if listed.iter().filter(is_up).count() < needed {
+        let is_reachable =
+            |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_reachable(url, &own.urls));
+        if listed.iter().filter(is_reachable).count() < needed {
             let found = survey.describe(&self.seeds());
             let why = format!(
                 "a new cluster needs {needed} of its {count} members to be reachable, with empty data directories \
@@ -556,7 +557,7 @@ impl Startup {
         }
 
         let mut former_peers = empty.iter().flat_map(|empty| &empty.former_peers);
-        if let Some(url) = former_peers.find(|url| !survey.is_up(url, &own.urls)) {
+        if let Some(url) = former_peers.find(|url| !survey.is_reachable(url, &own.urls)) {
             let why = format!(
                 "{url} has data from an existing cluster, but is unreachable; start it. If that cluster is obsolete, \
                  restart this member instead"

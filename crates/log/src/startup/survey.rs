@@ -73,7 +73,7 @@ impl Survey {
     }
 
     /// Whether `url` has sent a report, or is one of this member's own.
-    pub fn is_up(&self, url: &PeerUrl, own_urls: &[PeerUrl]) -> bool {
+    pub fn is_reachable(&self, url: &PeerUrl, own_urls: &[PeerUrl]) -> bool {
         own_urls.contains(url) || self.responses.get(url).is_some_and(Result::is_ok)
     }
 

@@ -301,7 +301,7 @@ impl Core {
             self.raft.tick();
         }
 
-        // A learner never campaigns, so raft would remember a silent leader forever.
+        // A learner never campaigns, so raft would remember an unreachable leader forever.
         let knows_leader = self.raft.leader() != raft::INVALID_ID;
         if self.role() == Role::Learner && knows_leader && self.raft.has_election_timed_out() {
             self.raft.become_leaderless_follower();

@@ -543,7 +543,7 @@ fn write(counter: u64) -> Vec<Writes> {
     Writes::pack(Default::default(), &[(request(counter), Bytes::from_static(b"x"))])
 }
 
-/// Member 4 has more of the log, but is silent. Member 5 has all of it, but does not vote.
+/// Member 4 has more of the log, but is unreachable. Member 5 has all of it, but does not vote.
 #[test]
 fn voter_that_is_up_with_longest_log_takes_over() {
     let mut core = new_core(&[1, 2, 3, 4], &[5]);
@@ -580,7 +580,7 @@ fn new_leader_reads_after_commit_in_its_term() {
 
 /// Member 2 confirms two reads, and then freezes.
 #[tokio::test(start_paused = true)]
-async fn frequent_reads_ask_a_quorum_until_it_is_silent() {
+async fn frequent_reads_ask_a_quorum_while_it_responds() {
     let (mut core, mut reads) = (new_core(&[1, 2, 3], &[]), crate::reads::Reads::new(1, 1));
     core.campaign();
     settle(&mut core, &[2, 3]);

@@ -182,13 +182,13 @@ impl DurableLog {
     }
 
     /// Records which of the `voters` follow this member and have a full disk, and how many others
-    /// are down.
+    /// are unreachable.
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
     /// store. Such writes could not commit, and would block a later deletion behind them.
-    pub fn note_full_followers(&mut self, voters: &[u64], down: usize, is_full_follower: impl Fn(u64) -> bool) {
+    pub fn note_full_followers(&mut self, voters: &[u64], unreachable: usize, is_full_follower: impl Fn(u64) -> bool) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
-        let healthy = voters.len() - members.len() - down;
+        let healthy = voters.len() - members.len() - unreachable;
         let needs_full_followers = !members.is_empty() && healthy < quorum(voters.len());
         if needs_full_followers && self.needed_full_follower.is_none() {
             error!(?members, "the disks of these members are full: only writes that free space are accepted");
@@ -392,7 +392,7 @@ mod tests {
         }
         for (full, expected) in [(&[][..], None), (&[3], Some(3))] {
             log.note_full_followers(&[1, 2, 3], 1, |id| full.contains(&id));
-            assert_eq!(log.lacks_space_for(1, || Space::Takes), expected, "member 2 is down");
+            assert_eq!(log.lacks_space_for(1, || Space::Takes), expected, "member 2 is unreachable");
         }
     }
 

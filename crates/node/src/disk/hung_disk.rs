@@ -4,7 +4,7 @@
 //! other members' disks may be just as slow. So a disk counts as hung in only two cases:
 //!
 //! - The other members commit an entry without this one, and are faster by more than an election
-//!   timeout. This member is *left behind*. If it is the leader, it transfers leadership.
+//!   timeout. If this member is the leader, it transfers leadership.
 //! - The write exceeds the request timeout.
 //!
 //! A write's time counts from when the WAL thread begins it, not from when the node queues it.
@@ -44,7 +44,7 @@ struct Write {
     /// The shortest time in which others committed an entry that this disk does not have yet.
     others_took: Option<u64>,
     is_late: bool,
-    is_left_behind: bool,
+    others_are_faster: bool,
     hangs: bool,
 }
 
@@ -66,8 +66,8 @@ impl HungDisk {
     }
 
     /// Whether other members commit entries without this one.
-    pub fn is_left_behind(&self) -> bool {
-        self.write.is_left_behind
+    pub fn others_are_faster(&self) -> bool {
+        self.write.others_are_faster
     }
 
     /// Whether the disk is hung, so this member must reject writes.
@@ -76,8 +76,8 @@ impl HungDisk {
     }
 
     /// Whether the disk is hung, and not just as slow as the others, so another member should lead.
-    pub fn is_unfit(&self) -> bool {
-        self.is_left_behind() || self.lacks_segment()
+    pub fn should_not_lead(&self) -> bool {
+        self.others_are_faster() || self.lacks_segment()
     }
 
     /// Checks the write in progress.
@@ -108,8 +108,8 @@ impl HungDisk {
                 );
             }
             write.is_late = true;
-            write.is_left_behind = write.others_took.is_some_and(|took| ticks >= took + self.timeout);
-            write.hangs = write.is_left_behind || ticks >= self.request_timeout;
+            write.others_are_faster = write.others_took.is_some_and(|took| ticks >= took + self.timeout);
+            write.hangs = write.others_are_faster || ticks >= self.request_timeout;
         }
         self.metrics.wal_disk_hung.set(self.hangs().into());
 
@@ -208,7 +208,7 @@ mod tests {
 
     #[tokio::test]
     async fn disk_hangs_if_others_are_faster_by_a_timeout() {
-        for (committed, ticks, late, left_behind, hangs) in [
+        for (committed, ticks, late, others_are_faster, hangs) in [
             (Some(1), 10, false, false, false),
             (Some(1), 11, true, false, false),
             (Some(1), 12, true, true, true),
@@ -218,8 +218,8 @@ mod tests {
             (None, 51, true, false, true),
         ] {
             let disk = write(committed, ticks).await;
-            let found = (disk.is_late(), disk.is_left_behind(), disk.hangs());
-            assert_eq!(found, (late, left_behind, hangs), "{committed:?}, {ticks} ticks");
+            let found = (disk.is_late(), disk.others_are_faster(), disk.hangs());
+            assert_eq!(found, (late, others_are_faster, hangs), "{committed:?}, {ticks} ticks");
         }
     }
 

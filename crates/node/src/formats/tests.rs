@@ -1,6 +1,6 @@
 //! Checks that members still understand and send the JSON of version 0.3.
 
-use raftkv_channels::{Change, ChangeFailure, Conflict, Fitness, Rejection};
+use raftkv_channels::{Change, ChangeFailure, Conflict, LeaderPriority, Rejection};
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::health::{HealthReport, Severity};
 use raftkv_cluster::status::{MemberHealth, Position, Role};
@@ -42,7 +42,7 @@ fn recorded_messages_survive_a_round_trip() {
             "change" => round_trip::<Change>(json),
             "change-response" => round_trip::<LeaderResponse>(json),
             "conflict" => round_trip::<Conflict>(json),
-            "fitness" => round_trip::<Fitness>(json),
+            "fitness" => round_trip::<LeaderPriority>(json),
             "health-report" => round_trip::<HealthReport>(json),
             "join-response" => round_trip::<Result<u64, ChangeFailure>>(json),
             "member-health" => round_trip::<MemberHealth>(json),

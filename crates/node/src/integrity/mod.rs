@@ -393,8 +393,8 @@ impl Integrity {
 
     /// Responds to the clients for which every member has verified itself or is unreachable.
     fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: u64) {
-        let silence_ticks_max = VERDICT_TIMEOUTS * self.election_ticks;
-        let mut reports = self.reports.since(now.saturating_sub(silence_ticks_max));
+        let report_age_ticks_max = VERDICT_TIMEOUTS * self.election_ticks;
+        let mut reports = self.reports.since(now.saturating_sub(report_age_ticks_max));
         reports.push(own);
         for waiting in std::mem::take(&mut self.waiting) {
             let report_of = |id: &u64| reports.iter().find(|report| report.member == *id);
@@ -407,7 +407,7 @@ impl Integrity {
             // obstacle.
             let may_finish = |id| {
                 let is_working = |report: &&IntegrityReport| !report.header.health.is_hung && !report.cannot_verify;
-                now - waiting.since < silence_ticks_max || report_of(id).is_some_and(is_working)
+                now - waiting.since < report_age_ticks_max || report_of(id).is_some_and(is_working)
             };
             if is_stopping || !unreachable.iter().any(may_finish) {
                 let findings = self.findings.open_after(waiting.since);

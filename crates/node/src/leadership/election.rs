@@ -75,14 +75,14 @@ impl Election {
 
         let leader = self.leader();
         if leader != 0 && leader != self.id {
-            self.check_leader(core, members, table.silent_ticks(leader, now));
+            self.check_leader(core, members, table.idle_ticks(leader, now));
         }
         self.campaign_at_start(core, members, table, true);
     }
 
     /// Speeds up the next election if the failure detector suspects the leader.
-    fn check_leader(&mut self, core: &mut Core, members: &Members, silent_ticks: u64) {
-        let is_suspect = self.detector.tick(silent_ticks);
+    fn check_leader(&mut self, core: &mut Core, members: &Members, idle_ticks: u64) {
+        let is_suspect = self.detector.tick(idle_ticks);
         if is_suspect && may_campaign(core, members) {
             count_reached("node: the leader has fallen silent");
             info!(leader = self.leader(), "no heartbeat from the leader");
@@ -108,7 +108,7 @@ impl Election {
     /// Speeds up the next election after a connection to the leader was refused.
     ///
     /// A slow or partitioned leader still holds its port, so this is stronger evidence than
-    /// silence.
+    /// missed heartbeats.
     ///
     /// The evidence can be wrong, for example if a firewall rejects connections. The other members
     /// then still hear from the leader and deny their votes. This happens once per term, so a false

@@ -1,12 +1,13 @@
-//! Detects a leader that has fallen silent, before the election timeout.
+//! Detects a leader whose heartbeats have stopped, before the election timeout.
 //!
 //! The election timeout must outlast the longest pause of a busy machine or a bad link. Most
 //! clusters never have such pauses. So a follower suspects the leader earlier, but only while
 //! heartbeats are regular.
 //!
-//! With the defaults, four silent ticks make the leader a suspect. After a heartbeat that is 50 ms
-//! late, the follower relies on the election timeout for the next minute. A leader that freezes
-//! without such a warning is replaced, even if it would have resumed within the timeout.
+//! With the defaults, four ticks without a message make the leader a suspect. After a heartbeat
+//! that is 50 ms late, the follower relies on the election timeout for the next minute. A leader
+//! that freezes without such a warning is replaced, even if it would have resumed within the
+//! timeout.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use tokio::time::Instant;
 
 use crate::timer::ticks;
 
-/// The shortest suspicious silence. It outlasts a heartbeat interval and a TCP retransmission.
-const SILENCE_MIN: Duration = Duration::from_millis(400);
+/// The shortest early timeout. It outlasts a heartbeat interval and a TCP retransmission.
+const EARLY_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 
 /// The minimum for long ticks, so that a single late heartbeat is never suspicious.
-pub const SILENCE_TICKS_MIN: u64 = 4;
+pub const EARLY_TIMEOUT_TICKS_MIN: u64 = 4;
 
 /// Election timeouts for which heartbeats must be regular after a late one.
 const REGULAR_TIMEOUTS: u64 = 60;
@@ -44,7 +45,7 @@ pub struct FailureDetector {
 
 impl FailureDetector {
     pub fn new(timeout_ticks: u64, tick: Duration) -> Self {
-        let suspect_ticks = (timeout_ticks * 2 / 5).max(ticks(SILENCE_MIN, tick)).max(SILENCE_TICKS_MIN);
+        let suspect_ticks = (timeout_ticks * 2 / 5).max(ticks(EARLY_TIMEOUT_MIN, tick)).max(EARLY_TIMEOUT_TICKS_MIN);
         FailureDetector {
             timeout_ticks,
             suspect_ticks,
@@ -77,12 +78,12 @@ impl FailureDetector {
 
     /// Begins a tick. Returns true if the leader has just become a suspect.
     ///
-    /// The silence is in ticks, because they stop while this member is paused.
-    pub fn tick(&mut self, silent_ticks: u64) -> bool {
-        if silent_ticks == 0 {
+    /// The time since its last message is in ticks, because they stop while this member is paused.
+    pub fn tick(&mut self, idle_ticks: u64) -> bool {
+        if idle_ticks == 0 {
             self.regular_ticks_needed = self.regular_ticks_needed.saturating_sub(1);
         }
-        silent_ticks == self.suspect_ticks && self.regular_ticks_needed == 0
+        idle_ticks == self.suspect_ticks && self.regular_ticks_needed == 0
     }
 }
 
@@ -107,11 +108,11 @@ mod tests {
         }
     }
 
-    /// Returns the silent tick at which the leader becomes a suspect. Member 3 is never silent.
+    /// Returns the tick at which the leader becomes a suspect. Member 3 keeps sending.
     fn suspected_at(detector: &mut FailureDetector) -> Option<u64> {
-        (1..99).find(|silent_ticks| {
+        (1..99).find(|idle_ticks| {
             detector.heard(3);
-            detector.tick(*silent_ticks)
+            detector.tick(*idle_ticks)
         })
     }
 

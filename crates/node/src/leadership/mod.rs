@@ -1,7 +1,7 @@
 //! Who leads.
 //!
-//! `election` tracks the leader, and starts an election early if the `failure_detector` finds it
-//! silent. `succession` decides when a leader transfers leadership, and to which voter.
+//! `election` tracks the leader, and starts an election early if the `failure_detector` suspects
+//! it. `succession` decides when a leader transfers leadership, and to which voter.
 
 pub mod election;
 pub mod failure_detector;

@@ -1,13 +1,14 @@
 //! Decides when the leader transfers leadership, and to which voter.
 //!
-//! The main rule is that a leader transfers leadership to a fitter voter that has caught up. Each
-//! message reports its sender's health, from which the leader derives the sender's [`Fitness`].
-//! Elections ignore fitness, because the least fit voter may have the only up-to-date log.
+//! The main rule is that a leader transfers leadership to a voter that has a higher priority and
+//! has caught up. Each message reports its sender's health, from which the leader derives the
+//! sender's [`LeaderPriority`]. Elections ignore priority, because the voter with the lowest one
+//! may have the only up-to-date log.
 //!
 //! One backoff per member prevents flapping. For example, member 1 has a disk that stalls under a
 //! leader's load, and the other members are last resorts. Member 2 takes over, and sees that member
-//! 1 was unfit. Although that disk recovers at once, member 2 passes member 1 over for one minute,
-//! the next time for two, and so on up to an hour. The same applies to a leader that was
+//! 1 had a slow disk. Although that disk recovers at once, member 2 passes member 1 over for one
+//! minute, the next time for two, and so on up to an hour. The same applies to a leader that was
 //! unreachable, and to the target of a failed transfer.
 //!
 //! Each member keeps its own record of the others, because a member that crashes forgets it.
@@ -20,12 +21,12 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_channels::{Conflict, Fitness};
+use raftkv_channels::{Conflict, LeaderPriority};
 use raftkv_cluster::quorum;
 use raftkv_transport::Health;
 use tracing::{info, warn};
 
-use super::failure_detector::SILENCE_TICKS_MIN;
+use super::failure_detector::EARLY_TIMEOUT_TICKS_MIN;
 use crate::core::{Core, CoreStatus};
 use crate::membership::peer_table::PeerTable;
 
@@ -52,13 +53,13 @@ pub struct Succession {
     caught_up_index: u64,
     /// Whether this member's disk was slow at the last tick.
     is_slow: bool,
-    /// Since when a fitter voter could have taken over from this leader.
+    /// Since when a higher-priority voter could have taken over from this leader.
     outranked_since: Option<u64>,
     /// When this leader may follow a failed transfer with another one.
     retry_at: u64,
     /// When this member may next transfer leadership to a better connected voter.
-    stalled_retry_at: u64,
-    /// The fitter voter to which this member is transferring leadership.
+    better_connected_retry_at: u64,
+    /// The voter to which this member is transferring leadership.
     successor: Option<u64>,
     /// The last known leader, or 0.
     last_leader: u64,
@@ -95,15 +96,15 @@ impl Succession {
     /// Lets a voter try that has stored the waiting entries, and is connected to more voters. Those
     /// may be unable to store entries, too, so each member does this only once per minimum backoff.
     pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
-        if now < self.stalled_retry_at || core.is_transferring() {
+        if now < self.better_connected_retry_at || core.is_transferring() {
             return;
         }
         let CoreStatus { id, commit, .. } = core.status();
-        let mut voters = table.live_voters(core, now);
-        let live_others = voters.iter().filter(|voter| **voter != id).count();
+        let mut voters = table.reachable_voters(core, now);
+        let reachable_others = voters.iter().filter(|voter| **voter != id).count();
         voters.retain(|&voter| {
             let has_stored = core.progress(voter).is_some_and(|progress| progress.matched > commit);
-            let reaches_more = usize::from(table.get(voter).health.connected_voters) > live_others;
+            let reaches_more = usize::from(table.get(voter).health.connected_voters) > reachable_others;
             voter != id && has_stored && reaches_more && would_win_quickly(voter, core, table, now)
         });
         if let Some(successor) = self.transfer_among(&voters, core, table, now) {
@@ -111,44 +112,45 @@ impl Succession {
                 successor,
                 "transferring leadership, because commits are timing out and this member cannot reach a voter"
             );
-            self.stalled_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
+            self.better_connected_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
         }
     }
 
     fn transfer_if_outranked(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
         let id = core.status().id;
-        let fitter = self.fitter_voters(id, core, table, now);
-        if fitter.is_empty() {
+        let candidates = self.preferred_voters(id, core, table, now);
+        if candidates.is_empty() {
             self.outranked_since = None;
             return;
         }
 
-        let fitness = fitness(id, core, table, now);
+        let priority = priority(id, core, table, now);
         let since = *self.outranked_since.get_or_insert(now);
-        let due_at = since + delay_timeouts(fitness) * table.timeout_ticks();
+        let due_at = since + delay_timeouts(priority) * table.timeout_ticks();
         if now < due_at.max(self.retry_at) {
             return;
         }
         count_reached("node: an outranked leader transfers leadership");
-        warn!(candidates = ?fitter, "transferring leadership, because this member {fitness}");
-        self.successor = self.transfer_among(&fitter, core, table, now);
+        warn!(?candidates, "transferring leadership, because this member {priority}");
+        self.successor = self.transfer_among(&candidates, core, table, now);
     }
 
     /// Starts a transfer to the best other voter, because this leader is leaving. Returns false if
-    /// no other voter is up.
+    /// no other voter is reachable.
     pub fn transfer_to_best(&self, core: &mut Core, table: &PeerTable, now: u64) -> bool {
-        let mut others = table.live_voters(core, now);
+        let mut others = table.reachable_voters(core, now);
         others.retain(|id| *id != core.status().id);
         self.transfer_among(&others, core, table, now).is_some()
     }
 
-    /// Starts an operator's transfer, unless `member` is down or would not keep the leadership.
+    /// Starts an operator's transfer, unless `member` is unreachable or would not keep the
+    /// leadership.
     pub fn transfer_to(&self, member: u64, core: &mut Core, table: &PeerTable, now: u64) -> Result<(), Conflict> {
-        if !table.is_up(member, now) {
+        if !table.is_reachable(member, now) {
             return Err(Conflict::DoesNotTakeOver(member));
         }
-        if let Some(&fitter) = self.fitter_voters(member, core, table, now).first() {
-            return Err(Conflict::LessFit { member, fitness: fitness(member, core, table, now), fitter });
+        if let Some(&preferred) = self.preferred_voters(member, core, table, now).first() {
+            return Err(Conflict::LowerPriority { member, priority: priority(member, core, table, now), preferred });
         }
         match core.transfer_leadership(|id| id == member) {
             Some(_) => Ok(()),
@@ -160,8 +162,8 @@ impl Succession {
     fn transfer_among(&self, voters: &[u64], core: &mut Core, table: &PeerTable, now: u64) -> Option<u64> {
         // A lagging voter would not take over in time, but one that cannot store writes is worse.
         let rank = |id| {
-            let fitness = self.fitness_as_successor(id, core, table, now);
-            (fitness > Fitness::FullDisk, self.has_caught_up(id, core, table), fitness)
+            let priority = self.priority_as_successor(id, core, table, now);
+            (priority > LeaderPriority::FullDisk, self.has_caught_up(id, core, table), priority)
         };
         let best_rank = voters.iter().copied().map(rank).max()?;
         let best = Vec::from_iter(voters.iter().copied().filter(|id| rank(*id) == best_rank));
@@ -169,12 +171,12 @@ impl Succession {
     }
 
     /// Returns the voters to which `leader` would transfer leadership.
-    fn fitter_voters(&self, leader: u64, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
-        let fitness = fitness(leader, core, table, now);
-        let stores_writes = fitness > Fitness::FullDisk;
-        let mut voters = table.live_voters(core, now);
+    fn preferred_voters(&self, leader: u64, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
+        let priority = priority(leader, core, table, now);
+        let stores_writes = priority > LeaderPriority::FullDisk;
+        let mut voters = table.reachable_voters(core, now);
         voters.retain(|&id| {
-            self.fitness_as_successor(id, core, table, now) > fitness
+            self.priority_as_successor(id, core, table, now) > priority
                 && self.has_caught_up(id, core, table)
                 && (!stores_writes || would_win_quickly(id, core, table, now))
         });
@@ -183,15 +185,15 @@ impl Succession {
 
     /// During its backoff, a member counts as slow. So a leader that works passes it over, but one
     /// with a hung disk, a full disk or a finding can still use it.
-    fn fitness_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> Fitness {
-        let fitness = fitness(member, core, table, now);
+    fn priority_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPriority {
+        let priority = priority(member, core, table, now);
         let is_backing_off = self.backoffs.get(&member).is_some_and(|backoff| now < backoff.until);
-        if is_backing_off { fitness.min(Fitness::SlowDisk) } else { fitness }
+        if is_backing_off { priority.min(LeaderPriority::SlowDisk) } else { priority }
     }
 
     fn has_caught_up(&self, member: u64, core: &Core, table: &PeerTable) -> bool {
         let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.caught_up_index);
-        has_entries && !table.get(member).health.is_congested
+        has_entries && !table.get(member).health.has_apply_backlog
     }
 
     /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
@@ -199,7 +201,8 @@ impl Succession {
         // A leader that shuts down gracefully exits as soon as it has a successor, which may be
         // before this member hears from that successor. So the start of the election counts, too.
         let previous = self.last_leader;
-        self.was_reachable |= table.is_up(previous, now) && table.silent_ticks(previous, now) < SILENCE_TICKS_MIN;
+        self.was_reachable |=
+            table.is_reachable(previous, now) && table.idle_ticks(previous, now) < EARLY_TIMEOUT_TICKS_MIN;
         if leader == 0 {
             return;
         }
@@ -213,7 +216,7 @@ impl Succession {
         }
         if !was_reachable {
             self.back_off(previous, "was unreachable as the leader", core, table, now);
-        } else if fitness(previous, core, table, now) < Fitness::LastResort {
+        } else if priority(previous, core, table, now) < LeaderPriority::LastResort {
             self.back_off(previous, "had a disk or integrity problem as the leader", core, table, now);
         }
     }
@@ -255,24 +258,24 @@ impl Succession {
 }
 
 /// Returns the election timeouts for which a leader must be outranked before its transfer.
-fn delay_timeouts(fitness: Fitness) -> u64 {
-    match fitness {
-        Fitness::HungDisk | Fitness::FullDisk | Fitness::Finding => 0,
+fn delay_timeouts(priority: LeaderPriority) -> u64 {
+    match priority {
+        LeaderPriority::HungDisk | LeaderPriority::FullDisk | LeaderPriority::Finding => 0,
         // A short stall is not worth an election.
-        Fitness::SlowDisk => 5,
-        // This is enough to hear from all voters that are up.
-        Fitness::LastResort | Fitness::Fit => 1,
+        LeaderPriority::SlowDisk => 5,
+        // This is enough to hear from all reachable voters.
+        LeaderPriority::LastResort | LeaderPriority::Normal => 1,
     }
 }
 
-fn fitness(member: u64, core: &Core, table: &PeerTable, now: u64) -> Fitness {
+fn priority(member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPriority {
     match table.get(member).health {
-        Health { is_hung: true, .. } => Fitness::HungDisk,
-        Health { is_full: true, .. } => Fitness::FullDisk,
-        Health { is_corrupt: true, .. } => Fitness::Finding,
-        Health { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => Fitness::SlowDisk,
-        Health { is_last_resort: true, .. } => Fitness::LastResort,
-        Health { .. } => Fitness::Fit,
+        Health { is_hung: true, .. } => LeaderPriority::HungDisk,
+        Health { is_full: true, .. } => LeaderPriority::FullDisk,
+        Health { is_corrupt: true, .. } => LeaderPriority::Finding,
+        Health { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => LeaderPriority::SlowDisk,
+        Health { is_last_resort: true, .. } => LeaderPriority::LastResort,
+        Health { .. } => LeaderPriority::Normal,
     }
 }
 
@@ -283,7 +286,7 @@ fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool 
     // Another disk is much faster if even its slowest appends take less than this. A median of
     // 300 ms gives 60 ms (a fifth), and a median of 60 ms gives 10 ms (50 ms less).
     let fast_millis = (median_millis / SLOW_FACTOR).min(median_millis.saturating_sub(SLOW_MILLIS_MIN));
-    let latencies = table.live_voters(core, now).into_iter().filter_map(latency);
+    let latencies = table.reachable_voters(core, now).into_iter().filter_map(latency);
     let much_faster = latencies.filter(|latency| latency.slowest_millis < fast_millis).count();
     much_faster >= quorum(core.conf_state().voters.len())
 }
@@ -292,7 +295,7 @@ fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool 
 fn would_win_quickly(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
     let latency = |id| table.get(id).health.disk_latency;
     let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
-    let fast_voters = table.live_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
+    let fast_voters = table.reachable_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
     is_fast(member) && fast_voters >= quorum(core.conf_state().voters.len())
 }
 
@@ -309,19 +312,19 @@ mod tests {
 
     const ALL: [u64; 3] = [1, 2, 3];
 
-    const FIT: Health = disk(1, 1);
-    const LAST_RESORT: Health = Health { is_last_resort: true, ..FIT };
+    const NORMAL: Health = disk(1, 1);
+    const LAST_RESORT: Health = Health { is_last_resort: true, ..NORMAL };
     const SLOW: Health = disk(200, 200);
-    const CORRUPT: Health = Health { is_corrupt: true, ..FIT };
-    const FULL: Health = Health { is_full: true, ..FIT };
-    const HUNG: Health = Health { is_hung: true, ..FIT };
-    const CONGESTED: Health = Health { is_congested: true, ..FIT };
+    const CORRUPT: Health = Health { is_corrupt: true, ..NORMAL };
+    const FULL: Health = Health { is_full: true, ..NORMAL };
+    const HUNG: Health = Health { is_hung: true, ..NORMAL };
+    const APPLY_BACKLOG: Health = Health { has_apply_backlog: true, ..NORMAL };
 
     const fn disk(median_millis: u32, slowest_millis: u32) -> Health {
         Health {
             is_hung: false,
             is_full: false,
-            is_congested: false,
+            has_apply_backlog: false,
             is_corrupt: false,
             is_slow: false,
             is_last_resort: false,
@@ -377,33 +380,33 @@ mod tests {
             targets
         }
 
-        /// Member 1 succeeds member 2, whose last message had this health. Then member 2 is fit.
+        /// Member 1 succeeds member 2, whose last message had this health. Then member 2 recovers.
         fn succeed(&mut self, health: Health, heard_at: u64, now: u64) {
             self.table.note_health(2, health);
             self.table.note_message(2, heard_at);
             for leader in [2, 1] {
                 self.succession.leader_changed(leader, &self.core, &self.table, now);
             }
-            self.table.note_health(2, FIT);
+            self.table.note_health(2, NORMAL);
         }
     }
 
     #[test]
-    fn leader_gives_way_only_to_a_fitter_voter() {
+    fn leader_gives_way_only_to_higher_priority() {
         for (health, expected) in [
-            ([FIT, FIT, FIT], None),
+            ([NORMAL, NORMAL, NORMAL], None),
             ([HUNG, FULL, HUNG], Some((0, 2))),
             ([HUNG, CORRUPT, FULL], Some((0, 2))),
             ([FULL, FULL, HUNG], None),
-            ([FULL, LAST_RESORT, CONGESTED], Some((0, 2))),
-            ([FULL, FIT, LAST_RESORT], Some((0, 2))),
+            ([FULL, LAST_RESORT, APPLY_BACKLOG], Some((0, 2))),
+            ([FULL, NORMAL, LAST_RESORT], Some((0, 2))),
             ([CORRUPT, SLOW, FULL], Some((0, 2))),
             ([CORRUPT, CORRUPT, FULL], None),
             ([CORRUPT, disk(251, 251), FULL], None),
             ([FULL, disk(251, 251), FULL], Some((0, 2))),
             ([SLOW, LAST_RESORT, FULL], Some((50, 2))),
-            ([LAST_RESORT, FIT, LAST_RESORT], Some((10, 2))),
-            ([LAST_RESORT, SLOW, CONGESTED], None),
+            ([LAST_RESORT, NORMAL, LAST_RESORT], Some((10, 2))),
+            ([LAST_RESORT, SLOW, APPLY_BACKLOG], None),
             ([LAST_RESORT; 3], None),
         ] {
             assert_eq!(Cluster::new(health, &ALL).transfers(0..60).first().copied(), expected, "{health:?}");
@@ -428,18 +431,18 @@ mod tests {
 
     /// Member 2 has stored an entry, but the leader's own disk hangs.
     #[test]
-    fn stalled_leader_yields_to_better_connected_voter() {
-        for (up, connected_voters, expected) in
+    fn blocked_leader_yields_to_better_connected_voter() {
+        for (reachable, connected_voters, expected) in
             [(&ALL[..], 2, vec![]), (&[1, 2], 1, vec![]), (&[1, 2], 2, vec![(11, 2), (611, 2)])]
         {
-            let mut cluster = Cluster::new([FIT, Health { connected_voters, ..FIT }, FIT], &ALL);
+            let mut cluster = Cluster::new([NORMAL, Health { connected_voters, ..NORMAL }, NORMAL], &ALL);
             cluster.core.propose_notice(&Notice::Probe).unwrap();
             let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
             cluster.core.step(agree(&append).unwrap());
             let mut transfers = Vec::new();
             for now in 0..700 {
                 cluster.core.tick();
-                up.iter().for_each(|id| cluster.table.note_message(*id, now));
+                reachable.iter().for_each(|id| cluster.table.note_message(*id, now));
                 cluster.succession.transfer_to_better_connected(&mut cluster.core, &cluster.table, now);
                 transfers.extend(cluster.targets().into_iter().map(|to| (now, to)));
             }
@@ -449,7 +452,7 @@ mod tests {
 
     #[test]
     fn lagging_voter_is_passed_over() {
-        let health = [FULL, LAST_RESORT, FIT];
+        let health = [FULL, LAST_RESORT, NORMAL];
         assert_eq!(Cluster::new(health, &ALL).transfers(0..5), [(0, 3)]);
         assert_eq!(Cluster::new(health, &[2]).transfers(0..5), [(0, 2)]);
     }
@@ -457,9 +460,9 @@ mod tests {
     #[test]
     fn leaving_leader_picks_the_best_caught_up_voter() {
         for (health, followers, expected) in [
-            ([FIT, SLOW, LAST_RESORT], &ALL[..], 3),
-            ([FIT, SLOW, LAST_RESORT], &[2], 2),
-            ([FIT, CONGESTED, FULL], &ALL, 2),
+            ([NORMAL, SLOW, LAST_RESORT], &ALL[..], 3),
+            ([NORMAL, SLOW, LAST_RESORT], &[2], 2),
+            ([NORMAL, APPLY_BACKLOG, FULL], &ALL, 2),
         ] {
             let mut cluster = Cluster::new(health, followers);
             assert!(cluster.succession.transfer_to_best(&mut cluster.core, &cluster.table, 0));
@@ -469,8 +472,8 @@ mod tests {
 
     #[test]
     fn interrupted_advantage_restarts_the_wait() {
-        let mut cluster = Cluster::new([FIT, FIT, LAST_RESORT], &ALL);
-        for (health, ticks) in [(SLOW, 0..49), (FIT, 49..50), (SLOW, 50..100)] {
+        let mut cluster = Cluster::new([NORMAL, NORMAL, LAST_RESORT], &ALL);
+        for (health, ticks) in [(SLOW, 0..49), (NORMAL, 49..50), (SLOW, 50..100)] {
             cluster.table.note_health(1, health);
             assert_eq!(cluster.transfers(ticks), []);
         }
@@ -478,10 +481,10 @@ mod tests {
     }
 
     #[test]
-    fn only_unfit_or_unreachable_leader_is_passed_over() {
-        let slow = Health { is_slow: true, ..FIT };
+    fn only_faulty_or_unreachable_leader_is_passed_over() {
+        let slow = Health { is_slow: true, ..NORMAL };
         for (health, heard_at, expected) in
-            [(FIT, 96, 110), (LAST_RESORT, 100, 110), (FIT, 95, 710), (slow, 100, 710), (FULL, 100, 710)]
+            [(NORMAL, 96, 110), (LAST_RESORT, 100, 110), (NORMAL, 95, 710), (slow, 100, 710), (FULL, 100, 710)]
         {
             let mut cluster = Cluster::new([LAST_RESORT; 3], &ALL);
             cluster.succeed(health, heard_at, 100);
@@ -492,7 +495,7 @@ mod tests {
     #[test]
     fn leader_that_exits_during_its_transfer_has_not_failed() {
         for (exits_first, expected) in [(false, 10), (true, 610)] {
-            let mut cluster = Cluster::new([LAST_RESORT, FIT, LAST_RESORT], &ALL);
+            let mut cluster = Cluster::new([LAST_RESORT, NORMAL, LAST_RESORT], &ALL);
             for leader in [2, 0, 3] {
                 if leader == 3 || (leader == 0 && exits_first) {
                     cluster.table.note_unreachable(2);
@@ -517,7 +520,7 @@ mod tests {
     #[test]
     fn backoff_does_not_keep_a_failing_leader() {
         for (own, expected) in [(FULL, Some((0, 2))), (CORRUPT, Some((0, 2))), (SLOW, None)] {
-            let mut cluster = Cluster::new([own, FIT, FULL], &ALL);
+            let mut cluster = Cluster::new([own, NORMAL, FULL], &ALL);
             cluster.succeed(FULL, 0, 0);
             assert_eq!(cluster.transfers(0..60).first().copied(), expected, "{own:?}");
         }
@@ -525,27 +528,27 @@ mod tests {
 
     #[test]
     fn target_of_a_failed_transfer_is_passed_over() {
-        let mut cluster = Cluster::new([LAST_RESORT, FIT, LAST_RESORT], &ALL);
+        let mut cluster = Cluster::new([LAST_RESORT, NORMAL, LAST_RESORT], &ALL);
         assert_eq!(cluster.transfers(0..2000), [(10, 2), (630, 2), (1850, 2)]);
-        let mut cluster = Cluster::new([FULL, FIT, LAST_RESORT], &ALL);
+        let mut cluster = Cluster::new([FULL, NORMAL, LAST_RESORT], &ALL);
         assert_eq!(cluster.transfers(0..40), [(0, 2), (20, 3)]);
     }
 
     #[test]
     fn failing_leader_retries_less_and_less_often() {
-        let mut cluster = Cluster::new([CORRUPT, FIT, FULL], &ALL);
+        let mut cluster = Cluster::new([CORRUPT, NORMAL, FULL], &ALL);
         assert_eq!(cluster.transfers(0..1000), [0, 20, 50, 100, 190, 360, 690].map(|tick| (tick, 2)));
     }
 
     #[test]
-    fn operators_transfer_to_less_fit_voter_is_refused() {
-        let refusal = |fitness, fitter| Err(Conflict::LessFit { member: 2, fitness, fitter });
+    fn operators_transfer_to_lower_priority_is_refused() {
+        let refusal = |priority, preferred| Err(Conflict::LowerPriority { member: 2, priority, preferred });
         for (health, expected) in [
-            ([FIT, FIT, FIT], Ok(())),
+            ([NORMAL, NORMAL, NORMAL], Ok(())),
             ([LAST_RESORT, LAST_RESORT, FULL], Ok(())),
-            ([FIT, LAST_RESORT, LAST_RESORT], refusal(Fitness::LastResort, 1)),
-            ([FIT, SLOW, FIT], refusal(Fitness::SlowDisk, 1)),
-            ([FULL, FULL, FIT], refusal(Fitness::FullDisk, 3)),
+            ([NORMAL, LAST_RESORT, LAST_RESORT], refusal(LeaderPriority::LastResort, 1)),
+            ([NORMAL, SLOW, NORMAL], refusal(LeaderPriority::SlowDisk, 1)),
+            ([FULL, FULL, NORMAL], refusal(LeaderPriority::FullDisk, 3)),
         ] {
             let mut cluster = Cluster::new(health, &ALL);
             assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, 0), expected);
@@ -555,7 +558,7 @@ mod tests {
 
     #[test]
     fn operators_transfer_ignores_the_targets_backoff() {
-        let mut cluster = Cluster::new([FIT; 3], &ALL);
+        let mut cluster = Cluster::new([NORMAL; 3], &ALL);
         cluster.succeed(FULL, 0, 0);
         assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, 0), Ok(()));
     }

@@ -3,16 +3,8 @@
 //! The table decides nothing. Elections, leadership transfers, membership changes and snapshots
 //! each apply their own policy to it.
 //!
-//! Five terms describe a member:
-//!
-//! - *Up*, or *live*: its last message is at most an election timeout old, and its connection has
-//!   not failed since.
-//! - *Down*: not up. A failed connection makes a member down at once.
-//! - *Silent*: it has sent no message for a whole tick or more. The connection does not matter, and
-//!   a briefly silent member can still be up.
-//! - *Stalled*: it is up and lacks committed entries, but its log does not advance, and it is not
-//!   receiving a snapshot. Only the leader sees this.
-//! - *Healthy*: it can store new entries. Only the leader can tell, see [`PeerTable::health`].
+//! The section "Health" of `docs/design/node/membership.md` defines *unreachable*, *stuck* and
+//! *healthy*.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +19,7 @@ use crate::recent_indexes::RecentIndexes;
 /// A member is stuck if it lacks an entry that was committed this many election timeouts ago.
 const STUCK_TIMEOUTS: u64 = 5;
 
-/// One row per member, including this one, which is always up.
+/// One row per member, including this one, which is always reachable.
 pub struct PeerTable {
     id: u64,
     timeout_ticks: u64,
@@ -56,17 +48,17 @@ pub struct Peer {
     /// When its last message arrived, unless the connection has failed since.
     heard_at: Option<u64>,
     /// The first whole tick without a message.
-    silent_since: Option<u64>,
-    /// The last tick at which it was up, or else its first tick under the current leader.
-    last_up_at: Option<u64>,
-    stall: Option<Stall>,
+    idle_since: Option<u64>,
+    /// The last tick at which it was reachable, or else its first tick under the current leader.
+    last_reachable_at: Option<u64>,
+    last_advance: Option<Advance>,
     /// The last index that it has stored. Only the leader knows it.
     matched: Option<u64>,
 }
 
-/// The last index of a live member that lacks entries, and the tick at which it got there.
+/// The last index of a reachable member that lacks entries, and the tick at which it got there.
 #[derive(Clone, Copy)]
-struct Stall {
+struct Advance {
     reached: u64,
     since: u64,
 }
@@ -87,19 +79,19 @@ impl PeerTable {
     }
 
     /// Whether a member sent a message within the last election timeout, and is still connected.
-    pub fn is_up(&self, id: u64, now: u64) -> bool {
-        self.was_up_within(1, id, now)
+    pub fn is_reachable(&self, id: u64, now: u64) -> bool {
+        self.was_reachable_within(1, id, now)
     }
 
-    /// Like [`PeerTable::is_up`], for this many election timeouts.
-    pub fn was_up_within(&self, timeouts: u64, id: u64, now: u64) -> bool {
+    /// Like [`PeerTable::is_reachable`], for this many election timeouts.
+    pub fn was_reachable_within(&self, timeouts: u64, id: u64, now: u64) -> bool {
         id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
     }
 
     /// Returns whether a member can store new entries. To respond to heartbeats is not enough.
     pub fn health(&self, id: u64, now: u64) -> MemberHealth {
         let peer = self.get(id);
-        if !self.is_up(id, now) {
+        if !self.is_reachable(id, now) {
             MemberHealth::Unreachable
         } else if peer.health.is_hung {
             MemberHealth::HungDisk
@@ -118,47 +110,48 @@ impl PeerTable {
         all.filter(|(_, health)| *health != MemberHealth::Healthy).collect()
     }
 
-    /// Returns the voters that are up.
-    pub fn live_voters(&self, core: &Core, now: u64) -> Vec<u64> {
-        core.conf_state().voters.iter().copied().filter(|id| self.is_up(*id, now)).collect()
+    /// Returns the reachable voters.
+    pub fn reachable_voters(&self, core: &Core, now: u64) -> Vec<u64> {
+        core.conf_state().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
     }
 
-    /// Whether a follower that is up has watchers.
+    /// Whether a reachable follower has watchers.
     pub fn any_has_watchers(&self, now: u64) -> bool {
-        self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_up(*id, now))
+        self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_reachable(*id, now))
     }
 
-    /// Whether a member could serve as leader immediately: it is up, and has no large backlog of
-    /// entries to apply.
+    /// Whether a member could serve as leader immediately: it is reachable, and has no large
+    /// backlog of entries to apply.
     pub fn may_lead(&self, id: u64, now: u64) -> bool {
-        self.is_up(id, now) && !self.get(id).health.is_congested
+        self.is_reachable(id, now) && !self.get(id).health.has_apply_backlog
     }
 
     /// Returns the whole ticks since a member's last message.
-    pub fn silent_ticks(&self, id: u64, now: u64) -> u64 {
+    pub fn idle_ticks(&self, id: u64, now: u64) -> u64 {
         if id == self.id {
             return 0;
         }
-        self.get(id).silent_since.map_or(0, |since| now.saturating_sub(since))
+        self.get(id).idle_since.map_or(0, |since| now.saturating_sub(since))
     }
 
-    /// Returns for how long a member has not been up.
+    /// Returns for how long a member has been unreachable.
     ///
     /// Followers exchange no messages, so the count restarts with each leader and term. For a new
     /// member, it starts with the addition.
-    pub fn down_ticks(&self, id: u64, now: u64) -> u64 {
-        if self.is_up(id, now) {
+    pub fn unreachable_ticks(&self, id: u64, now: u64) -> u64 {
+        if self.is_reachable(id, now) {
             return 0;
         }
-        self.get(id).last_up_at.map_or(0, |tick| now - tick)
+        self.get(id).last_reachable_at.map_or(0, |tick| now - tick)
     }
 
-    /// Returns for how long a live member that lacks entries has accepted none from this leader.
-    pub fn stalled_ticks(&self, id: u64, now: u64) -> u64 {
-        self.get(id).stall.map_or(0, |stall| now - stall.since)
+    /// Returns for how long a reachable member that lacks entries has accepted none from this
+    /// leader.
+    pub fn ticks_without_progress(&self, id: u64, now: u64) -> u64 {
+        self.get(id).last_advance.map_or(0, |last| now - last.since)
     }
 
-    /// Drops the rows of removed members, and records which members are down or stalled.
+    /// Drops the rows of removed members, and records which members are reachable and advance.
     ///
     /// `published` is the index of the last entry that this node has passed to its state machine.
     pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
@@ -166,32 +159,32 @@ impl PeerTable {
 
         self.rows.retain(|id, _| !members.is_removed(*id));
         for id in members.iter().map(|member| member.id) {
-            let is_up = self.is_up(id, now);
+            let is_reachable = self.is_reachable(id, now);
             let peer = self.row(id);
-            if is_up || peer.last_up_at.is_none() {
-                peer.last_up_at = Some(now);
+            if is_reachable || peer.last_reachable_at.is_none() {
+                peer.last_reachable_at = Some(now);
             }
 
-            let should_advance = is_up && !core.is_sending_snapshot(id);
+            let should_advance = is_reachable && !core.is_sending_snapshot(id);
             let reached = core.reached(id).filter(|reached| should_advance && *reached < published);
-            peer.stall = reached.map(|reached| {
-                peer.stall.filter(|stall| stall.reached == reached).unwrap_or(Stall { reached, since: now })
+            peer.last_advance = reached.map(|reached| {
+                peer.last_advance.filter(|last| last.reached == reached).unwrap_or(Advance { reached, since: now })
             });
             peer.matched = core.progress(id).map(|progress| progress.matched);
         }
     }
 
-    /// Restarts [`PeerTable::down_ticks`] for all members.
+    /// Restarts [`PeerTable::unreachable_ticks`] for all members.
     pub fn leader_changed(&mut self) {
         for peer in self.rows.values_mut() {
-            peer.last_up_at = None;
+            peer.last_reachable_at = None;
         }
     }
 
     pub fn note_message(&mut self, id: u64, now: u64) {
         let peer = self.row(id);
         peer.heard_at = Some(now);
-        peer.silent_since = Some(now + 1);
+        peer.idle_since = Some(now + 1);
     }
 
     pub fn note_health(&mut self, id: u64, health: Health) {
@@ -227,12 +220,13 @@ impl PeerTable {
         self.row(id).is_attached = true;
     }
 
-    /// Records a refused connection. The peer is down until its next message.
+    /// Records a refused connection. The peer is unreachable until its next message.
     pub fn note_refused(&mut self, id: u64) {
         self.row(id).heard_at = None;
     }
 
-    /// Records a broken connection or lost messages. The peer is down until its next message.
+    /// Records a broken connection or lost messages. The peer is unreachable until its next
+    /// message.
     pub fn note_unreachable(&mut self, id: u64) {
         let peer = self.row(id);
         peer.heard_at = None;
@@ -240,9 +234,9 @@ impl PeerTable {
         peer.is_leaderless = false;
     }
 
-    /// Restarts [`PeerTable::stalled_ticks`].
-    pub fn reset_stall(&mut self, id: u64) {
-        self.row(id).stall = None;
+    /// Restarts [`PeerTable::ticks_without_progress`].
+    pub fn reset_progress_timer(&mut self, id: u64) {
+        self.row(id).last_advance = None;
     }
 
     fn row(&mut self, id: u64) -> &mut Peer {
@@ -267,37 +261,37 @@ mod tests {
     }
 
     #[test]
-    fn silent_member_is_down_after_timeout() {
+    fn member_is_unreachable_after_timeout() {
         let mut table = PeerTable::new(1, 10);
-        assert!(table.is_up(1, 99) && !table.is_up(2, 0), "member 2 was never heard");
+        assert!(table.is_reachable(1, 99) && !table.is_reachable(2, 0), "member 2 was never heard");
         table.note_message(2, 5);
-        assert_eq!([15, 16].map(|now| table.is_up(2, now)), [true, false]);
-        assert_eq!([35, 36].map(|now| table.was_up_within(3, 2, now)), [true, false]);
+        assert_eq!([15, 16].map(|now| table.is_reachable(2, now)), [true, false]);
+        assert_eq!([35, 36].map(|now| table.was_reachable_within(3, 2, now)), [true, false]);
         assert!(table.may_lead(2, 15));
-        table.note_health(2, Health { is_congested: true, ..Health::default() });
-        assert!(table.is_up(2, 15) && !table.may_lead(2, 15), "its service would respond late");
+        table.note_health(2, Health { has_apply_backlog: true, ..Health::default() });
+        assert!(table.is_reachable(2, 15) && !table.may_lead(2, 15), "its service would respond late");
     }
 
     #[test]
-    fn downtime_counts_from_election_or_addition() {
+    fn outage_counts_from_election_or_addition() {
         let mut table = PeerTable::new(1, 10);
         table.note_message(2, 5);
         table.leader_changed();
         tick(&mut table, &[1, 2], 100);
-        assert_eq!([1, 2, 3].map(|id| table.down_ticks(id, 150)), [0, 50, 0]);
+        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, 150)), [0, 50, 0]);
         tick(&mut table, &[1, 2, 3], 150);
-        assert_eq!([1, 2, 3].map(|id| table.down_ticks(id, 170)), [0, 70, 20]);
+        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, 170)), [0, 70, 20]);
     }
 
     #[test]
-    fn message_between_ticks_ends_the_silence() {
+    fn message_between_ticks_resets_idle_time() {
         let mut table = PeerTable::new(1, 10);
         tick(&mut table, &[1, 2], 100);
         table.note_message(2, 150);
         table.note_unreachable(2);
         tick(&mut table, &[1, 2], 151);
-        assert_eq!([150, 151, 152].map(|now| table.silent_ticks(2, now)), [0, 0, 1]);
-        assert_eq!(table.down_ticks(2, 152), 52);
+        assert_eq!([150, 151, 152].map(|now| table.idle_ticks(2, now)), [0, 0, 1]);
+        assert_eq!(table.unreachable_ticks(2, 152), 52);
     }
 
     #[test]
@@ -311,7 +305,7 @@ mod tests {
             table.note_message(2, now);
             table.note_message(3, now);
             tick(&mut table, &[1, 2, 3], now);
-            table.reset_stall(3);
+            table.reset_progress_timer(3);
         }
         assert_eq!(table.unhealthy(&[1, 2, 3], 51), [(3, MemberHealth::Stuck)]);
 
@@ -332,12 +326,12 @@ mod tests {
 
     /// Otherwise a member would get a snapshot as soon as it returns.
     #[test]
-    fn downtime_does_not_count_as_a_stall() {
+    fn unreachable_member_need_not_advance() {
         let mut table = PeerTable::new(1, 10);
         tick(&mut table, &[1, 2, 3], 100);
         table.note_message(3, 500);
         tick(&mut table, &[1, 2, 3], 500);
         tick(&mut table, &[1, 2, 3], 505);
-        assert_eq!(table.stalled_ticks(3, 505), 5);
+        assert_eq!(table.ticks_without_progress(3, 505), 5);
     }
 }

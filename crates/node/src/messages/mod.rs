@@ -62,9 +62,9 @@ impl<A: Send + 'static> Node<A> {
 
     pub(crate) fn health(&self) -> Health {
         Health {
-            is_hung: self.hung_disk.is_unfit(),
+            is_hung: self.hung_disk.should_not_lead(),
             is_full: self.wal.is_full(),
-            is_congested: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
+            has_apply_backlog: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
             is_corrupt: self.integrity.is_corrupt(),
             is_slow: self.succession.is_slow(),
             is_last_resort: self.settings.is_last_resort,
@@ -259,7 +259,7 @@ impl<A: Send + 'static> Node<A> {
         self.on_message(packet.message, packet.header.time)
     }
 
-    /// Validates a message, and records that its sender is alive.
+    /// Validates a message, and records that its sender is reachable.
     ///
     /// `time` is the cluster's time, if the sender leads.
     fn on_message(&mut self, message: Message, time: Option<Timestamp>) -> Result<(), Stopped> {
@@ -308,7 +308,7 @@ impl<A: Send + 'static> Node<A> {
                 self.core.step(message);
             }
             // The leader must not count on this member, and the responses would block on the disk.
-            MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_rejected("disk hung"),
+            MessageType::MsgHeartbeat if self.hung_disk.others_are_faster() => self.count_rejected("disk hung"),
             MessageType::MsgAppend => {
                 let has_space = self.reserve_space(&message);
                 if has_space {

@@ -53,7 +53,7 @@ impl CatchUp {
         // everything.
         let has_target =
             |progress: Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
-        // For a learner, `may_lead` means that it is up and not congested.
+        // For a learner, `may_lead` means that it is reachable and has no apply backlog.
         let is_finished = table.may_lead(id, now) && core.progress(id).is_some_and(has_target);
         let is_in_time = now - round.since < table.timeout_ticks();
 

@@ -46,14 +46,14 @@ const APPLIED_MAX: usize = 256;
 /// Ticks before a follower retries a change that the leader accepted but has not committed.
 const RETRY_TICKS: u64 = 10;
 
-/// Timeout of the *liveness check*, which tests that a quorum would be alive after a change. The
-/// forwarding member must receive a rejection before it retries, or the outcome of its request
+/// Timeout of the *liveness check*, which tests that a quorum would be reachable after a change.
+/// The forwarding member must receive a rejection before it retries, or the outcome of its request
 /// would be unknown.
 const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 
-/// Election timeouts for which a silent learner delays the replacement of a voter. A new learner
-/// needs some time to start.
-const LEARNER_SILENCE_TIMEOUTS: u64 = 10;
+/// Election timeouts for which an unreachable learner delays the replacement of a voter. A new
+/// learner needs some time to start.
+const LEARNER_UNREACHABLE_TIMEOUTS: u64 = 10;
 
 /// The origin of a change request.
 enum Requester {
@@ -437,7 +437,7 @@ impl Changes {
         }
     }
 
-    /// Checks that member `old` has been silent for an election timeout, and that no earlier
+    /// Checks that member `old` has been unreachable for an election timeout, and that no earlier
     /// replacement has left the cluster short of a voter.
     fn check_replacement(
         &self,
@@ -447,20 +447,20 @@ impl Changes {
         table: &PeerTable,
         now: u64,
     ) -> Result<(), Conflict> {
-        let is_silent = |id, timeouts| table.down_ticks(id, now) >= timeouts * table.timeout_ticks();
+        let is_unreachable_for = |id, timeouts| table.unreachable_ticks(id, now) >= timeouts * table.timeout_ticks();
         let url = members.get(old).ok_or(Conflict::NoMember(old))?.urls[0].clone();
-        if !is_silent(old, 1) {
+        if !is_unreachable_for(old, 1) {
             return Err(Conflict::AddressInUse { url, id: old });
         }
 
         let ConfState { voters, learners, .. } = core.conf_state();
         // Only a learner that will soon vote delays the replacement. That excludes one that waits
-        // for an operator or for a repair, has too little memory, is silent, or is stuck.
+        // for an operator or for a repair, has too little memory, is unreachable, or is stuck.
         let is_catching_up = |id: &&u64| {
             !members.awaits_operator(**id)
                 && promotion_obstacle(**id, voters, table, now).is_none()
                 && members.check_memory(**id).is_ok()
-                && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
+                && !is_unreachable_for(**id, LEARNER_UNREACHABLE_TIMEOUTS)
                 && !self.catch_up.is_stuck(**id, table, now)
         };
         match learners.iter().find(is_catching_up) {
@@ -502,7 +502,7 @@ impl Changes {
         }
     }
 
-    /// Checks that a quorum of voters would be alive after a change.
+    /// Checks that a quorum of voters would be reachable after a change.
     fn check_liveness(&mut self, change: &Change, core: &mut Core, table: &PeerTable, now: u64) -> Liveness {
         match voters_after(change, core.conf_state()) {
             Some(voters) => self.liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS),

@@ -1,4 +1,4 @@
-//! Checks that a quorum is alive before a membership change depends on it.
+//! Checks that a quorum is reachable before a membership change depends on it.
 //!
 //! The leader's view can be an election timeout old, and a member may have died since. For example,
 //! member 3 of three has just died, and an operator removes member 2. The quorum would then need
@@ -44,7 +44,8 @@ pub enum Liveness {
 }
 
 impl LivenessCheck {
-    /// Returns whether a majority of `voters` is alive, and sends heartbeats until that is known.
+    /// Returns whether a majority of `voters` is reachable, and sends heartbeats until that is
+    /// known.
     ///
     /// They have `timeout` ticks to respond. Returns `Unknown` while another change is being
     /// checked.
@@ -148,7 +149,7 @@ mod tests {
         unreachable!("the check ends after {TIMEOUT} ticks")
     }
 
-    fn silent(ids: &[u64]) -> Liveness {
+    fn unreachable(ids: &[u64]) -> Liveness {
         Liveness::NoQuorum(ids.iter().map(|id| (*id, MemberHealth::Unreachable)).collect())
     }
 
@@ -174,10 +175,10 @@ mod tests {
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
         let without_two = Change::Remove(2);
-        assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), silent(&[3]));
+        assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), unreachable(&[3]));
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
         let four = Change::Promote(4);
-        assert_eq!(poll(table(), &mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), silent(&[3, 4]));
+        assert_eq!(poll(table(), &mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), unreachable(&[3, 4]));
         assert_eq!(
             poll(table(), &mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
             Liveness::Majority,

@@ -51,7 +51,7 @@ use crate::disk::durable_log::DurableLog;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
 
-/// Election timeouts for which a silent member counts as slow rather than down.
+/// Election timeouts for which the leader keeps entries for a member that sends no message.
 const SLOW_TIMEOUTS: u64 = 10;
 
 /// The parts of the node that handle snapshots.
@@ -162,7 +162,7 @@ impl Snapshotter {
             return;
         }
 
-        // First drop the entries that all live followers have.
+        // First drop the entries that all reachable followers have.
         let replicated = slowest_follower(core, members, table, now).unwrap_or(published);
         core.shrink(published.min(replicated), policy.tail_bytes());
         // Then drop the entries up to the newest snapshot. A slow follower gets a snapshot instead.
@@ -185,6 +185,7 @@ impl Snapshotter {
 /// The entries after that snapshot must be retained, or the member would need another one.
 fn slowest_follower(core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {
     let ids = members.iter().map(|member| member.id);
-    let followers = ids.filter(|id| table.was_up_within(SLOW_TIMEOUTS, *id, now) || core.is_sending_snapshot(*id));
+    let followers =
+        ids.filter(|id| table.was_reachable_within(SLOW_TIMEOUTS, *id, now) || core.is_sending_snapshot(*id));
     followers.filter_map(|id| core.reached(id)).min()
 }

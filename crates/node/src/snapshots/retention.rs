@@ -5,7 +5,7 @@
 //! 1. A snapshot is due after a number of writes or log bytes ([`Policy`]). A large state waits
 //!    until the log has grown by four times its size, to limit write amplification. It waits less
 //!    if replaying that log at startup would take too long.
-//! 2. Memory holds the log tail: [`Policy::tail_bytes`], or more while a live member needs it.
+//! 2. Memory holds the log tail: [`Policy::tail_bytes`], or more while a reachable member needs it.
 //! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
 //!    memory holds.
 //!
@@ -13,7 +13,7 @@
 //!
 //! | limit | default | entries dropped above it |
 //! |---|---|---|
-//! | `Policy::tail_bytes` | 8 MiB | those that all live followers have |
+//! | `Policy::tail_bytes` | 8 MiB | those that all reachable followers have |
 //! | `SLOW_BYTES_MAX` | 256 MiB | those that the newest snapshot covers |
 //! | `Policy::memory_bytes_max` | 1 GiB | any |
 

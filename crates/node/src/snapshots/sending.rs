@@ -15,8 +15,9 @@ use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
 use crate::timer::ticks;
 
-/// Election timeouts after which a live member that accepts no entries gets a snapshot instead.
-const STUCK_TIMEOUTS: u64 = 30;
+/// Election timeouts after which a reachable member that accepts no entries gets a snapshot
+/// instead.
+const NO_PROGRESS_TIMEOUTS: u64 = 30;
 
 /// Backoff after a failed transfer.
 const RETRY_TICKS_MIN: u32 = 5;
@@ -68,13 +69,13 @@ impl Sender {
     }
 }
 
-/// Makes raft send a snapshot to each member that is up but accepts no entries.
+/// Makes raft send a snapshot to each member that is reachable but accepts no entries.
 ///
 /// The disk of such a member may be full, and deletions may since have shrunk the state enough for
 /// a snapshot to fit.
 fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
     for id in members.iter().map(|member| member.id) {
-        let is_stuck = table.stalled_ticks(id, now) >= STUCK_TIMEOUTS * table.timeout_ticks();
+        let is_stuck = table.ticks_without_progress(id, now) >= NO_PROGRESS_TIMEOUTS * table.timeout_ticks();
         // A stuck member still responds to empty appends. A member that does not respond is
         // merely behind a slow link.
         let responds = now - table.get(id).append_response_at <= table.timeout_ticks();
@@ -86,7 +87,7 @@ fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTa
             // Drop all entries from memory up to the one that the member needs next (a size limit
             // of 0). Raft can then only send a snapshot.
             core.shrink(reached + 1, 0);
-            table.reset_stall(id);
+            table.reset_progress_timer(id);
         }
     }
 }

@@ -287,7 +287,7 @@ async fn transfer_is_forwarded_until_its_target_confirms() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfer_to_silent_member_is_rejected() {
+async fn transfer_to_unreachable_member_is_rejected() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&3);
     sleep(20 * TICK).await;

@@ -21,7 +21,7 @@ impl TestNode {
         response.await.unwrap()
     }
 
-    /// Stops a member that has run, and waits until the leader considers it silent.
+    /// Stops a member that has run, and waits until the leader considers it unreachable.
     async fn lose(&self, id: u64) {
         self.handshake(id).await.unwrap();
         self.others.state().up.remove(&id);
@@ -63,7 +63,7 @@ async fn wiped_member_returns_as_learner_with_new_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_is_replaced_only_after_silence() {
+async fn member_is_replaced_only_if_unreachable() {
     let node = TestNode::leader().await;
     node.handshake(3).await.unwrap();
     sleep(25 * TICK).await;

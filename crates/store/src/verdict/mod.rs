@@ -239,7 +239,7 @@ impl<'a> Evidence<'a> {
         match health {
             MemberHealth::Healthy => None,
             MemberHealth::Unreachable => {
-                let (detail, action) = self.explain_silence(*id, may_remove);
+                let (detail, action) = self.explain_unreachable(*id, may_remove);
                 problem(ProblemKind::MemberUnreachable, &detail, &action)
             }
             MemberHealth::HungDisk => {
@@ -265,7 +265,7 @@ impl<'a> Evidence<'a> {
 
     /// Returns what is known about an unreachable member, and what to do about it. A removal
     /// needs a leader with a quorum.
-    fn explain_silence(&self, id: u64, may_remove: bool) -> (String, String) {
+    fn explain_unreachable(&self, id: u64, may_remove: bool) -> (String, String) {
         let (observer, report) = self.leader.unwrap_or((self.id, &self.reports[&self.id]));
         let error = report.connection_errors.get(&id);
         let detail = match error {

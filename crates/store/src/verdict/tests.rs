@@ -104,7 +104,7 @@ fn learner_adds_no_tolerance() {
 }
 
 #[test]
-fn own_report_explains_a_silent_member() {
+fn own_report_explains_an_unreachable_member() {
     let mut reports = reports(&[Healthy, Healthy, Unreachable]);
     reports.insert(3, HealthReport { health: HungDisk, ..follower(1) });
     let verdict = judge(3, &members(3), &reports);

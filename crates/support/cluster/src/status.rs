@@ -210,7 +210,7 @@ pub struct Lag {
 
 impl Lag {
     /// Whether the leader has heard from the member within the last election timeout.
-    pub fn is_up(&self) -> bool {
+    pub fn is_reachable(&self) -> bool {
         self.health != MemberHealth::Unreachable
     }
 }

@@ -314,7 +314,7 @@ mod tests {
         for (offset, health) in [
             (9, Health { is_hung: true, ..none }),
             (10, Health { is_full: true, ..none }),
-            (11, Health { is_congested: true, ..none }),
+            (11, Health { has_apply_backlog: true, ..none }),
             (12, Health { is_corrupt: true, ..none }),
             (13, Health { is_slow: true, ..none }),
             (14, Health { is_last_resort: true, ..none }),

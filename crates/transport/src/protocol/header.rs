@@ -41,14 +41,15 @@ pub struct Health {
     pub is_hung: bool,
     /// Its disk is full.
     pub is_full: bool,
-    /// It has a large apply backlog.
-    pub is_congested: bool,
+    /// Many committed entries wait for its state machine.
+    #[serde(rename = "is_congested")]
+    pub has_apply_backlog: bool,
     /// An integrity check has failed, and the member cannot repair the fault while it runs.
     pub is_corrupt: bool,
     /// Its disk is much slower than those of a majority. Only a leader hears from enough members to
     /// tell.
     pub is_slow: bool,
-    /// It should lead only if no other voter is fit to.
+    /// It should lead only if no other voter has a higher priority.
     pub is_last_resort: bool,
     /// The number of other voters from which it has an open stream.
     pub connected_voters: u8,

@@ -93,8 +93,8 @@ impl Outbox {
         if was_empty {
             stream.last_progress = Instant::now();
         } else if stream.last_progress.elapsed() > IO_TIMEOUT {
-            // The peer has stalled, or its host is gone without closing the connection. TCP would
-            // wait much longer.
+            // The peer has stopped reading, or its host is gone without closing the connection. TCP
+            // would wait much longer.
             stream.connection.cancel();
         }
 

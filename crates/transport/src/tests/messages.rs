@@ -203,7 +203,7 @@ async fn slow_link_gets_time_for_a_long_message() {
     assert!(start.elapsed() > Duration::from_secs(30) && !connection.is_cancelled());
 }
 
-/// Otherwise the follower would take the leader for silent.
+/// Otherwise the follower would suspect the leader.
 #[tokio::test(start_paused = true)]
 async fn slowly_arriving_message_is_reported() {
     let (url, (events, mut received)) = (PeerUrl::parse("http://a:1").unwrap(), mpsc::channel(100));

@@ -1,8 +1,8 @@
-//! Slow disks, full disks and last resorts: the fittest voter leads, and leadership does not flap.
+//! Slow disks, full disks and last resorts: the best voter leads, and leadership does not flap.
 
 use std::time::Duration;
 
-use raftkv_log::{Change, ChangeFailure, Conflict, Fitness};
+use raftkv_log::{Change, ChangeFailure, Conflict, LeaderPriority};
 use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
@@ -11,7 +11,7 @@ use crate::world::faults::pick;
 use crate::world::network::LinkFault;
 use crate::world::{Millis, World, lock};
 
-/// A fitter voter takes over within this time.
+/// A higher-priority voter takes over within this time.
 const TRANSFERRED_MILLIS_MAX: Millis = 12_000;
 /// A last resort hands over within this time.
 const HANDED_OVER_MILLIS_MAX: Millis = 1600;
@@ -106,8 +106,10 @@ impl Scenario {
 
         let other = *self.hosts.iter().find(|host| **host != fit).expect("there are several hosts");
         let result = self.request_transfer(other).await;
-        let is_refused =
-            matches!(result, Err(ChangeFailure::Conflict(Conflict::LessFit { fitness: Fitness::LastResort, .. })));
+        let is_refused = matches!(
+            result,
+            Err(ChangeFailure::Conflict(Conflict::LowerPriority { priority: LeaderPriority::LastResort, .. }))
+        );
         self.expect(is_refused, &format!("the operator's transfer returns {result:?}"));
         self.expect_stable_leader().await;
     }

@@ -135,7 +135,7 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
 fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> json::Member {
     let Profile { name, client_urls, .. } = &status.profile;
     let up = match lag {
-        Some(lag) => Some(lag.is_up()),
+        Some(lag) => Some(lag.is_reachable()),
         // Without the leader's report, this member's own connection to the peer decides.
         None => status.connection.as_ref().map(|peer| peer.stream_in),
     };

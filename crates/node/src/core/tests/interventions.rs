@@ -29,7 +29,7 @@ fn same_seed_gives_same_election_timeout() {
 }
 
 #[test]
-fn learner_forgets_silent_leader() {
+fn learner_forgets_unreachable_leader() {
     let mut core = new_core(&[2], &[1]);
     for _ in 0..2 {
         responses(&mut core, message(MsgHeartbeat, 2, 2));
