@@ -1,15 +1,17 @@
 //! The fuzz targets. Each function accepts any input and must not panic. The checks are in the
-//! `fuzzing` module of each tested module.
+//! `testing::fuzzing` module of each crate.
 //!
 //! `main.rs` passes them to the fuzzer. `cargo test` runs them with all inputs in `corpus` and
 //! `regressions`, so a fixed bug stays fixed without a fuzzer.
 
-use raftkv_etcd as etcd;
-use raftkv_http::rest;
-use raftkv_node as node;
-use raftkv_store::state;
-use raftkv_transport as transport;
-use raftkv_wal as wal;
+use raftkv_etcd::testing::fuzzing as etcd;
+use raftkv_http::testing::fuzzing as http;
+use raftkv_node::testing::fuzzing as node;
+use raftkv_redis::testing::fuzzing as redis;
+use raftkv_store::testing::fuzzing as store;
+use raftkv_tls::testing::fuzzing as tls;
+use raftkv_transport::testing::fuzzing as transport;
+use raftkv_wal::testing::fuzzing as wal;
 
 /// A target's name, which is also its directory in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));
@@ -30,65 +32,65 @@ pub const TARGETS: [Target; 11] = [
 
 /// Reads WAL frames and whole segments.
 fn wal_frame(bytes: &[u8]) {
-    wal::fuzzing::frame(bytes);
+    wal::frame(bytes);
 }
 
 /// Recovers the log from corrupt segments.
 fn wal_recover(bytes: &[u8]) {
-    wal::fuzzing::recover(bytes);
+    wal::recover(bytes);
 }
 
 /// Reads TLS handshakes and certificates.
 fn tls_handshake(bytes: &[u8]) {
-    raftkv_tls::fuzzing::handshake(bytes);
-    raftkv_tls::fuzzing::certificate(bytes);
+    tls::handshake(bytes);
+    tls::certificate(bytes);
 }
 
 /// Reads peer frames and handshake headers.
 fn transport_frame(bytes: &[u8]) {
-    transport::fuzzing::frame(bytes);
-    transport::fuzzing::handshake(bytes);
+    transport::frame(bytes);
+    transport::handshake(bytes);
 }
 
 /// Sends arbitrary peer messages to a node in a random state.
 fn admit_step(bytes: &[u8]) {
-    node::fuzzing::admit_step(bytes);
+    node::admit_step(bytes);
 }
 
 /// Reads snapshot files and the states in them.
 fn snapshot_file(bytes: &[u8]) {
-    wal::fuzzing::snapshot(bytes);
-    state::fuzzing::state_snapshot(bytes);
-    node::fuzzing::start_from_meta(bytes);
+    wal::snapshot(bytes);
+    store::state_snapshot(bytes);
+    node::start_from_meta(bytes);
 }
 
 /// Parses HTTP request heads: paths, keys, queries and credentials.
 fn http_target(bytes: &[u8]) {
-    rest::fuzzing::authorization(bytes);
-    rest::fuzzing::target(bytes);
+    http::authorization(bytes);
+    http::target(bytes);
 }
 
 /// Parses HTTP request bodies and store commands.
 fn api_body(bytes: &[u8]) {
-    rest::fuzzing::addresses_body(bytes);
-    state::fuzzing::command(bytes);
+    http::addresses_body(bytes);
+    store::command(bytes);
 }
 
 /// Reads what members send each other outside of raft: forwarded writes, membership changes and
 /// discovery reports.
 fn propose_body(bytes: &[u8]) {
-    node::fuzzing::forward(bytes);
-    node::fuzzing::foreign_change(bytes);
+    node::forward(bytes);
+    node::foreign_change(bytes);
 }
 
 /// Decodes etcd requests as protobuf or JSON, and runs them on a store.
 fn etcd_request(bytes: &[u8]) {
-    etcd::fuzzing::call(bytes);
+    etcd::call(bytes);
 }
 
 /// Parses Redis commands.
 fn redis_commands(bytes: &[u8]) {
-    raftkv_redis::fuzzing::commands(bytes);
+    redis::commands(bytes);
 }
 
 #[cfg(test)]
@@ -134,20 +136,20 @@ mod tests {
     /// The file names are hashes, like those of the fuzzer, so each input is stored once.
     #[test]
     fn initial_inputs_pass() {
-        let [admit_step, metas, requests] = node::fuzzing::seeds();
-        let [wal_frame, wal_recover, files] = wal::fuzzing::seeds();
-        let [commands, states] = state::fuzzing::seeds();
-        let [frames, headers] = transport::fuzzing::seeds();
-        let [http_target, addresses] = rest::fuzzing::seeds();
+        let [admit_step, metas, requests] = node::seeds();
+        let [wal_frame, wal_recover, files] = wal::seeds();
+        let [commands, states] = store::seeds();
+        let [frames, headers] = transport::seeds();
+        let [http_target, addresses] = http::seeds();
         let seeds = [
             ("admit_step", admit_step),
             ("api_body", [addresses, commands].concat()),
-            ("etcd_request", etcd::fuzzing::seeds()),
+            ("etcd_request", etcd::seeds()),
             ("http_target", http_target),
             ("propose_body", requests),
-            ("redis_commands", raftkv_redis::fuzzing::seeds()),
+            ("redis_commands", redis::seeds()),
             ("snapshot_file", [files, states, metas].concat()),
-            ("tls_handshake", raftkv_tls::fuzzing::seeds()),
+            ("tls_handshake", tls::seeds()),
             ("transport_frame", [frames, headers].concat()),
             ("wal_frame", wal_frame),
             ("wal_recover", wal_recover),

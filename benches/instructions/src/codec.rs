@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_store::command::{Command, Envelope};
 use raftkv_transport::frame;
+use raftkv_transport::testing::decode_one;
 
 use super::{Run, VALUE, command, entry, key};
 
@@ -54,6 +55,6 @@ pub fn decode_message(entries: u64) -> Run {
     let mut buffer = BytesMut::new();
     frame::encode(&mut buffer, 1, 1, &append(entries).into());
     Box::new(move || {
-        black_box(frame::testing::decode_one(black_box(&buffer)).expect("the frame was just encoded"));
+        black_box(decode_one(black_box(&buffer)).expect("the frame was just encoded"));
     })
 }

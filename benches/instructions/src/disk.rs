@@ -1,4 +1,4 @@
-//! A disk in memory that adds very little time to a workload. The tests' `disk_memory` also tracks
+//! A disk in memory that adds very little time to a workload. The tests' `MemoryDisk` also tracks
 //! which data survives a power failure, which would take half of the time of an append.
 
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use raftkv_store::testing::caller;
 use raftkv_store::{Service, Store};
 use raftkv_transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
-use raftkv_wal::writer::ManualWriter;
+use raftkv_wal::testing::ManualWriter;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

@@ -33,7 +33,6 @@ mod listing;
 mod reading;
 mod storage;
 #[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/target.rs"]
 pub mod testing;
 #[cfg(test)]
 mod tests;

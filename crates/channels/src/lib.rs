@@ -17,6 +17,8 @@ pub mod advisor;
 mod change;
 pub mod clock;
 pub mod state_checks;
+#[cfg(any(debug_assertions, feature = "testing"))]
+mod testing;
 pub mod usage;
 mod writes;
 

@@ -186,14 +186,6 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> (RequestId, usize) {
     (RequestId::from_array(request), u32::from_le_bytes(len) as usize)
 }
 
-#[cfg(any(debug_assertions, feature = "testing"))]
-impl Writes {
-    /// Returns an entry with a single write, at time 0.
-    pub fn one(request: RequestId, command: Bytes) -> Self {
-        Writes::single(Stamp::default(), request, command)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

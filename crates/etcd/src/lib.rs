@@ -17,9 +17,6 @@ mod cluster;
 mod convert;
 mod encoding;
 mod error;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fuzzing.rs"]
-pub mod fuzzing;
 pub mod gateway;
 pub mod grpc;
 mod kv;
@@ -28,6 +25,8 @@ mod lock;
 mod maintenance;
 mod methods;
 mod metrics;
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub mod testing;
 mod txn;
 mod watch;
 

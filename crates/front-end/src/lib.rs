@@ -14,7 +14,6 @@ mod etcd_version;
 pub mod http;
 pub mod metrics;
 #[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/constructors.rs"]
 mod testing;
 
 use std::io;

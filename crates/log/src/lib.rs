@@ -134,16 +134,11 @@ mod seen;
 mod snapshot_files;
 mod startup;
 mod state_machine;
-mod typed;
-mod wiring;
-
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/cluster.rs"]
-mod test_cluster;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
-#[path = "../testing/exports.rs"]
 pub mod testing;
+mod typed;
+mod wiring;
 
 pub use raftkv_channels::clock::Timestamp;
 pub use raftkv_channels::{
@@ -173,5 +168,5 @@ pub use self::replica::{Replica, Stopped};
 pub use self::startup::{ListenError, listen_for_peers};
 pub use self::state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::test_cluster::TestCluster;
+pub use self::testing::TestCluster;
 pub use self::typed::{Replicated, Typed};

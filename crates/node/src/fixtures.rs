@@ -5,13 +5,12 @@ use std::sync::Arc;
 use raft::eraftpb::HardState;
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_wal as wal;
-use raftkv_wal::disk_memory::MemoryDisk;
-use raftkv_wal::writer::ManualWriter;
+use raftkv_wal::testing::{ManualWriter, MemoryDisk};
 use tokio::sync::mpsc;
 
 use crate::core::{Core, Effects, Start, bootstrap};
 use crate::disk::durable_log::DurableLog;
-pub use crate::fake_peers::{FakePeers, agree, member};
+pub use crate::testing::fake_peers::{FakePeers, agree, member};
 
 /// Returns member 1 of a new cluster.
 pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {

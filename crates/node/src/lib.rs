@@ -34,15 +34,9 @@
 mod commits;
 pub mod core;
 mod disk;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fake_peers.rs"]
-pub mod fake_peers;
 #[cfg(test)]
 mod fixtures;
 pub mod formats;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fuzzing.rs"]
-pub mod fuzzing;
 mod health;
 mod integrity;
 mod invariants;
@@ -57,6 +51,8 @@ mod replay;
 mod report;
 pub mod snapshots;
 mod stopped;
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub mod testing;
 mod timer;
 mod writes;
 

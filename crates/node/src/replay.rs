@@ -240,7 +240,7 @@ mod tests {
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
     use raftkv_channels::{Change, RequestId, Writes};
     use raftkv_cluster::Process;
-    use raftkv_wal::disk_memory::MemoryDisk;
+    use raftkv_wal::testing::MemoryDisk;
     use raftkv_wal::{Append, Options, Wal};
 
     use super::*;

@@ -54,7 +54,7 @@ pub async fn run(kv: &Session<'_>, database: Database, keys: &[Bytes]) -> Result
 mod tests {
     use raftkv_store::testing::{Member, caller};
 
-    use crate::script::testing::run_pipeline;
+    use crate::testing::run_pipeline;
 
     #[tokio::test(start_paused = true)]
     async fn failure_after_the_first_batch_is_unknown() {

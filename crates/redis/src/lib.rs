@@ -16,9 +16,6 @@ mod commands;
 mod connection;
 mod database;
 mod errors;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fuzzing.rs"]
-pub mod fuzzing;
 mod glob;
 mod large_delete;
 mod outbox;
@@ -29,6 +26,8 @@ mod script;
 mod sentinel;
 mod step;
 mod subscriptions;
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub mod testing;
 mod transaction;
 
 use std::sync::Arc;
@@ -43,8 +42,6 @@ use self::client::Client;
 use self::database::Database;
 use self::scan::Cursors;
 use self::script::Scripts;
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::script::testing;
 pub use self::sentinel::PROTOCOL;
 use self::sentinel::{Endpoint, Sentinel};
 

@@ -24,7 +24,6 @@ pub mod settings;
 pub mod state;
 mod state_machine;
 #[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/member.rs"]
 pub mod testing;
 pub mod verdict;
 

@@ -39,14 +39,13 @@
 
 mod connections;
 mod events;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fuzzing.rs"]
-pub mod fuzzing;
 mod protocol;
 mod requests;
 mod snapshot;
 mod state;
 mod supervisor;
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

@@ -238,7 +238,7 @@ mod tests {
 
     use super::*;
     use crate::disk::RealDisk;
-    use crate::disk_memory::MemoryDisk;
+    use crate::testing::MemoryDisk;
 
     const TEXT: &str = "raftkv identity, format 6\n\
                         bootstrap-hash 00000000000000c1\n\

@@ -26,14 +26,8 @@
 #![warn(clippy::disallowed_types)]
 
 pub mod disk;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/disk_memory.rs"]
-pub mod disk_memory;
 mod error;
 mod from_0_2;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fuzzing.rs"]
-pub mod fuzzing;
 pub mod identity;
 pub mod locked_disk;
 mod log;
@@ -46,6 +40,8 @@ mod segment;
 pub mod set_aside;
 pub mod snapshot;
 mod spare;
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 pub mod writer;

@@ -195,7 +195,7 @@ impl fmt::Display for Marked {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk_memory::MemoryDisk;
+    use crate::testing::MemoryDisk;
 
     #[test]
     fn mark_survives_power_loss_on_a_full_disk() {

@@ -149,7 +149,7 @@ mod tests {
 
     use super::*;
     use crate::disk::Disk;
-    use crate::disk_memory::MemoryDisk;
+    use crate::testing::MemoryDisk;
 
     const FILE: &str = "/segment";
 

@@ -341,7 +341,7 @@ mod tests {
 
     use super::*;
     use crate::disk::DiskError;
-    use crate::disk_memory::MemoryDisk;
+    use crate::testing::MemoryDisk;
 
     const HEADER: SegmentHeader = SegmentHeader { id: 2, salt: 0x5a17, first_sequence: 9, size_bytes: 0x2000 };
 

@@ -217,8 +217,8 @@ impl Spare {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk_memory::MemoryDisk;
     use crate::segment::HEADER_BYTES;
+    use crate::testing::MemoryDisk;
 
     const DIR: &str = "/data/wal";
     const SEGMENT_BYTES: u64 = 2 * HEADER_BYTES;

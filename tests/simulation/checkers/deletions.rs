@@ -10,7 +10,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::testing::{DataDir, SET_ASIDE};
 use raftkv_store::Store;
-use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::testing::MemoryDisk;
 
 use crate::world::host::Host;
 use crate::world::{Millis, World};

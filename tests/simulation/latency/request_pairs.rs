@@ -5,7 +5,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join;
-use raftkv_etcd::fuzzing::Connection;
+use raftkv_etcd::testing::fuzzing::Connection;
 use raftkv_redis::testing::run_pipeline;
 use raftkv_store::Service;
 use raftkv_store::testing::caller;

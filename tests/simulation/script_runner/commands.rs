@@ -16,7 +16,7 @@ use raftkv_log::status::Role;
 use raftkv_store::command::VALUE_BYTES_MAX;
 use raftkv_store::testing::caller;
 use raftkv_store::{Consistency, Service};
-use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::testing::MemoryDisk;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

@@ -8,16 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::offline::new_cluster::NewCluster;
 use raftkv_log::testing::startup::decision::WaitsFor;
-use raftkv_log::testing::{Applier, DataDir};
+use raftkv_log::testing::{Applier, DataDir, NewCluster};
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 use raftkv_store::Store;
 use raftkv_store::state::State;
 use raftkv_wal::disk::Disk as _;
-use raftkv_wal::disk_memory::MemoryDisk;
 use raftkv_wal::identity::{Identity, LOG_DIR};
 use raftkv_wal::snapshot::SnapshotReader;
+use raftkv_wal::testing::MemoryDisk;
 use tokio::time::sleep;
 
 use super::client::check_read;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_wal::disk::MovedDir;
-use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::testing::MemoryDisk;
 use tokio::time::sleep;
 
 use super::procedures::back_up;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use raftkv_wal::disk::Disk;
-use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::testing::MemoryDisk;
 use raftkv_wal::{Options, Recovered, Wal, frame_ranges};
 
 pub const IDENTITY: &str = "/data/identity";

@@ -14,7 +14,7 @@ use raftkv_log::metrics::Metrics;
 use raftkv_log::testing::{DataDir, Opened};
 use raftkv_store::{Service, Store};
 use raftkv_transport::Event;
-use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::testing::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 
 use crate::startup::{Directory, Mistake, Starting, Volume};

@@ -7,16 +7,13 @@
 //!                                          labels.rs      operation and outcome, for metrics
 //! ```
 
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/rest.rs"]
-pub mod fuzzing;
 pub(super) mod headers;
 mod labels;
 mod ops;
-mod parameters;
+pub(crate) mod parameters;
 mod raftexample;
-mod target;
-mod v1;
+pub(crate) mod target;
+pub(crate) mod v1;
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -10,10 +10,7 @@
 //! A *mark* is a file that keeps members from starting with an unsafe or half-written directory.
 
 mod log_tail;
-#[cfg(not(any(debug_assertions, feature = "testing")))]
-mod new_cluster;
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub mod new_cluster;
+pub(crate) mod new_cluster;
 mod recovery;
 mod snapshot_file;
 

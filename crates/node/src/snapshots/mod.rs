@@ -14,7 +14,7 @@
 //!
 //! This file has the steps that involve several of these parts.
 
-mod meta;
+pub(crate) mod meta;
 mod receiving;
 mod repair;
 pub mod retention;
@@ -34,8 +34,6 @@ use raftkv_wal::snapshot::Snapshots;
 use tokio::task::JoinError;
 use tracing::info;
 
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::meta::conf_state;
 use self::meta::copy_state;
 pub use self::meta::metadata;
 use self::receiving::Receiver;

@@ -7,8 +7,8 @@ use raftkv_channels as channel;
 use raftkv_cluster::{BOOTSTRAP, Member, PeerUrl};
 use raftkv_wal::FreeSpace;
 use raftkv_wal::disk::DiskError;
-use raftkv_wal::disk_memory::MemoryDisk;
 use raftkv_wal::snapshot::Meta;
+use raftkv_wal::testing::MemoryDisk;
 use raftkv_wal::writer::Event;
 
 use super::retention::{Growth, Retention};

@@ -6,10 +6,7 @@
 
 mod builtins;
 mod cache;
-mod eval;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/programs.rs"]
-pub mod testing;
+pub(crate) mod eval;
 
 use std::sync::Arc;
 
@@ -89,7 +86,7 @@ pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Ar
 pub struct Context<'c, 't> {
     pub txn: &'c mut TxnContext<'t>,
     pub database: Database,
-    scripts: &'c Scripts,
+    pub(crate) scripts: &'c Scripts,
 }
 
 impl Context<'_, '_> {
@@ -121,7 +118,7 @@ impl Context<'_, '_> {
     }
 
     /// Looks up a command and runs it, as `redis.call` does.
-    fn dispatch(&mut self, arguments: &[Bytes], may_write: bool) -> Result<Frame, Frame> {
+    pub(crate) fn dispatch(&mut self, arguments: &[Bytes], may_write: bool) -> Result<Frame, Frame> {
         if arguments.is_empty() {
             return Err(Frame::error("Please specify at least one argument for this redis lib call"));
         }

@@ -5,7 +5,7 @@ use raftkv_store::command::Command;
 use raftkv_store::testing::{Member, caller};
 use raftkv_store::{AuthChange, Caller, Login};
 
-use super::testing::run_pipeline;
+use crate::testing::run_pipeline;
 
 #[tokio::test(start_paused = true)]
 async fn script_cache_follows_the_current_login() {

@@ -29,9 +29,6 @@ mod copies;
 mod cost;
 mod defragment;
 mod deletions;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/fuzzing.rs"]
-pub mod fuzzing;
 mod history;
 mod journal;
 mod leases;
@@ -41,9 +38,6 @@ mod queries;
 mod result;
 mod stored_results;
 mod summary;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/tampering.rs"]
-mod tampering;
 
 use std::mem;
 use std::sync::Arc;
@@ -56,7 +50,6 @@ pub use self::auth::role::{Permissions, Role};
 use self::auth::tokens::Tokens;
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
-#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::commands::expiry::EXPIRED_MAX;
 pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
@@ -76,9 +69,9 @@ use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES};
 use self::map::key::Key;
 pub use self::map::relocation::Defragmentation;
 use self::map::tree::{Count, Max, Tree};
-pub(crate) use self::map::value::COPIED_VALUE_BYTES_MAX;
+use self::map::value::Value;
+pub(crate) use self::map::value::{COPIED_VALUE_BYTES_MAX, hash};
 pub use self::map::value::{KeyValue, Revisions};
-use self::map::value::{Value, hash};
 pub(crate) use self::observer::Observer;
 pub(crate) use self::queries::list::SavedVersions;
 pub use self::queries::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
@@ -116,7 +109,7 @@ const KEY_SNAPSHOT_BYTES: u64 = 40;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct State {
     /// The newest version of each key. The tree counts those with a lease.
-    keys: Tree<Value, Count>,
+    pub(crate) keys: Tree<Value, Count>,
     /// The revision of the deletion, for each deleted key in the history.
     deleted: Tree<u64, Max>,
     history: History,
@@ -152,7 +145,7 @@ pub struct State {
     key_bytes: u64,
     /// The index of the last applied log entry.
     applied: u64,
-    content_hash: u64,
+    pub(crate) content_hash: u64,
     log_hash: u64,
     /// Not replicated. Its reference count tells whether a copy of this state exists.
     copies: Arc<()>,

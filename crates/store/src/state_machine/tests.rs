@@ -114,8 +114,8 @@ async fn snapshot_has_state_at_its_log_position() {
 /// A file that ends too early changes nothing.
 #[tokio::test]
 async fn state_is_restored_from_snapshot_file() {
-    use raftkv_wal::disk_memory::MemoryDisk;
     use raftkv_wal::snapshot::{Meta, Snapshots};
+    use raftkv_wal::testing::MemoryDisk;
 
     let (reply, snapshot) = oneshot::channel();
     let original = Applier::new(Store::initial(1));

@@ -16,14 +16,13 @@ mod client;
 mod credentials;
 mod error;
 mod explain;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/fuzzing.rs"]
-pub mod fuzzing;
 mod keyring;
 mod peer;
 mod policy;
 mod provider;
 mod secret;
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

@@ -14,10 +14,6 @@
 //! The first four numbers are big-endian. `X-Raft-Version` is the version of this format. A
 //! duplicate message has the sequence number of the original.
 
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/frame.rs"]
-pub mod testing;
-
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
@@ -32,10 +28,10 @@ pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
 /// Sent on an idle stream, so that the reader knows that the sender is alive.
 pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
 
-const LENGTH_BYTES: usize = 8;
+pub(crate) const LENGTH_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 /// Boot, sequence and checksum.
-const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
+pub(crate) const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
 
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
@@ -185,7 +181,7 @@ impl Decoder {
 /// Reads and checks the length at the start of `bytes`. Returns `None` if it is incomplete.
 ///
 /// An invalid length is rejected before the bytes after it are read or stored.
-fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
+pub(crate) fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
     let Some(mut field) = bytes.get(..LENGTH_BYTES) else { return Ok(None) };
     match field.get_u64() {
         0 => Ok(Some(0)),
@@ -198,7 +194,7 @@ fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
 /// Checks and parses a frame.
 ///
 /// `frame` starts after the length and has at least [`PREFIX_BYTES`] bytes.
-fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
+pub(crate) fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
     let (mut prefix, mut message) = frame.split_at(PREFIX_BYTES);
     let boot = prefix.get_u64();
     let sequence = prefix.get_u64();
@@ -265,8 +261,8 @@ mod tests {
     use proptest::prelude::*;
     use raft::eraftpb::{Entry, MessageType};
 
-    use super::testing::{FRAME_OVERHEAD_BYTES, decode_one};
     use super::*;
+    use crate::testing::{FRAME_OVERHEAD_BYTES, decode_one};
     use crate::{Header, Health};
 
     const EMPTY_HEADER_BYTES: usize = 19;

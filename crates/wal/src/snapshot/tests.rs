@@ -12,7 +12,7 @@ use super::synced_appender::SyncedAppender;
 use super::{Incoming, Meta, SnapshotReader, Snapshots, Trailer};
 use crate::Error;
 use crate::disk::{Disk, RealDisk};
-use crate::disk_memory::MemoryDisk;
+use crate::testing::MemoryDisk;
 use crate::tests::position;
 
 const DATA: &str = "/data";

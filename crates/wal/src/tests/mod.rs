@@ -19,9 +19,9 @@ use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{LogPosition, Member};
 
 use crate::disk::{Disk, RealDisk};
-use crate::disk_memory::MemoryDisk;
 use crate::record::FRAME_BYTES_MAX;
 use crate::segment::HEADER_BYTES;
+use crate::testing::MemoryDisk;
 use crate::{Append, Error, FreeSpace, Options, Recovered, SEGMENT_BYTES_MIN, Wal, record, segment};
 
 /// Small segments with space for a few frames.

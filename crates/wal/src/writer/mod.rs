@@ -12,11 +12,8 @@
 //! accepting proposals when [`Writer::queued_bytes`] is too high. All results reach the node
 //! through one callback.
 
-mod log_thread;
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/manual_writer.rs"]
-mod manual_writer;
-mod spare_thread;
+pub(crate) mod log_thread;
+pub(crate) mod spare_thread;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,8 +27,6 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 pub use self::log_thread::Event;
 use self::log_thread::{Events, LogThread, Work};
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::manual_writer::ManualWriter;
 use crate::log::Stats;
 use crate::record::FRAME_BYTES_MAX;
 use crate::spare::Spare;
@@ -41,7 +36,7 @@ use crate::{Append, Error, FreeSpace, Wal};
 ///
 /// If it is dropped without [`Writer::close`], the thread writes the queued appends and then exits.
 pub struct Writer {
-    work: UnboundedSender<Work>,
+    pub(crate) work: UnboundedSender<Work>,
     thread: Option<JoinHandle<()>>,
     queued_bytes: Arc<AtomicU64>,
     current_write: Arc<AtomicU64>,
@@ -65,7 +60,7 @@ impl Writer {
         Ok(writer)
     }
 
-    fn new(wal: Wal, spare_requests: Sender<()>, events: Events) -> (Writer, LogThread) {
+    pub(crate) fn new(wal: Wal, spare_requests: Sender<()>, events: Events) -> (Writer, LogThread) {
         let (work, queue) = unbounded_channel();
         let stats = wal.stats.clone();
         let spare = wal.spare.clone();
@@ -216,9 +211,9 @@ mod tests {
     use super::*;
     use crate::Options;
     use crate::disk::Disk;
-    use crate::disk_memory::MemoryDisk;
     use crate::sector;
     use crate::segment::HEADER_BYTES;
+    use crate::testing::{ManualWriter, MemoryDisk};
     use crate::tests::position;
 
     const SEGMENT_BYTES: u64 = HEADER_BYTES + 4096;

@@ -25,7 +25,7 @@ use crate::formats::notice::Notice;
 use crate::membership::members::Members;
 use crate::messages::admit::{AdmitError, admit};
 use crate::reconfiguration::decision::Decision;
-use crate::snapshots::{conf_state, metadata};
+use crate::snapshots::meta::{conf_state, metadata};
 
 const ID: u64 = 1;
 

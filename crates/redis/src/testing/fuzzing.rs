@@ -3,9 +3,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::database::Database;
-use super::resp::{BadInput, Frame, Input, Parser, Protocol, Replies};
-use super::{commands, glob};
+use crate::database::Database;
+use crate::resp::{BadInput, Frame, Input, Parser, Protocol, Replies};
+use crate::{commands, glob};
 
 /// Reads `bytes` as commands. They must be the same if the bytes come one by one, and none may
 /// cause a panic.

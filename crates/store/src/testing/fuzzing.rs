@@ -5,11 +5,11 @@ use arbitrary::{Result, Unstructured};
 use raftkv_log::{Entry, LogPosition};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Results, State, check_snapshot, read_snapshot, write_snapshot};
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
     ROOT, Script,
 };
+use crate::state::{Results, State, check_snapshot, read_snapshot, write_snapshot};
 
 /// Decodes `bytes` as an envelope, which must encode to the same bytes. Then applies commands made
 /// from `bytes` to two replicas. Both must have the same state, which must survive a snapshot.
@@ -151,14 +151,14 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
 
 impl State {
     /// Applies an entry with one envelope, at the time of the last entry.
-    pub(super) fn apply_one<'a>(&mut self, envelope: impl Into<Envelope<'a>>) -> Results {
+    pub(crate) fn apply_one<'a>(&mut self, envelope: impl Into<Envelope<'a>>) -> Results {
         self.apply_after(0, envelope)
     }
 
     /// Applies an entry with one envelope, `millis` after the last entry.
-    pub(super) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
-        let (envelope, index) = (envelope.into(), self.applied + 1);
-        let writes = crate::testing::writes(index, self.log_time.after(millis), &envelope);
+    pub(crate) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
+        let (envelope, index) = (envelope.into(), self.applied() + 1);
+        let writes = crate::testing::writes(index, self.log_time().after(millis), &envelope);
         self.before_entry(&Entry::new(index, 1, &writes), std::slice::from_ref(&envelope), &());
         let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
         self.after_entry(&());

@@ -17,10 +17,9 @@ use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_
 use raftkv_node::Policy;
 use raftkv_transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
-use raftkv_wal::disk_memory::MemoryDisk;
 use raftkv_wal::mark::Mark;
 use raftkv_wal::snapshot::Snapshots;
-use raftkv_wal::writer::ManualWriter;
+use raftkv_wal::testing::{ManualWriter, MemoryDisk};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};

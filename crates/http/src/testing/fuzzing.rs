@@ -8,9 +8,9 @@ use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, PeerUrl, URLS_MAX};
 
-use super::parameters::Parameters;
-use super::target::{Route, key};
-use super::v1::{addresses, member_id};
+use crate::rest::parameters::Parameters;
+use crate::rest::target::{Route, key};
+use crate::rest::v1::{addresses, member_id};
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
 const ERROR_BYTES_MAX: usize = 1024;

@@ -1,7 +1,6 @@
 //! Changes a state outside of the log, so that tests can provoke integrity findings.
 
-use super::State;
-use super::map::value::hash;
+use crate::state::{State, hash};
 
 impl State {
     /// Flips a bit of a value, as faulty memory would. The state no longer matches its hash.

@@ -8,8 +8,8 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use raft::eraftpb::Message;
 use raftkv_cluster::Process;
 
+use super::{FRAME_OVERHEAD_BYTES, decode_one};
 use crate::protocol::frame;
-use crate::protocol::frame::testing::{FRAME_OVERHEAD_BYTES, decode_one};
 use crate::protocol::frame::{Decoder, Frame, FrameError, KEEP_ALIVE};
 use crate::protocol::handshake::{CALL, LocalIdentity, Requester};
 use crate::protocol::rejection::{PeerRejection, REJECTION};

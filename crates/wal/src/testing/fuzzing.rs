@@ -14,11 +14,11 @@ use raft::eraftpb::{Entry, HardState};
 use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
 
 use crate::disk::Disk;
-use crate::disk_memory::MemoryDisk;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, Malformed, Record, read_frame};
 use crate::sector::SectorWriter;
 use crate::segment::{HEADER_BYTES, SegmentHeader};
 use crate::snapshot::{Meta, SnapshotReader, Snapshots};
+use crate::testing::MemoryDisk;
 use crate::{Append, Error, Options, Recovered, Wal, record, recovery, sector, segment};
 
 /// Small segments with space for a few frames.

@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 use tokio::time::timeout;
 
-use super::Writer;
-use super::log_thread::{Event, LogThread, Work};
-use super::spare_thread::SparePreparer;
 use crate::spare::Spare;
+use crate::writer::Writer;
+use crate::writer::log_thread::{Event, LogThread, Work};
+use crate::writer::spare_thread::SparePreparer;
 use crate::{Error, Wal};
 
 /// The work that a [`Writer`] otherwise does on its two threads.
@@ -29,7 +29,7 @@ impl ManualWriter {
     pub fn new(wal: Wal, events: impl Fn(Event) + Send + 'static) -> (Writer, ManualWriter) {
         let (request_sender, spare_requests) = mpsc::channel();
         let (writer, log_thread) = Writer::new(wal, request_sender, Box::new(events));
-        let (spare, work) = (writer.spare.clone(), writer.work.downgrade());
+        let (spare, work) = (log_thread.wal.spare.clone(), writer.work.downgrade());
         let preparer = SparePreparer::default();
         (writer, ManualWriter { log_thread, next: None, spare_requests, spare, work, preparer })
     }

@@ -1,9 +1,12 @@
-//! Exposes private parts to the tests of other crates and to the simulation.
+//! [`TestCluster`], and the private parts that the simulation and the tests of other crates need.
 
+mod cluster;
 mod extensions;
 
+pub use self::cluster::TestCluster;
 pub use crate::apply::{Applier, View};
 pub use crate::data_dir::{DataDir, Opened, SET_ASIDE};
+pub use crate::offline::new_cluster::NewCluster;
 pub use crate::seen::WINDOW_SIZE;
 pub use crate::state_machine::apply_entry;
 pub use crate::wiring::{WireOptions, Wired, wire};

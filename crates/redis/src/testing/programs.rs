@@ -11,12 +11,12 @@ pub use raftkv_lua::Reply;
 use raftkv_memory_budget::Budget;
 use raftkv_store::{Caller, Pipeline, PipelineError, Service};
 
-use super::eval::to_lua;
-use super::{Context, Scripts};
 use crate::commands::COMMANDS;
 use crate::database::Database;
 use crate::outbox::{self, Outbox};
 use crate::resp::Frame;
+use crate::script::eval::to_lua;
+use crate::script::{Context, Scripts};
 use crate::{Client, Cursors, Endpoint, RedisPort, Sentinel, pipeline};
 
 /// Returns the names of the commands that a script may call.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Frame, FrameError, LENGTH_BYTES, PREFIX_BYTES, decode_body, read_length};
+use crate::protocol::frame::{Frame, FrameError, LENGTH_BYTES, PREFIX_BYTES, decode_body, read_length};
 
 /// Bytes of a frame ahead of its packet.
 pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + PREFIX_BYTES;

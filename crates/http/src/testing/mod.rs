@@ -1,0 +1,3 @@
+//! Helpers for tests and the fuzzer.
+
+pub mod fuzzing;
