@@ -34,9 +34,11 @@ fn read(path: &str) -> String {
 
 /// Returns the path and the text of each script.
 fn scripts() -> Vec<(String, String)> {
-    let entries = fs::read_dir(root().join("scripts")).unwrap().map(Result::unwrap);
-    let files = entries.filter(|entry| entry.path().is_file());
-    let paths = files.map(|entry| format!("scripts/{}", entry.file_name().display()));
+    let paths = ["scripts", "scripts/steps"].into_iter().flat_map(|folder| {
+        let entries = fs::read_dir(root().join(folder)).unwrap().map(Result::unwrap);
+        let files = entries.filter(|entry| entry.path().is_file());
+        files.map(move |entry| format!("{folder}/{}", entry.file_name().display()))
+    });
     paths.map(|path| (path.clone(), read(&path))).collect()
 }
 
