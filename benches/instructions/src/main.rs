@@ -1,5 +1,5 @@
-//! Runs a workload under callgrind, which counts its instructions. `scripts/steps/instructions` runs this
-//! program and computes the instructions per operation.
+//! Runs a workload under callgrind, which counts its instructions. `scripts/steps/instructions`
+//! runs this program and computes the instructions per operation.
 //!
 //! The workloads are each step of a write alone, and the whole write path in one thread without
 //! sockets. Every run does the same work, because a workload has no threads and no randomness.
