@@ -227,10 +227,11 @@ jobs:
 
   package:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: cargo package --locked --package=raftkv-{base,memory-budget,tls,net,cluster,channels,wal,transport,node,log}
+      - run: scripts/steps/crates
+      - run: cargo publish --workspace --dry-run --locked
 
   latest-clippy:
     runs-on: ubuntu-24.04
