@@ -6,10 +6,11 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 
 use hyper::Request;
 use hyper::body::{Body, Incoming};
@@ -17,10 +18,11 @@ use hyper::header::CONNECTION;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use raftkv_etcd::gateway;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::request_body::RequestBody;
-use raftkv_front_end::http::response::CLOSE;
+use raftkv_front_end::http::response::{CLOSE, HttpResponse};
 use raftkv_net::Connection;
 use tracing::debug;
 
@@ -28,79 +30,113 @@ use super::http1_socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
 use crate::dispatch::{self, HEAD_BYTES_MAX};
 use crate::rest::SharedEvents;
 
+/// Serves the requests of a connection, and then closes it.
 pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: Connection) {
-    let client = &client;
-    // Whether the client may still be sending a request that already has its response.
-    let unread = AtomicBool::new(false);
-    // Whether the last response was streamed without a length.
-    let open_ended = AtomicBool::new(false);
-    let is_tls = connection.is_tls();
     let connection = SharedConnection::new(connection);
-    let limits = &client.api.limits;
+    let server = Http1Server { client: &client, events, connection: &connection, last_response: Mutex::default() };
+    let outcome = server.serve_requests().await;
+    let last_response = server.last_response.into_inner();
 
-    let service = service_fn(|request: Request<Incoming>| async {
+    let mut connection = connection.into_inner();
+    match outcome {
+        // Closing a socket with unread input resets the connection, and the client may lose its
+        // response. Lingering discards that input first.
+        Ok(()) if last_response.is_request_unread => connection.linger().await,
+        Ok(()) => {}
+        // An HTTP/1.0 client such as nginx reads such a response until the connection closes. It
+        // would mistake a graceful close for a complete response.
+        Err(_) if last_response.has_unknown_length => connection.reset(),
+        Err(error) => {
+            debug!(%error, "client connection failed");
+            if error.is_timeout() {
+                connection.discard_unsent();
+            } else {
+                // hyper may have rejected a request that the client is still sending.
+                connection.linger().await;
+            }
+        }
+    }
+}
+
+/// The server side of one connection.
+struct Http1Server<'a> {
+    client: &'a Arc<Client>,
+    events: &'a Arc<SharedEvents>,
+    connection: &'a SharedConnection,
+    /// hyper runs one request at a time, so the lock is never contended.
+    last_response: Mutex<LastResponse>,
+}
+
+/// The facts about the last response that decide how to close the connection.
+#[derive(Default)]
+struct LastResponse {
+    /// Whether the client may still be sending the body of the request.
+    is_request_unread: bool,
+    /// Whether the response is a stream without `Content-Length`.
+    has_unknown_length: bool,
+}
+
+impl Http1Server<'_> {
+    /// Serves requests until the client leaves, the connection fails or the member stops.
+    async fn serve_requests(&self) -> hyper::Result<()> {
+        let client = self.client;
+        let buffer = client.account().charge(0);
+        let socket = Socket { connection: self.connection, is_tls: client.is_tls, buffer, request_bytes: 0 };
+        let service = service_fn(|request| self.respond(request));
+        let mut serving =
+            pin!(hyper_settings(client.api.limits.header_timeout).serve_connection(TokioIo::new(socket), service));
+
+        tokio::select! {
+            // hyper runs the handler, which sets `is_waiting`. So it must be polled first.
+            biased;
+            outcome = &mut serving => return outcome,
+            () = client.closing.cancelled() => {}
+            () = self.until_waiting_client_leaves() => client.closing.cancel(),
+        }
+        // Finish the current response, but accept no further request.
+        serving.as_mut().graceful_shutdown();
+        serving.await
+    }
+
+    async fn respond(&self, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
         let request = request.map(|body| RequestBody::new(body, None));
-        client.is_waiting.store(false, Ordering::Relaxed);
+        self.client.is_waiting.store(false, Ordering::Relaxed);
+        let limits = &self.client.api.limits;
         let write_timeout =
             if gateway::may_stay_unread(&request) { limits.pause_timeout } else { limits.net.write_timeout };
-        connection.lock().set_write_timeout(write_timeout);
-        let (mut response, is_unread) = dispatch::http(client, events, request).await;
-        if is_unread {
+        self.connection.lock().set_write_timeout(write_timeout);
+
+        let (mut response, is_request_unread) = dispatch::http(self.client, self.events, request).await;
+        if is_request_unread {
             response.headers_mut().insert(CONNECTION, CLOSE);
         }
-        unread.store(is_unread, Ordering::Relaxed);
-        open_ended.store(response.body().size_hint().exact().is_none(), Ordering::Relaxed);
-        Ok::<_, Infallible>(response)
-    });
+        let has_unknown_length = response.body().size_hint().exact().is_none();
+        *self.last_response.lock() = LastResponse { is_request_unread, has_unknown_length };
+        Ok(response)
+    }
 
-    let socket = Socket { connection: &connection, is_tls, buffer: client.account().charge(0), request_bytes: 0 };
-    let mut served = Builder::new()
+    /// Completes if the client disconnects during [`Client::wait`], for example while it waits for a
+    /// lock.
+    fn until_waiting_client_leaves(&self) -> impl Future<Output = ()> {
+        poll_fn(|cx| {
+            let is_waiting = self.client.is_waiting.load(Ordering::Relaxed);
+            if is_waiting { self.connection.lock().poll_closed(cx) } else { Poll::Pending }
+        })
+    }
+}
+
+fn hyper_settings(header_timeout: Duration) -> Builder {
+    let mut builder = Builder::new();
+    builder
         .keep_alive(true)
         // A client that half-closes after its request (`nc`, HTTP/1.0) still gets the response.
         .half_close(true)
         .timer(TokioTimer::new())
-        .header_read_timeout(limits.header_timeout)
+        .header_read_timeout(header_timeout)
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         // With one flush for all pipelined requests, a response would wait for the next request,
         // and responses would use unbounded memory.
-        .pipeline_flush(false)
-        .serve_connection(TokioIo::new(socket), service);
-
-    // Completes if the client disconnects during a long wait, for example for a lock. The `select!`
-    // polls hyper first, so `is_waiting` is up to date.
-    let has_left = poll_fn(|cx| {
-        if client.is_waiting.load(Ordering::Relaxed) { connection.lock().poll_closed(cx) } else { Poll::Pending }
-    });
-    let until_closed = async move {
-        tokio::select! {
-            biased;
-            outcome = &mut served => return outcome,
-            () = client.closing.cancelled() => {}
-            () = has_left => client.closing.cancel(),
-        }
-        Pin::new(&mut served).graceful_shutdown();
-        served.await
-    };
-    let outcome = until_closed.await;
-
-    let mut connection = connection.into_inner();
-    let should_linger = match outcome {
-        Ok(()) => unread.load(Ordering::Relaxed),
-        Err(error) if !open_ended.load(Ordering::Relaxed) => {
-            debug!(%error, "client connection failed");
-            if error.is_timeout() {
-                return connection.discard_unsent();
-            }
-            true
-        }
-        // An HTTP/1.0 client such as nginx reads until the connection closes. It would mistake a
-        // graceful close for a complete response.
-        Err(_) => return connection.reset(),
-    };
-    // Closing a socket with unread input resets the connection, and the client may lose its
-    // response. Lingering discards that input first.
-    if should_linger {
-        connection.linger().await;
-    }
+        .pipeline_flush(false);
+    builder
 }
