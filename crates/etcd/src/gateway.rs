@@ -1,5 +1,8 @@
 //! etcd's JSON gateway: gRPC calls as JSON over HTTP, for example `POST /v3/kv/range`.
+//!
+//! The gateway runs the same handlers as gRPC. A stream of responses has one line of JSON for each.
 
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,10 +23,11 @@ use crate::methods::Method;
 use crate::metrics::CallCounter;
 use crate::{Messages, error, grpc};
 
-/// What the head of a gateway request says.
+/// A gateway request before its body is read.
 pub struct GatewayRequest {
     /// `None` if there is no such method.
     method: Option<&'static Method>,
+    /// Whether the client wants to fail fast without a leader.
     needs_leader: bool,
 }
 
@@ -49,12 +53,15 @@ pub fn may_stay_unread(request: &Request<RequestBody>) -> bool {
     call.and_then(|call| call.method).is_some_and(Method::may_stay_unread)
 }
 
-/// Serves a call. A client-streaming one takes the `body`.
+/// Serves a call.
+///
+/// A client-streaming call, such as a watch, goes on reading requests after this function returns.
+/// So it takes `body`, and leaves an empty one in its place.
 pub async fn respond(
     client: &Arc<Client>,
     request: GatewayRequest,
     authorization: Option<Authorization>,
-    body: &mut Option<RequestBody>,
+    body: &mut RequestBody,
     builder: ResponseBuilder,
     measurement: &mut Measurement<'_>,
 ) -> HttpResponse {
@@ -68,44 +75,52 @@ pub async fn respond(
     };
 
     let request_bytes_max = method.request_bytes_max();
-    // Owns the body that `input` borrows, so its memory stays charged during the call.
-    let mut buffered = None;
+    // Declared here, so that its memory stays charged during the call.
+    let mut whole_body;
     let input = if method.is_client_streaming {
-        let body = body.take().expect("the caller passes a body");
-        Input::Stream(Encoding::Json.split(client, body))
+        Input::Stream(Encoding::Json.split(client, mem::take(body)))
     } else {
-        let body = body.as_mut().expect("the caller passes a body");
-        match body::read(client, body, request_bytes_max, error::body_too_large).await {
-            Ok(whole) => Input::Request(buffered.insert(whole)),
+        whole_body = match body::read(client, body, request_bytes_max, error::body_too_large).await {
+            Ok(whole_body) => whole_body,
             Err(rejection) => {
                 let response = builder.rejection(&rejection);
                 counter.reject(grpc::status(rejection));
                 return response;
             }
-        }
+        };
+        Input::Request(&mut whole_body)
     };
     let input = counter.receive(input);
 
     let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let reply = match counter.reply(method.start(call, measurement).await) {
-        Ok(Reply::Stream(lines)) if method.is_client_streaming => with_first_line(lines).await,
+        Ok(Reply::Stream(lines)) if method.is_client_streaming => wait_for_first_line(lines).await,
         reply => reply,
     };
     match reply {
-        Ok(Reply::Response(json)) => builder.content(StatusCode::OK, JSON, json),
-        Ok(Reply::Stream(lines)) if method.is_server_streaming => {
-            let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
-            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
-        }
-        // One long response, which has no place for an error once it has begun.
-        Ok(Reply::Stream(chunks)) => {
-            let chunks = chunks.map_err(|error| StreamAborted(error.to_string()));
-            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(chunks))
-        }
+        Ok(reply) => success(method, reply, builder),
         Err(error) => failure(method, &error, builder, measurement),
     }
 }
 
+/// Returns the response with status 200. A stream can still fail after that status is sent.
+fn success(method: &Method, reply: Reply, builder: ResponseBuilder) -> HttpResponse {
+    match reply {
+        Reply::Response(json) => builder.content(StatusCode::OK, JSON, json),
+        // A stream of responses reports an error in its last line.
+        Reply::Stream(lines) if method.is_server_streaming => {
+            let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
+            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
+        }
+        // One long response has no place for an error once it has begun, so an error aborts it.
+        Reply::Stream(chunks) => {
+            let chunks = chunks.map_err(|error| StreamAborted(error.to_string()));
+            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(chunks))
+        }
+    }
+}
+
+/// Returns the response to a call that has failed before it sent anything.
 fn failure(
     method: &Method,
     error: &Status,
@@ -123,7 +138,7 @@ fn failure(
 }
 
 /// Waits for the first line, so that an error in its place sets the HTTP status.
-async fn with_first_line(mut lines: Messages<Bytes>) -> Result<Reply, Status> {
+async fn wait_for_first_line(mut lines: Messages<Bytes>) -> Result<Reply, Status> {
     let Some(first) = lines.try_next().await? else { return Ok(Reply::Response(Bytes::new())) };
     Ok(Reply::Stream(stream::iter([Ok(first)]).chain(lines).boxed()))
 }

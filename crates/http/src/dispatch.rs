@@ -48,7 +48,7 @@ pub async fn http(
     events: &Arc<SharedEvents>,
     request: Request<RequestBody>,
 ) -> (HttpResponse, bool) {
-    let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
+    let (Parts { method, uri, mut headers, .. }, mut body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
     // A browser's `Host` is checked on any address, because a published container port forwards
@@ -73,8 +73,6 @@ pub async fn http(
     let is_from_javascript = headers.contains_key(&X_REQUESTED_WITH);
     let authorization = Authorization::of_http(&mut headers);
     let builder = ResponseBuilder::new(headers);
-    // A streaming call takes the body.
-    let mut body = Some(body);
     // The console's files contain no data, so they are served even if the checks have failed.
     let mut response = match (console::Resource::find(&method, uri.path(), &request_headers), checked) {
         (Some(resource), _) => {
@@ -94,7 +92,7 @@ pub async fn http(
             let builder = if let Some(origin) = origin { builder.readable_by(origin) } else { builder };
             match gateway_call {
                 None => {
-                    let body = body.as_mut().expect("it was just set");
+                    let body = &mut body;
                     let request = HttpRequest { client, method: &method, uri: &uri, headers: request_headers, body };
                     rest::respond(request, authorization, events, builder).await
                 }
@@ -116,9 +114,8 @@ pub async fn http(
     let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
     let response = response.map(|body| body.charged(client.account(), free_bytes));
 
-    let Some(body) = &mut body else { return (response, false) };
     if client.is_http2 {
-        body::read_rest(&client.api, &method, body).await;
+        body::read_rest(&client.api, &method, &mut body).await;
     }
     if response.headers().contains_key(CONNECTION) {
         // The response closes the connection, because the body is malformed.
@@ -131,7 +128,7 @@ pub async fn http(
         // Polling the body would send `100 Continue`, and so ask the client for the upload.
         return (response, true);
     }
-    let is_drained = body::drain(body).await;
+    let is_drained = body::drain(&mut body).await;
     (response, !is_drained)
 }
 

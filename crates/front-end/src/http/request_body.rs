@@ -37,23 +37,25 @@ impl Consumption {
     }
 }
 
-/// A body that reports its [`Consumption`], if it arrives over HTTP/2.
+/// A body that reports its [`Consumption`], if it arrives over HTTP/2. The default body is empty.
+#[derive(Default)]
 pub struct RequestBody {
-    incoming: Incoming,
+    /// `None` in the default body, because only hyper can create an `Incoming`.
+    incoming: Option<Incoming>,
     consumption: Option<Arc<Consumption>>,
     is_paused: bool,
 }
 
 impl RequestBody {
     pub fn new(incoming: Incoming, consumption: Option<Arc<Consumption>>) -> Self {
-        let mut body = RequestBody { incoming, consumption, is_paused: false };
+        let mut body = RequestBody { incoming: Some(incoming), consumption, is_paused: false };
         body.set_paused(true);
         body
     }
 
     fn set_paused(&mut self, is_paused: bool) {
         let Some(consumption) = &self.consumption else { return };
-        let is_paused = is_paused && !self.incoming.is_end_stream();
+        let is_paused = is_paused && !self.is_end_stream();
         if is_paused == self.is_paused {
             return;
         }
@@ -77,7 +79,8 @@ impl Body for RequestBody {
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let polled = Pin::new(&mut self.incoming).poll_frame(cx);
+        let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
+        let polled = Pin::new(incoming).poll_frame(cx);
         if let (Poll::Ready(Some(Ok(frame))), Some(consumption)) = (&polled, &self.consumption) {
             consumption.bytes.fetch_add(frame.data_ref().map_or(0, |data| data.len() + FRAME_OVERHEAD_BYTES), Relaxed);
         }
@@ -87,10 +90,10 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.incoming.is_end_stream()
+        self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.incoming.size_hint()
+        self.incoming.as_ref().map_or(SizeHint::with_exact(0), Incoming::size_hint)
     }
 }
