@@ -20,7 +20,9 @@ mod keyring;
 mod peer;
 mod policy;
 mod provider;
+mod reload;
 mod secret;
+mod sources;
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -34,8 +36,10 @@ pub use self::client::{ClientSettings, server_name};
 pub use self::credentials::{Expiry, MemberCredentials, Port, Remote};
 pub use self::error::Error;
 pub use self::explain::{HandshakeFailure, annotate, explain, is_other_protocol, is_plain_server, is_rejection};
-pub use self::keyring::{Keyring, PeerFiles, Reload, Sources, Trigger};
+pub use self::keyring::Keyring;
 pub use self::peer::{NamePattern, NotAMember, PeerNames};
 pub use self::policy::{ClientPolicy, Tls12Suite};
 pub use self::provider::provider;
+pub use self::reload::{Reload, Trigger};
 pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets};
+pub use self::sources::{PeerFiles, Sources};
