@@ -10,6 +10,8 @@
 
 mod batch;
 pub(crate) mod context;
+mod job;
+mod lane;
 mod queue;
 
 use std::collections::BTreeMap;
@@ -18,11 +20,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
 
 use self::batch::Body;
 use self::context::TxnContext;
-use self::queue::{Job, Lane, Queue, QueueId};
+use self::job::{Job, JobOutcome};
+use self::lane::Lane;
+use self::queue::{Queue, QueueId};
 use crate::service::{Error, Session};
 
 /// The threads of all fast queues, and of all slow ones. A queue uses at most one at a time, so one
@@ -71,12 +74,13 @@ impl Session<'_> {
             outputs.push(output);
         });
 
-        // An empty list means that the first script needs the slow lane, where it runs alone.
-        let mut results = self.submit(Lane::Fast, body.clone(), count).await;
-        if results.is_empty() {
+        let mut outcome = self.submit(Lane::Fast, body.clone(), count).await;
+        if let JobOutcome::NeedsSlowLane = outcome {
             outputs.lock().clear();
-            results = self.submit(Lane::Slow, body, 1).await;
+            // A slow script runs alone.
+            outcome = self.submit(Lane::Slow, body, 1).await;
         }
+        let JobOutcome::Results(results) = outcome else { unreachable!("only a fast script changes lanes") };
 
         let mut outputs = std::mem::take(&mut *outputs.lock()).into_iter();
         let with_output = |result: Result<(), Error>| {
@@ -86,13 +90,10 @@ impl Session<'_> {
         results.into_iter().map(with_output).collect()
     }
 
-    /// Queues scripts, and waits for the results of a prefix of them. The list is empty if the
-    /// first script needs the higher limits of the slow lane.
-    async fn submit(&self, lane: Lane, body: Body, count: usize) -> Vec<Result<(), Error>> {
-        let caller = self.caller.clone();
-        let charge = self.account().charge(0);
-        let (reply, results) = oneshot::channel();
-        let job = Job { caller, body, count, results: Vec::new(), arrived: Instant::now(), charge, reply: Some(reply) };
+    /// Queues scripts as one job, and waits until it ends.
+    async fn submit(&self, lane: Lane, body: Body, count: usize) -> JobOutcome {
+        let (reply, outcome) = oneshot::channel();
+        let job = Job::new(self.caller.clone(), body, count, reply);
 
         let id = QueueId { user: self.caller.identity().user.to_owned(), lane };
         match self.service.scheduler.arrivals.lock().entry(id) {
@@ -104,7 +105,7 @@ impl Session<'_> {
         }
 
         // A queue only drops a job when the runtime shuts down.
-        results.await.unwrap_or_else(|_| vec![Err(Error::Unknown); count])
+        outcome.await.unwrap_or_else(|_| JobOutcome::Results(vec![Err(Error::Unknown); count]))
     }
 }
 

@@ -1,9 +1,9 @@
 //! A queue of one user's scripts. It runs a batch, commits it, and repeats.
 //!
-//! A *job* holds the scripts that one connection has submitted, and a *batch* runs those of several
-//! jobs on one copy of the state. A commit has a *conflict* if another write has changed a key that
-//! a script has read. The queue then holds a claim (see `state_machine/claims.rs`) on the keys that
-//! the script has read, until the script has run again.
+//! A batch runs the scripts of several [`Job`]s on one copy of the state. Its commit has a
+//! *conflict* if another write has changed a key that a script has read. That script and the later
+//! ones stay pending, and run again in the next batch. Meanwhile, the queue holds a *claim* on the
+//! keys that the script has read, which makes other writers wait (see `state_machine/claims.rs`).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,37 +11,17 @@ use std::time::Duration;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_log::Rejection;
-use raftkv_memory_budget::Charge;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::batch::{self, Body, Submission};
-use super::context::{Effects, RunLimits};
-use crate::command::{Claim, Command, Compare, OPS_MAX, Script, hash};
-use crate::service::operations::writes::ENCODED_BYTES_MAX;
+use super::batch;
+use super::context::Effects;
+use super::job::Job;
+use super::lane::{Lane, SLOW};
+use crate::command::{Claim, Command, Compare, Script, hash};
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
 use crate::state::State;
 use crate::state_machine::Loading;
-
-/// The limits with which every script starts.
-const FAST: RunLimits = RunLimits {
-    time: Duration::from_millis(20),
-    memory_bytes: 1 << 20,
-    operations: 256,
-    log_bytes: 64 << 10,
-    is_fast: true,
-};
-
-/// The limits of a script that has exceeded `FAST`. The memory is lower if the client memory budget
-/// is small.
-const SLOW: RunLimits = RunLimits {
-    time: Duration::from_secs(1),
-    memory_bytes: 32 << 20,
-    operations: OPS_MAX,
-    log_bytes: ENCODED_BYTES_MAX - 1024,
-    is_fast: false,
-};
 
 /// A batch that takes this long has a script that cannot be interrupted.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
@@ -52,32 +32,10 @@ const CLAIMED_ATTEMPTS: u32 = 4;
 
 const BUSY: Error = Error::NotApplied(Rejection::Busy);
 
-/// Which of a user's two queues a script is in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lane {
-    Fast,
-    Slow,
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueId {
     pub user: String,
     pub lane: Lane,
-}
-
-/// The scripts of one connection.
-pub(super) struct Job {
-    pub caller: Caller,
-    pub body: Body,
-    /// The job ends after this many scripts. Each batch lowers it to those that have run, and the
-    /// connection submits the rest again. So connections take turns.
-    pub count: usize,
-    pub results: Vec<Result<(), Error>>,
-    pub arrived: Instant,
-    /// The memory of the scripts' effects and outputs.
-    pub charge: Charge,
-    /// `None` once the job has ended.
-    pub reply: Option<oneshot::Sender<Vec<Result<(), Error>>>>,
 }
 
 /// The scripts of a batch that wait for their commit.
@@ -117,27 +75,30 @@ impl Queue {
         let mut last_caller = None;
         while let Some(caller) = self.next_caller() {
             let Uncommitted { scripts, owners } = self.run_batch(&caller).await;
-            if may_wait {
-                let has_waited = service.claims.wait(&scripts, Some(self.claim_id)).await;
-                if has_waited {
-                    // Another queue has claimed keys that this batch writes, so the batch is stale
-                    // now. It runs again, and then commits without waiting, so it cannot starve.
-                    count_reached("script: a batch has waited for a claim");
-                    may_wait = false;
-                    continue;
-                }
+            let has_waited = may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await;
+            if has_waited {
+                // Another queue has claimed keys that this batch writes, so the batch is stale now.
+                // It runs again, and then commits without waiting, so it cannot starve.
+                count_reached("script: a batch has waited for a claim");
+                may_wait = false;
+                continue;
             }
-            self.commit(service.session(&caller), &owners, scripts).await;
+            if scripts.is_empty() {
+                self.release_claim(service.session(&caller)).await;
+            } else {
+                self.commit(service.session(&caller), &owners, scripts).await;
+            }
             may_wait = true;
             last_caller = Some(caller);
         }
-        // Release the claim of a client that has left after a conflict.
+        // A client may have left after a conflict.
         if let Some(caller) = last_caller {
-            self.commit(service.session(&caller), &[], Vec::new()).await;
+            self.release_claim(service.session(&caller)).await;
         }
     }
 
-    /// Updates the jobs, and returns the caller of the oldest. Removes the queue if it is empty.
+    /// Admits new jobs, and drops those that have ended or timed out. Returns the caller of the
+    /// first job. If there is none, it removes this queue from the scheduler.
     fn next_caller(&mut self) -> Option<Caller> {
         let mut arrivals = self.service.scheduler.arrivals.lock();
         self.jobs.append(arrivals.get_mut(&self.id).expect("only its task removes a queue"));
@@ -146,7 +107,7 @@ impl Queue {
                 job.fail(BUSY);
             }
         }
-        self.jobs.retain(|job| job.reply.as_ref().is_some_and(|reply| !reply.is_closed()));
+        self.jobs.retain(Job::is_awaited);
         if self.jobs.is_empty() {
             arrivals.remove(&self.id);
         }
@@ -154,14 +115,15 @@ impl Queue {
     }
 
     /// Runs the jobs that have the same identity as `caller`, because an envelope carries only one
-    /// identity.
+    /// identity. Returns no scripts if the batch could not run.
     async fn run_batch(&mut self, caller: &Caller) -> Uncommitted {
         let is_of_caller = |job: &Job| job.caller.identity() == caller.identity();
+        // Move them to the front, so that a job has the same position in the batch and in the queue.
         self.jobs.sort_by_key(|job| !is_of_caller(job));
         let jobs = self.jobs.iter().take_while(|job| is_of_caller(job));
-        let submissions = Vec::from_iter(jobs.map(Job::remaining));
+        let submissions = Vec::from_iter(jobs.map(Job::pending_scripts));
 
-        let (limits, memory) = match self.reserve_memory(caller).await {
+        let (limits, memory) = match self.id.lane.reserve_memory(&caller.account).await {
             Ok(reserved) => reserved,
             Err(error) => {
                 self.jobs[0].fail(error);
@@ -195,14 +157,15 @@ impl Queue {
         let mut uncommitted = Uncommitted::default();
         for (position, effects) in batch.into_iter().enumerate() {
             let job = &mut self.jobs[position];
-            // If its first script needs the slow lane, the job ends with an empty list of results.
-            job.count = job.results.len() + effects.len();
-            // After a conflict, the job still holds the outputs of its committed scripts.
-            job.charge.resize(job.charge.bytes().max(effects.iter().map(Effects::size_bytes).sum()));
+            job.truncate_to_batch(&effects);
+            job.charge_for(&effects);
             for Effects { mut script, has_read_overdue_key, .. } in effects {
-                if uncommitted.scripts.is_empty() && script.block.then.is_empty() && !has_read_overdue_key {
-                    // The script has no writes, and has read only committed data.
-                    self.jobs[position].results.push(Ok(()));
+                let is_read_only = script.block.then.is_empty();
+                // A script sees the writes of earlier scripts, and the expiry of an overdue key,
+                // before they are committed.
+                let may_have_read_uncommitted = !uncommitted.scripts.is_empty() || has_read_overdue_key;
+                if is_read_only && !may_have_read_uncommitted {
+                    self.jobs[position].record(Ok(()));
                 } else {
                     let conditions = self.sort_claimable(caller, &mut script.block.when);
                     script.claim = Claim { id: self.claim_id, conditions, timeout_millis };
@@ -213,19 +176,6 @@ impl Queue {
             self.jobs[position].reply_if_done();
         }
         uncommitted
-    }
-
-    /// Returns the limits of a script. The memory of the fast queues is bounded by their threads.
-    async fn reserve_memory(&self, caller: &Caller) -> Result<(RunLimits, Charge), Error> {
-        let mut charge = caller.account.charge(0);
-        if self.id.lane == Lane::Fast {
-            return Ok((FAST, charge));
-        }
-        // The limit applies twice: to the script's own memory, and to the data that it reads.
-        // Together, they take at most a third of the memory for large requests.
-        let memory_bytes = SLOW.memory_bytes.min(caller.account.budget().large_bytes_max() / 6);
-        charge.grow(2 * memory_bytes).await?;
-        Ok((RunLimits { memory_bytes, ..SLOW }, charge))
     }
 
     /// Waits for a batch. If it is stuck, this queue rejects its scripts until the thread returns.
@@ -263,23 +213,24 @@ impl Queue {
         conditions.partition_point(may_claim) as u32
     }
 
+    /// Releases the claim of this queue, if it has one, by committing an empty script.
+    async fn release_claim(&mut self, session: Session<'_>) {
+        if self.has_claim {
+            let claim = Claim { id: self.claim_id, ..Claim::default() };
+            let empty = Command::Script(Script { claim, ..Script::default() }.into());
+            self.commit(session, &[], vec![empty]).await;
+        }
+    }
+
     /// Commits scripts up to the first that fails. After a conflict, that script and all later ones
     /// run again. `owners` has the position of each script's job.
     async fn commit(&mut self, session: Session<'_>, owners: &[usize], mut scripts: Vec<Command<'_>>) {
-        if scripts.is_empty() {
-            if !self.has_claim {
-                return;
-            }
-            // The scripts have nothing to write any more. An empty one releases the claim.
-            let claim = Claim { id: self.claim_id, ..Claim::default() };
-            scripts.push(Command::Script(Script { claim, ..Script::default() }.into()));
-        }
         let started = Instant::now();
         let mut reservations = Vec::new();
         for script in &scripts {
             match session.service.reserve_space(script) {
                 Ok(reservation) => reservations.push(reservation),
-                Err(error) if reservations.is_empty() => return self.finish(owners, [Err(error)]),
+                Err(error) if reservations.is_empty() => return self.deliver(owners, [Err(error)]),
                 // Commit the scripts that fit. The rest run again.
                 Err(_) => break,
             }
@@ -302,51 +253,24 @@ impl Queue {
                     self.has_claim = true;
                     results.pop();
                 }
-                self.finish(owners, results.into_iter().map(|done| done.result.map(drop).map_err(Error::Apply)));
+                self.deliver(owners, results.into_iter().map(|done| done.result.map(drop).map_err(Error::Apply)));
             }
             // The later scripts run again, because they may only read or delete.
-            Err(error) if error.is_disk_full() => self.finish(owners, [Err(error)]),
+            Err(error) if error.is_disk_full() => self.deliver(owners, [Err(error)]),
             // Scripts that a retry has removed from the envelope were not applied, and run again.
-            Err(Error::Unknown) => self.finish(owners, vec![Err(Error::Unknown); envelope.commands.len()]),
-            Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),
+            Err(Error::Unknown) => self.deliver(owners, vec![Err(Error::Unknown); envelope.commands.len()]),
+            Err(error) => self.deliver(owners, vec![Err(error); reservations.len()]),
         }
     }
 
-    /// Passes results to their jobs, and replies to the jobs that are done.
-    fn finish(&mut self, owners: &[usize], results: impl IntoIterator<Item = Result<(), Error>>) {
+    /// Passes results to their jobs, and replies to the jobs that are done. Scripts without a
+    /// result stay pending.
+    fn deliver(&mut self, owners: &[usize], results: impl IntoIterator<Item = Result<(), Error>>) {
         for (position, result) in owners.iter().zip(results) {
-            self.jobs[*position].results.push(result);
+            self.jobs[*position].record(result);
         }
         for job in &mut self.jobs {
-            // Any error ends a job. In particular, no later script of a connection may overtake one
-            // whose outcome is unknown.
-            if job.results.last().is_some_and(Result::is_err) {
-                job.count = job.results.len();
-            }
             job.reply_if_done();
-        }
-    }
-}
-
-impl Job {
-    /// Returns the scripts that have no result yet.
-    fn remaining(&self) -> Submission {
-        Submission { caller: self.caller.clone(), body: self.body.clone(), scripts: self.results.len()..self.count }
-    }
-
-    /// Ends the job with an error for its next script.
-    fn fail(&mut self, error: Error) {
-        self.results.push(Err(error));
-        self.count = self.results.len();
-        self.reply_if_done();
-    }
-
-    fn reply_if_done(&mut self) {
-        if self.results.len() == self.count
-            && let Some(reply) = self.reply.take()
-        {
-            // The client may have disconnected.
-            reply.send(std::mem::take(&mut self.results)).ok();
         }
     }
 }

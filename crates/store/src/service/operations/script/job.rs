@@ -1,0 +1,103 @@
+//! The scripts that one connection has submitted to a queue, and their results.
+//!
+//! A job may end before all of its scripts have run, so that connections take turns. For example,
+//! a connection submits 100 scripts, and the batch is full after 30. The job ends once those 30 have
+//! their results, and the connection submits the other 70 as a new job.
+
+use std::mem;
+use std::ops::Range;
+
+use raftkv_memory_budget::Charge;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::batch::{Body, Submission};
+use super::context::Effects;
+use crate::service::{Caller, Error};
+
+/// The scripts of one connection.
+pub(super) struct Job {
+    pub caller: Caller,
+    pub arrived: Instant,
+    body: Body,
+    /// The numbers of the scripts that still need a result.
+    pending: Range<usize>,
+    results: Vec<Result<(), Error>>,
+    /// The memory of the scripts' effects and outputs.
+    charge: Charge,
+    /// `None` once the job has ended.
+    reply: Option<oneshot::Sender<JobOutcome>>,
+}
+
+/// How a job has ended.
+pub(super) enum JobOutcome {
+    /// The results of the first scripts, at least one. The other scripts were not applied.
+    Results(Vec<Result<(), Error>>),
+    /// The first script has exceeded the limits of the fast lane. No script was applied.
+    NeedsSlowLane,
+}
+
+impl Job {
+    /// Returns a job for the scripts with the numbers `0..count`.
+    pub fn new(caller: Caller, body: Body, count: usize, reply: oneshot::Sender<JobOutcome>) -> Self {
+        let charge = caller.account.charge(0);
+        Job {
+            caller,
+            arrived: Instant::now(),
+            body,
+            pending: 0..count,
+            results: Vec::new(),
+            charge,
+            reply: Some(reply),
+        }
+    }
+
+    /// Returns whether the connection still waits for the outcome.
+    pub fn is_awaited(&self) -> bool {
+        self.reply.as_ref().is_some_and(|reply| !reply.is_closed())
+    }
+
+    /// Returns the scripts for the next batch.
+    pub fn pending_scripts(&self) -> Submission {
+        Submission { caller: self.caller.clone(), body: self.body.clone(), scripts: self.pending.clone() }
+    }
+
+    /// Keeps the pending scripts that a batch has run, and leaves the others to the next job.
+    pub fn truncate_to_batch(&mut self, effects: &[Effects]) {
+        self.pending.end = self.pending.start + effects.len();
+    }
+
+    /// Charges the memory of a batch's effects. The charge never shrinks, because after a conflict
+    /// the job still holds the outputs of its committed scripts.
+    pub fn charge_for(&mut self, effects: &[Effects]) {
+        let bytes = effects.iter().map(Effects::size_bytes).sum();
+        self.charge.resize(self.charge.bytes().max(bytes));
+    }
+
+    /// Records the result of the first pending script.
+    pub fn record(&mut self, result: Result<(), Error>) {
+        self.results.push(result);
+        self.pending.start += 1;
+    }
+
+    /// Ends the job with an error for the first pending script.
+    pub fn fail(&mut self, error: Error) {
+        self.record(Err(error));
+        self.reply_if_done();
+    }
+
+    /// Ends the job if no script is pending, or if one has failed.
+    pub fn reply_if_done(&mut self) {
+        // No later script of a connection may overtake one whose outcome is unknown.
+        let has_failed = self.results.last().is_some_and(Result::is_err);
+        let is_done = has_failed || self.pending.is_empty();
+        if is_done && let Some(reply) = self.reply.take() {
+            let results = mem::take(&mut self.results);
+            // A batch runs at least one script of each job that it reaches, unless that script
+            // exceeds its limits.
+            let outcome = if results.is_empty() { JobOutcome::NeedsSlowLane } else { JobOutcome::Results(results) };
+            // The client may have disconnected.
+            reply.send(outcome).ok();
+        }
+    }
+}
