@@ -66,8 +66,7 @@ impl Session<'_> {
         let key = queue_key(name, lease);
         self.authorize(Requirement::Write(&KeyRange::One(key[..].into()))).await?;
         let queued = self.get(&key, None, Consistency::Linearizable).await?.value;
-        let holders = self.range(holder_query(name), Consistency::Stale).await?.value.page.entries;
-        let gives_up = wait.is_zero() && holders.into_iter().any(|holder| holder.key != key);
+        let gives_up = wait.is_zero() && self.is_held_by_other(name, &key).await?.value;
         if gives_up && queued.is_none() {
             let found = self.lease(lease, false).await?;
             return found.map(|found| found.map(|_| None).ok_or(ApplyError::LeaseNotFound(lease))).split();
@@ -94,6 +93,12 @@ impl Session<'_> {
     /// Releases the lock that a lease holds or waits for.
     pub async fn leave_queue(&self, name: &[u8], lease: u64) -> Result<()> {
         self.unlock(&queue_key(name, lease), None).await
+    }
+
+    /// Returns whether a key other than `own_key` holds the lock. Call it after a read barrier.
+    async fn is_held_by_other(&self, name: &[u8], own_key: &[u8]) -> Result<bool> {
+        let found = self.range(holder_query(name), Consistency::Stale).await?;
+        Ok(found.map(|list| list.page.entries.iter().any(|holder| holder.key != own_key)))
     }
 
     /// Returns whether the call that has created a key may still delete it. A poll then rewrites
