@@ -183,6 +183,7 @@ impl<'a> Runner<'a> {
     ) -> io::Result<PendingReply<'a>> {
         // Any failed `SELECT` deselects the database, even one with the wrong number of arguments.
         let is_select = || commands::named(&arguments[0]).is_some_and(|command| command.has(Flag::Selects));
+        let is_watch = matches!(command, Ok(Command { run: Run::Standalone(Standalone::Watch), .. }));
         let reply = match command {
             Err(error) => Err(error),
             Ok(Command { run: Run::Script(_), .. }) if !self.port.scripts.is_enabled => {
@@ -192,8 +193,6 @@ impl<'a> Runner<'a> {
                 Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?)
             }
             Ok(Command { name, .. }) if arguments.len() > ATOMIC_ARGUMENTS_MAX => {
-                // As after any failed `WATCH`, the next `EXEC` must not run.
-                self.client.watched.has_failed |= *name == "WATCH";
                 Err(Frame::unsupported(format!("{name} has more than {ATOMIC_ARGUMENTS_MAX} arguments; split it")))
             }
             Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
@@ -226,8 +225,12 @@ impl<'a> Runner<'a> {
             queue.is_aborted = true;
         }
         let reply = reply.unwrap_or_else(|error| error);
-        if matches!(reply, Frame::Error(..)) && is_select() {
+        let has_failed = matches!(reply, Frame::Error(..));
+        if has_failed && is_select() {
             self.client.database.deselect();
+        }
+        if has_failed && is_watch && self.client.queue.is_none() {
+            self.client.watched.has_failed = true;
         }
         Ok(PendingReply::Ready(reply))
     }
@@ -323,11 +326,7 @@ impl<'a> Runner<'a> {
         };
         let reads = matches!(kind, Standalone::Watch | Standalone::RandomKey | Standalone::LargeDelete);
         let reply = if reads { self.pipeline.run_read(command).await } else { self.pipeline.run(command).await };
-        let reply = reply.unwrap_or_else(error_reply);
-        if kind == Standalone::Watch && self.client.queue.is_none() {
-            self.client.watched.has_failed |= reply != Frame::OK;
-        }
-        Ok(reply)
+        Ok(reply.unwrap_or_else(error_reply))
     }
 
     /// Waits for the queued operations, and encodes all pending replies.

@@ -33,6 +33,9 @@ fn oversized_transaction_applies_nothing() {
     let watch = (watch.as_str(), "+OK");
     let one_more = ("WATCH k", "-UNSUPPORTED at most 10000 keys can be watched");
     check(ports[0], &[watch, watch, one_more, multi, increment, ("EXEC", "*-1"), unchanged]);
+    // This is too long for an inline command, so it is a RESP array.
+    let too_long = format!("*40001\r\n$5\r\nWATCH{}", "\r\n$1\r\nk".repeat(40_000));
+    check(ports[0], &[(&too_long, "-UNSUPPORTED WATCH"), multi, increment, ("EXEC", "*-1"), unchanged]);
 
     let delete = format!("DEL{keys}");
     let delete = (delete.as_str(), "+QUEUED");
