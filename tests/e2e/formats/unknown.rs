@@ -1,54 +1,47 @@
-//! Tests that a member refuses files in a format that it does not know. `docs/design/formats.md`
-//! gives the offsets.
-
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+//! Tests that a member refuses files in a format that it does not know.
+//!
+//! Each test changes one format number, and recomputes the checksums that cover it. Otherwise the
+//! member would take the file for a corrupt one. `docs/design/formats.md` gives the offsets.
 
 use crate::disk::data_directory::{Content, Directory};
 use crate::harness::{Cluster, request, wait_for};
 
-/// Returns the positions of the entries that hold commands, in the frames of a segment.
-fn entries(bytes: &[u8]) -> Vec<usize> {
-    let length = |at: usize| bytes.get(at..at + 4).map_or(0, |_| u32_at(bytes, at) as usize);
-    let mut found = Vec::new();
-    let mut frame = 0;
-    while length(frame) > 0 {
-        let (mut record, end) = (frame + 24, frame + 24 + length(frame));
-        while record < end {
-            let entry = record + 5;
-            let is_entry = bytes[record] == 2;
-            // Only commands have request IDs in their context.
-            if is_entry && bytes[entry + 16] == 0 && u32_at(bytes, entry + 17) > 0 {
-                found.push(entry);
-            }
-            record = entry + length(record + 1);
-        }
-        frame = end.next_multiple_of(8);
-    }
-    found
+#[test]
+fn unknown_identity_format_is_rejected() {
+    let error = rejection("identity", |file| {
+        let lines = "raftkv identity, format 9\nsomething else\n";
+        *file = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes())).into_bytes();
+    });
+    assert!(error.contains("the file has format 9"), "{error}");
 }
 
-/// Returns the offset of the first command of an entry.
-fn command(bytes: &[u8], entry: usize) -> usize {
-    entry + 25 + u32_at(bytes, entry + 17) as usize
+#[test]
+fn unknown_segment_format_is_rejected() {
+    let error = rejection(".wal", |file| segment::set_format(file, 9));
+    assert!(error.contains("the file has format 9"), "{error}");
 }
 
-/// Returns the offset of the first block of a snapshot.
-fn block_at(bytes: &[u8]) -> usize {
-    28 + u32_at(bytes, 20) as usize
+#[test]
+fn unknown_snapshot_format_is_rejected() {
+    let error = rejection(".snap", |file| snapshot::set_format(file, 9));
+    assert!(error.contains("the file has format 9"), "{error}");
 }
 
-/// Returns the offset of the store's state in the first block of a snapshot. It follows the table
-/// of applied requests.
-fn state_at(bytes: &[u8]) -> usize {
-    let data = block_at(bytes) + 8;
-    data + 8 + u32_at(bytes, data) as usize * (3 + 1024) * 8
+#[test]
+fn unknown_store_format_is_rejected() {
+    let error = rejection(".snap", |file| snapshot::set_store_format(file, 99));
+    assert!(error.contains("the snapshot has format 99") && !error.contains("remove"), "{error}");
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
+#[test]
+fn unknown_command_format_is_rejected() {
+    let error = rejection(".wal", |file| segment::set_last_command_format(file, 99));
+    assert!(error.contains("a command has format 99"), "{error}");
 }
 
-/// Changes one file in the directory of a stopped member, starts the member and returns its error.
+/// Changes a file of a stopped member, and returns the error of its next start.
+///
+/// It changes the last file whose name contains `file`. In the error, "the file" replaces that name.
 fn rejection(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut cluster = Cluster::new(1);
     let node = &mut cluster.nodes[0];
@@ -72,6 +65,7 @@ fn rejection(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
     change(&mut bytes);
     directory.files.insert(name.clone(), Content::of(&bytes));
     directory.write(&node.dir);
+
     node.start();
     assert_eq!(node.wait().code(), Some(1), "{}", node.log());
     assert!(request("GET", node.port, "/key-1", b"").is_err());
@@ -81,86 +75,173 @@ fn rejection(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
     error.replace(&name, "the file")
 }
 
-fn put_crc(bytes: &mut [u8], at: usize, crc: u32) {
-    bytes[at..at + 4].copy_from_slice(&crc.to_le_bytes());
+/// Reads a length or a count of 32 bits.
+fn length_at(bytes: &[u8], offset: usize) -> usize {
+    u32::from_le_bytes(bytes[offset..][..4].try_into().unwrap()) as usize
 }
 
-#[test]
-fn other_format_is_rejected_for_each_file_kind() {
-    let error = rejection("identity", |bytes| {
-        let lines = "raftkv identity, format 9\nsomething else\n";
-        *bytes = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes())).into_bytes();
-    });
-    assert!(error.contains("the file has format 9"), "{error}");
-
-    let error = rejection(".wal", |bytes| {
-        bytes[8] = 9;
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..48]);
-        put_crc(bytes, 12, crc);
-    });
-    assert!(error.contains("the file has format 9"), "{error}");
-
-    let error = rejection(".snap", |bytes| {
-        bytes[8] = 9;
-        let meta = 28..block_at(bytes);
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..24]), &bytes[meta]);
-        put_crc(bytes, 24, crc);
-    });
-    assert!(error.contains("the file has format 9"), "{error}");
-
-    let error = rejection(".snap", |bytes| {
-        let state = state_at(bytes);
-        bytes[state] = 99;
-        let first = block_at(bytes);
-        fix_block_checksums(bytes, first);
-    });
-    assert!(error.contains("the snapshot has format 99") && !error.contains("remove"), "{error}");
-
-    let error = rejection(".wal", |bytes| {
-        let salt = u64::from_le_bytes(bytes[24..32].try_into().unwrap());
-        let mut frames = Vec::from_iter(bytes[4096..].chunks(512).map(|sector| &sector[..508])).concat();
-        let command = command(&frames, *entries(&frames).last().unwrap());
-        frames[command] = 99;
-        fix_frame_checksum(&mut frames, salt, command);
-        for (offset, data) in (4096..).step_by(512).zip(frames.chunks(508)) {
-            bytes[offset..][..508].copy_from_slice(data);
-            put_crc(bytes, offset + 508, (xxh3_64(data) ^ offset as u64) as u32);
-        }
-    });
-    assert!(error.contains("a command has format 99"), "{error}");
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..][..8].try_into().unwrap())
 }
 
-/// Recomputes the checksums of the blocks of a snapshot. The first block is at `at`.
-fn fix_block_checksums(bytes: &mut [u8], mut at: usize) {
-    let salt = bytes[12..20].to_vec();
-    let mut data_crc = 0;
-    for number in 0u64.. {
-        let len = u32_at(bytes, at) as usize;
-        let end = at + 8 + if len == 0 { 12 } else { len };
-        if len == 0 {
-            put_crc(bytes, end - 4, data_crc);
-        } else {
-            data_crc = crc32c::crc32c_append(data_crc, &bytes[at + 8..end]);
-        }
-        let head = [&salt[..], &number.to_le_bytes(), &(len as u32).to_le_bytes()].concat();
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&head), &bytes[at + 8..end]);
-        put_crc(bytes, at + 4, crc);
-        at = end;
-        if len == 0 {
-            break;
-        }
+fn put_u32(bytes: &mut [u8], offset: usize, number: u32) {
+    bytes[offset..][..4].copy_from_slice(&number.to_le_bytes());
+}
+
+/// Edits a snapshot: a header, the metadata, the blocks with the data, and an end block.
+mod snapshot {
+    use crc32c::crc32c;
+
+    use super::{length_at, put_u32, u64_at};
+
+    const FORMAT_AT: usize = 8;
+    const SALT_AT: usize = 12;
+    const METADATA_LENGTH_AT: usize = 20;
+    const CRC_AT: usize = 24;
+    const HEADER_BYTES: usize = 28;
+
+    const BLOCK_CRC_AT: usize = 4;
+    const BLOCK_HEADER_BYTES: usize = 8;
+    const END_BLOCK_DATA_CRC_AT: usize = 16;
+
+    /// The applied requests of one node: its ID, boot and highest counter, and a bitmap.
+    const NODE_BYTES: usize = 3 * size_of::<u64>() + size_of::<[u64; 1024]>();
+
+    pub fn set_format(file: &mut [u8], format: u32) {
+        put_u32(file, FORMAT_AT, format);
+        let metadata = &file[HEADER_BYTES..first_block_at(file)];
+        let crc = crc32c(&[&file[..CRC_AT], metadata].concat());
+        put_u32(file, CRC_AT, crc);
+    }
+
+    /// Sets the first byte of the store's data, in a snapshot that has one block of data.
+    pub fn set_store_format(file: &mut [u8], format: u8) {
+        let salt = u64_at(file, SALT_AT);
+        let (_, blocks) = file.split_at_mut(first_block_at(file));
+        let (block, end_block) = blocks.split_at_mut(BLOCK_HEADER_BYTES + length_at(blocks, 0));
+        assert_eq!(length_at(end_block, 0), 0, "the snapshot has a second block of data");
+
+        // The store's data follows the count of nodes, and the applied requests of each.
+        let data = &mut block[BLOCK_HEADER_BYTES..];
+        let nodes = u64_at(data, 0) as usize;
+        data[size_of::<u64>() + nodes * NODE_BYTES] = format;
+
+        put_u32(end_block, END_BLOCK_DATA_CRC_AT, crc32c(data));
+        update_block_crc(block, salt, 0);
+        update_block_crc(end_block, salt, 1);
+    }
+
+    fn first_block_at(file: &[u8]) -> usize {
+        HEADER_BYTES + length_at(file, METADATA_LENGTH_AT)
+    }
+
+    fn update_block_crc(block: &mut [u8], salt: u64, number: u64) {
+        let (length, content) = (&block[..BLOCK_CRC_AT], &block[BLOCK_HEADER_BYTES..]);
+        let crc = crc32c(&[&salt.to_le_bytes(), &number.to_le_bytes(), length, content].concat());
+        put_u32(block, BLOCK_CRC_AT, crc);
     }
 }
 
-/// Recomputes the checksum of the frame that contains `position`.
-fn fix_frame_checksum(bytes: &mut [u8], salt: u64, position: usize) {
-    let end = |bytes: &[u8], at: usize| at + 24 + u32_at(bytes, at) as usize;
-    let mut at = 0;
-    while end(bytes, at) <= position {
-        at = end(bytes, at).next_multiple_of(8);
+/// Edits a log segment: a header, and then sectors. The data of all sectors is one stream of
+/// frames. A frame holds records, and some records are log entries.
+mod segment {
+    use std::ops::Range;
+
+    use crc32c::crc32c;
+    use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+    use super::{length_at, put_u32, u64_at};
+
+    const FORMAT_AT: usize = 8;
+    const CRC_AT: usize = 12;
+    const FIELDS_AFTER_CRC: Range<usize> = 16..48;
+    const SALT_AT: usize = 24;
+    const HEADER_BYTES: usize = 4096;
+
+    const SECTOR_BYTES: usize = 512;
+    const SECTOR_DATA_BYTES: usize = 508;
+
+    const FRAME_CRC_AT: usize = 4;
+    const FRAME_HASH_AT: usize = 16;
+    const FRAME_HEADER_BYTES: usize = 24;
+    const FRAME_ALIGNMENT: usize = 8;
+
+    const RECORD_LENGTH_AT: usize = 1;
+    const RECORD_HEADER_BYTES: usize = 5;
+    const RECORD_TYPE_ENTRY: u8 = 2;
+
+    const ENTRY_TYPE_AT: usize = 16;
+    const ENTRY_CONTEXT_LENGTH_AT: usize = 17;
+    const ENTRY_HEADER_BYTES: usize = 25;
+    const ENTRY_TYPE_NORMAL: u8 = 0;
+
+    pub fn set_format(file: &mut [u8], format: u32) {
+        put_u32(file, FORMAT_AT, format);
+        let crc = crc32c(&[&file[..CRC_AT], &file[FIELDS_AFTER_CRC]].concat());
+        put_u32(file, CRC_AT, crc);
     }
-    let crc = crc32c::crc32c(&bytes[at + 24..end(bytes, at)]);
-    put_crc(bytes, at + 4, crc);
-    let check = xxh3_64_with_seed(&bytes[at..at + 16], salt);
-    bytes[at + 16..at + 24].copy_from_slice(&check.to_le_bytes());
+
+    /// Sets the first byte of the data in the last entry that has a command.
+    pub fn set_last_command_format(file: &mut [u8], format: u8) {
+        let mut stream = read_sectors(file);
+        for range in frames(&stream).into_iter().rev() {
+            let frame = &mut stream[range];
+            if let Some(command_at) = last_command_at(frame) {
+                frame[command_at] = format;
+                update_frame_checksums(frame, u64_at(file, SALT_AT));
+                return write_sectors(file, &stream);
+            }
+        }
+        panic!("the segment has no command");
+    }
+
+    fn read_sectors(file: &[u8]) -> Vec<u8> {
+        let sectors = file[HEADER_BYTES..].chunks(SECTOR_BYTES);
+        Vec::from_iter(sectors.map(|sector| &sector[..SECTOR_DATA_BYTES])).concat()
+    }
+
+    fn write_sectors(file: &mut [u8], stream: &[u8]) {
+        for (number, data) in stream.chunks(SECTOR_DATA_BYTES).enumerate() {
+            let sector_at = HEADER_BYTES + number * SECTOR_BYTES;
+            let checksum = xxh3_64(data) ^ sector_at as u64;
+            file[sector_at..][..SECTOR_DATA_BYTES].copy_from_slice(data);
+            put_u32(file, sector_at + SECTOR_DATA_BYTES, checksum as u32);
+        }
+    }
+
+    /// Returns the range of each frame. A frame begins with the length of its records.
+    fn frames(stream: &[u8]) -> Vec<Range<usize>> {
+        let mut frames = Vec::new();
+        let mut start = 0;
+        while start < stream.len() && length_at(stream, start) > 0 {
+            let end = start + FRAME_HEADER_BYTES + length_at(stream, start);
+            frames.push(start..end);
+            start = end.next_multiple_of(FRAME_ALIGNMENT);
+        }
+        frames
+    }
+
+    fn last_command_at(frame: &[u8]) -> Option<usize> {
+        let mut command_at = None;
+        let mut record_at = FRAME_HEADER_BYTES;
+        while record_at < frame.len() {
+            let body_at = record_at + RECORD_HEADER_BYTES;
+            if frame[record_at] == RECORD_TYPE_ENTRY && frame[body_at + ENTRY_TYPE_AT] == ENTRY_TYPE_NORMAL {
+                // Only an entry with commands has a context. The commands follow it.
+                let context_bytes = length_at(frame, body_at + ENTRY_CONTEXT_LENGTH_AT);
+                if context_bytes > 0 {
+                    command_at = Some(body_at + ENTRY_HEADER_BYTES + context_bytes);
+                }
+            }
+            record_at = body_at + length_at(frame, record_at + RECORD_LENGTH_AT);
+        }
+        command_at
+    }
+
+    fn update_frame_checksums(frame: &mut [u8], salt: u64) {
+        let (header, records) = frame.split_at_mut(FRAME_HEADER_BYTES);
+        put_u32(header, FRAME_CRC_AT, crc32c(records));
+        let hash = xxh3_64_with_seed(&header[..FRAME_HASH_AT], salt);
+        header[FRAME_HASH_AT..].copy_from_slice(&hash.to_le_bytes());
+    }
 }
