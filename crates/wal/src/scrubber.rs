@@ -1,7 +1,7 @@
 //! Verifies the files of a running member: everything that its next start will read.
 //!
 //! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it
-//! began, and ignores a file that the member has released since.
+//! began, and ignores a file that the member has purged since.
 //!
 //! To *set a file aside* is to keep a copy for the operator, before a repair replaces the file.
 
@@ -23,7 +23,7 @@ use crate::{Error, Wal, recovery, segment, set_aside};
 /// Dropping a whole file from the page cache at once would occupy a CPU for many milliseconds.
 const CACHE_DROP_STEP_BYTES: u64 = 2 << 20;
 
-/// Why the files of a member have not passed their verification.
+/// Why the verification of a member's files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
     /// Files are bad. They were set aside, so a repair may replace them.
@@ -35,7 +35,7 @@ pub enum ScrubError {
         error.without_advice()
     )]
     NotSetAside { error: Error, cause: DiskError },
-    /// The verification says nothing about the content, for example for lack of file descriptors.
+    /// The files could not be checked, for example because the process is out of file descriptors.
     #[error(transparent)]
     Inconclusive(#[from] Error),
 }
@@ -61,10 +61,10 @@ impl Scrubber {
         Scrubber { disk: wal.disk.clone(), data_dir, identity, stats: wal.stats.clone() }
     }
 
-    /// Verifies both identity files, the `snapshot` that the log continues, and the log.
+    /// Verifies both identity files, the log, and the `snapshot` after which the log starts.
     ///
-    /// It sets a copy of each bad file aside. It then replaces a bad identity file at once, and
-    /// still returns the error. The node replaces the other files.
+    /// If files are bad, this sets them aside and returns the error of the first one. It also
+    /// rewrites bad identity files. Repairing the snapshot and the log is left to the node.
     pub fn verify(&self, snapshot: LogPosition) -> Result<(), ScrubError> {
         let disk = self.disk.as_ref();
         self.identity.check_owner(disk, &self.data_dir)?;
@@ -80,19 +80,27 @@ impl Scrubber {
         self.verify_snapshot(snapshot, &mut bad_files)?;
         self.verify_log(&mut bad_files)?;
 
-        let kept = bad_files.iter().try_for_each(|bad| self.keep_copy(&bad.path));
-        let Some(BadFile { error, .. }) = bad_files.into_iter().next() else { return Ok(()) };
-        if let Err(cause) = kept {
-            return Err(ScrubError::NotSetAside { error, cause });
+        if bad_files.is_empty() {
+            return Ok(());
+        }
+
+        let copied = bad_files.iter().try_for_each(|bad| self.keep_copy(&bad.path));
+        let first_error = bad_files.remove(0).error;
+        if let Err(cause) = copied {
+            return Err(ScrubError::NotSetAside { error: first_error, cause });
         }
         if has_bad_identity {
-            // Report the corruption even if this repair fails. The next verification retries it.
-            let saved = identity_dirs.iter().try_for_each(|dir| self.identity.save(disk, dir));
-            if let Err(error) = saved {
-                warn!(%error, "cannot repair the `identity` file in the data directory");
-            }
+            self.repair_identity(&identity_dirs);
         }
-        Err(ScrubError::Repairable(error))
+        Err(ScrubError::Repairable(first_error))
+    }
+
+    /// Rewrites the identity files. A failure is only logged: the next verification retries.
+    fn repair_identity(&self, dirs: &[PathBuf]) {
+        let saved = dirs.iter().try_for_each(|dir| self.identity.save(self.disk.as_ref(), dir));
+        if let Err(error) = saved {
+            warn!(%error, "cannot repair the `identity` file in the data directory");
+        }
     }
 
     /// Returns whether a restart would miss the last frame, because its file was deleted, or replaced
@@ -115,7 +123,7 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Forgets that the member has restarted because of a corrupt state.
+    /// Removes the marker file that records a restart caused by a corrupt state.
     pub fn clear_reloaded(&self) -> Result<(), Error> {
         Ok(clear_reloaded(self.disk.as_ref(), &self.data_dir)?)
     }
@@ -130,18 +138,19 @@ impl Scrubber {
     }
 
     fn verify_snapshot(&self, position: LogPosition, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
-        // The log continues the initial state, which has no file.
+        // The log starts from the initial state, which has no snapshot file.
         if position == BOOTSTRAP {
             return Ok(());
         }
         let snapshots = Snapshots::open_read_only(self.disk.clone(), &self.data_dir);
         let LogPosition { index, term } = position;
         let path = snapshots.path(index, term);
-        let verified = match self.drop_from_page_cache(&path).and_then(|()| snapshots.read(index, term)) {
+        let opened = self.drop_from_page_cache(&path).and_then(|()| snapshots.read(index, term));
+        let verified = match opened {
             // The member has purged this snapshot in the meantime: only newer ones are left.
             Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
             Err(error) => Err(error),
-            // Reading the data checks each block. The throttle discards the bytes.
+            // Reading verifies each block. `Throttle` acts as a rate-limited `io::sink`.
             Ok((_, mut data)) => match io::copy(&mut data, &mut Throttle::default()) {
                 Ok(_) => Ok(()),
                 // `verify` reads the bad block again, and returns an `Error` instead of an I/O
@@ -156,16 +165,16 @@ impl Scrubber {
     fn verify_log(&self, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
         let disk = self.disk.as_ref();
         let extent = *self.stats.extent.lock();
-        let mut end = extent.next_sequence;
+        let mut end_sequence = extent.next_sequence;
         for id in (extent.first_segment..=extent.last_segment).rev() {
             let path = segment::path(&self.data_dir.join(LOG_DIR), id);
             let verified =
-                self.drop_from_page_cache(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end));
-            // A compaction may have released this segment and all older ones in the meantime.
+                self.drop_from_page_cache(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end_sequence));
+            // A compaction may have purged this segment and all older ones in the meantime.
             if id < self.stats.extent.lock().first_segment {
                 break;
             }
-            end = match &verified {
+            end_sequence = match &verified {
                 Ok(first_sequence) => *first_sequence,
                 // If the header is unreadable too, the end of the previous segment is unknown. With
                 // an end of 0, only that segment's header is verified.
@@ -181,7 +190,7 @@ impl Scrubber {
         let mut file = self.disk.open(path)?;
         let mut throttle = Throttle::default();
         for steps in 1..=file.size()?.div_ceil(CACHE_DROP_STEP_BYTES) {
-            // Each call starts at offset 0, but only its last step is still cached.
+            // Each call drops a longer prefix of the file, so it frees one more step of pages.
             file.drop_from_page_cache(steps * CACHE_DROP_STEP_BYTES);
             throttle.pause();
         }
