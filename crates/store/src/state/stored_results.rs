@@ -5,8 +5,8 @@
 //!
 //! The larger a result is, the earlier the store stops accepting it. Sizes include the ID:
 //!
-//! - A large result (above 4 KiB) may bring the total to 32 MiB.
-//! - A medium result (above 128 bytes) may bring it to 48 MiB.
+//! - A large result (above 4 KiB) is accepted if the total stays within 32 MiB.
+//! - A medium result (above 128 bytes) is accepted if the total stays within 48 MiB.
 //! - A small result is accepted until the total has reached 64 MiB.
 
 use bytes::Bytes;
@@ -104,7 +104,7 @@ impl StoredResults {
         self.by_id.len()
     }
 
-    /// Returns the results by ID, without the first `position` of them.
+    /// Iterates over the results in ID order, skipping the first `position`.
     pub fn iter_from(&self, position: usize) -> impl Iterator<Item = (&Key, &StoredResult)> {
         self.by_id.iter_from(position).map(|(id, stored)| (id, stored))
     }

@@ -1,8 +1,8 @@
-//! What a store holds: its state, or very little while a snapshot replaces that state.
+//! What a store holds: its state, or only some metadata while a snapshot replaces that state.
 //!
 //! A member has memory for only one state. So it frees the old one before it loads a snapshot from
 //! the leader. Meanwhile it has no [`State`] at all, so no reader can mistake it for an empty one.
-//! It keeps its users, which makes logins and permissions work as on any member that is behind.
+//! It keeps the old users and roles, so authentication still works, as on any lagging member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 #[expect(clippy::large_enum_variant, reason = "a member has one, and it is nearly always loaded")]
 pub enum Content {
     Loaded(State),
-    /// The fields are those of the old state.
+    /// A snapshot is being loaded. The fields are kept from the old state.
     Loading {
         summary: Summary,
         auth: Auth,

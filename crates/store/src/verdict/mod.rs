@@ -20,20 +20,19 @@ use raftkv_log::status::{Lag, MemberHealth, MemberStatus};
 pub(crate) use self::advice::advise;
 pub use self::problem::ProblemKind;
 
-/// Returns the verdict of member `id`, which knows these `members`.
+/// Computes the verdict as seen by member `id`. `members` is its local member list.
 ///
 /// # Panics
 ///
-/// Panics if `reports` lacks that of member `id`.
+/// Panics if `reports` has no report from member `id`.
 pub fn judge(id: u64, members: &[MemberStatus], reports: &HealthReports) -> Verdict {
     let evidence = Evidence::new(id, reports);
     let members = evidence.members(members);
     let problems = evidence.problems(&members);
 
     let leader_works = members.iter().any(|member| Some(member.id) == evidence.leader_id() && !member.is_impaired);
-    let accepts_writes = leader_works
-        && spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some()
-        && !ProblemKind::StoreFull.is_in(&problems);
+    let has_healthy_quorum = spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some();
+    let accepts_writes = leader_works && has_healthy_quorum && !ProblemKind::StoreFull.is_in(&problems);
     let tolerated_failures = if accepts_writes { tolerated_failures(&members) } else { 0 };
     let verdict =
         Verdict { seen_by: id, summary: String::new(), accepts_writes, tolerated_failures, problems, members };
@@ -62,30 +61,45 @@ fn summarize(verdict: &Verdict) -> String {
 
 /// Returns how many more voters may fail before these members lose their quorum.
 ///
-/// Any voter may have to lead, so only voters that all reach each other count. Of the two ends of a
-/// broken link, the one whose loss costs less is left out.
+/// Any voter may have to lead, so this counts the largest set of unimpaired voters that
+/// all reach each other. For example, with five voters and a broken link between two of them, that
+/// set has four voters. The quorum is three, so the cluster tolerates one failure.
 pub fn tolerated_failures(members: &[MemberVerdict]) -> usize {
     tolerated_without(members, &[])
 }
 
-fn tolerated_without(members: &[MemberVerdict], left_out: &[u64]) -> usize {
-    let counts = |member: &MemberVerdict| member.votes && !member.is_impaired && !left_out.contains(&member.id);
-    let Some(spare @ 1..) = spare_voters(members, counts) else { return 0 };
-    let voters = Vec::from_iter(members.iter().filter(|member| counts(member)));
-    for one in &voters {
-        if let Some(other) = voters.iter().find(|other| one.unreachable_followers.contains(&other.id)) {
-            let without = |id| tolerated_without(members, &[left_out, &[id]].concat());
-            return without(one.id).max(without(other.id));
+/// Returns the tolerated failures if the `excluded` voters count as failed already.
+fn tolerated_without(members: &[MemberVerdict], excluded: &[u64]) -> usize {
+    let is_available = |member: &MemberVerdict| member.votes && !member.is_impaired && !excluded.contains(&member.id);
+    let spare = spare_voters(members, is_available).unwrap_or(0);
+    if spare == 0 {
+        return 0;
+    }
+    let available = Vec::from_iter(members.iter().filter(|member| is_available(member)));
+    let Some((from, to)) = find_broken_link(&available) else { return spare };
+
+    // Only one end of the link can count. Try excluding each, and keep the better result.
+    let also_without = |id| tolerated_without(members, &[excluded, &[id]].concat());
+    also_without(from).max(also_without(to))
+}
+
+/// Returns the IDs of a voter and of another voter that it cannot reach.
+fn find_broken_link(voters: &[&MemberVerdict]) -> Option<(u64, u64)> {
+    for from in voters {
+        for to in voters {
+            if from.unreachable_followers.contains(&to.id) {
+                return Some((from.id, to.id));
+            }
         }
     }
-    spare
+    None
 }
 
 /// Returns the number of matching voters beyond a quorum, or `None` if there are too few.
-fn spare_voters(members: &[MemberVerdict], counts: impl Fn(&MemberVerdict) -> bool) -> Option<usize> {
+fn spare_voters(members: &[MemberVerdict], is_match: impl Fn(&MemberVerdict) -> bool) -> Option<usize> {
     let voters = members.iter().filter(|member| member.votes);
     let needed = quorum(voters.clone().count());
-    voters.filter(|voter| counts(voter)).count().checked_sub(needed)
+    voters.filter(|voter| is_match(voter)).count().checked_sub(needed)
 }
 
 /// The reports from which member `id` computes its verdict.
@@ -98,9 +112,9 @@ struct Evidence<'a> {
 
 impl<'a> Evidence<'a> {
     fn new(id: u64, reports: &'a HealthReports) -> Self {
-        // A leader of an earlier term has not yet noticed that it was replaced.
-        let term = reports.values().map(|report| report.term).max();
-        let leader = reports.iter().find(|(_, report)| report.lags.is_some() && Some(report.term) == term);
+        // Only a leader reports `lags`. A deposed leader may still do so, but with an older term.
+        let newest_term = reports.values().map(|report| report.term).max();
+        let leader = reports.iter().find(|(_, report)| report.lags.is_some() && Some(report.term) == newest_term);
         Evidence { id, reports, leader: leader.map(|(id, report)| (*id, report)) }
     }
 
@@ -110,10 +124,11 @@ impl<'a> Evidence<'a> {
 
     /// Returns the leader's view of a member.
     fn lag(&self, id: u64) -> Option<&Lag> {
-        self.leader?.1.lags.as_ref()?.get(&id)
+        let (_, leader_report) = self.leader?;
+        leader_report.lags.as_ref()?.get(&id)
     }
 
-    /// Judges each member. The leader's list of members is newer than the `known` one.
+    /// Judges each member. Prefers the leader's member list, because the `known` one may be stale.
     fn members(&self, known: &[MemberStatus]) -> Vec<MemberVerdict> {
         let name = |id| known.iter().find(|member| member.id == id).map(|member| member.profile.name.clone());
         let judge = |id, votes| self.judge(id, name(id).unwrap_or_default(), votes);
@@ -123,8 +138,10 @@ impl<'a> Evidence<'a> {
         }
     }
 
+    /// Combines a member's own report with the leader's view of it.
     fn health(&self, id: u64) -> MemberHealth {
-        match (self.reports.get(&id).map(|report| report.health), self.lag(id)) {
+        let self_reported = self.reports.get(&id).map(|report| report.health);
+        match (self_reported, self.lag(id)) {
             // A member with a hung disk ignores heartbeats, so only its own report has the cause.
             (Some(own), _) if own != MemberHealth::Healthy => own,
             (_, Some(lag)) => lag.health,
@@ -136,14 +153,14 @@ impl<'a> Evidence<'a> {
     fn judge(&self, id: u64, name: String, votes: bool) -> MemberVerdict {
         let report = self.reports.get(&id);
         let health = self.health(id);
+        let writes_fail = report.is_some_and(|report| report.writes_fail);
+        let is_cut_off_from_leader = self.leader.is_some() && self.lacks_leader(id);
         MemberVerdict {
             id,
             name,
             votes,
             health,
-            is_impaired: health != MemberHealth::Healthy
-                || report.is_some_and(|report| report.writes_fail)
-                || (self.leader.is_some() && self.lacks_leader(id)),
+            is_impaired: health != MemberHealth::Healthy || writes_fail || is_cut_off_from_leader,
             unreachable_followers: self.unreachable_followers(id),
             role: report.map(|report| report.role),
             term: report.map(|report| report.term),
@@ -152,7 +169,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns the broken links of a follower that the leader's view does not explain.
+    /// Returns the healthy followers that member `id` cannot reach, if it is one itself.
+    /// An unhealthy member is already reported as a problem, so its links are ignored.
     fn unreachable_followers(&self, id: u64) -> Vec<u64> {
         let is_healthy_follower = |id: &u64| Some(*id) != self.leader_id() && self.health(*id) == MemberHealth::Healthy;
         match self.reports.get(&id) {
@@ -163,7 +181,7 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Whether a member has reported that it follows no leader that has responded.
+    /// Whether a member reports no leader, or a leader other than the one in `self.leader`.
     fn lacks_leader(&self, id: u64) -> bool {
         self.reports.get(&id).is_some_and(|report| Some(report.leader) != self.leader_id())
     }
@@ -263,8 +281,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Returns what is known about an unreachable member, and what to do about it. A removal
-    /// needs a leader with a quorum.
+    /// Returns the details of why a member is unreachable, and the action for the operator.
+    /// `may_remove` says whether the cluster has the leader and the quorum to remove that member.
     fn explain_unreachable(&self, id: u64, may_remove: bool) -> (String, String) {
         let (observer, report) = self.leader.unwrap_or((self.id, &self.reports[&self.id]));
         let error = report.connection_errors.get(&id);

@@ -3,6 +3,9 @@
 //! A node is a sorted array of *slots*. In a leaf, a slot is a key with its value. In an inner
 //! node, it is a separator key with a child. Clones of a tree share their nodes until
 //! `Arc::make_mut` copies a node for a write.
+//!
+//! Each node caches its key count and a [`Summary`]: an aggregate of its values, such as a count or
+//! a maximum. Inserts and removals update both along their path.
 
 use std::hint::black_box;
 
@@ -63,8 +66,8 @@ impl<V, S: Summary<V>> Node<V, S> {
         summary
     }
 
-    /// Records that `len` keys with this summary have left the subtree.
-    fn exclude(&mut self, len: usize, summary: S) {
+    /// Updates the cached totals after `len` keys with this summary were removed or split off.
+    fn subtract_from_totals(&mut self, len: usize, summary: S) {
         self.len -= len;
         self.summary = self.summary.without(summary).unwrap_or_else(|| match &self.slots {
             Slots::Leaf(leaf) => self.summary_of(leaf),
@@ -123,33 +126,39 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
         }
     }
 
-    /// Inserts an entry with its summary. If the node was full, returns its upper part for the
-    /// parent. `is_last` says that no key of the tree comes after this node.
-    pub fn insert(&mut self, entry: (Key, V), summary: S, is_last: bool) -> Option<(Key, Self)> {
+    /// Inserts a new key, whose value has this summary.
+    ///
+    /// Returns `None` if the node had room. Otherwise the node splits, and returns its new right
+    /// sibling with a separator, for the parent to insert.
+    ///
+    /// `is_rightmost` says that this is the last node of its level, where ascending keys arrive.
+    pub fn insert(&mut self, entry: (Key, V), summary: S, is_rightmost: bool) -> Option<(Key, Self)> {
         self.len += 1;
         self.summary.add(summary);
         let key = &entry.0;
         let (separator, upper) = match &mut self.slots {
             Slots::Leaf(leaf) => {
                 let leaf = Arc::make_mut(leaf);
-                let appends = is_last && is_after(leaf, key);
+                let appends = is_rightmost && is_after(leaf, key);
                 let i = if appends { leaf.len() } else { find(leaf, key).expect_err("a key is added once") };
                 // Here and below, `?` returns early on success: the node did not have to split.
-                let upper = insert_or_split(leaf, i, entry, is_last)?;
+                let upper = insert_or_split(leaf, i, entry, is_rightmost)?;
                 let len = upper.len();
                 let summary = self.summary_of(&upper);
                 (separator(&upper), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })
             }
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
-                let i = if is_last && is_after(inner, key) { inner.len() - 1 } else { child(inner, key) };
-                let is_last = is_last && i + 1 == inner.len();
-                let split = inner[i].1.insert(entry, summary, is_last)?;
-                let upper = insert_or_split(inner, i + 1, split, is_last)?;
+                let appends = is_rightmost && is_after(inner, key);
+                let i = if appends { inner.len() - 1 } else { child(inner, key) };
+                let is_child_rightmost = is_rightmost && i + 1 == inner.len();
+                let (_, subtree) = &mut inner[i];
+                let new_sibling = subtree.insert(entry, summary, is_child_rightmost)?;
+                let upper = insert_or_split(inner, i + 1, new_sibling, is_child_rightmost)?;
                 (separator(&upper), Node::inner(upper))
             }
         };
-        self.exclude(upper.len, upper.summary);
+        self.subtract_from_totals(upper.len, upper.summary);
         Some((separator, upper))
     }
 
@@ -163,17 +172,19 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
                 let i = child(inner, key);
-                let value = inner[i].1.remove(key, summary);
-                merge(inner, i);
-                merge(inner, i.saturating_sub(1));
+                let (_, subtree) = &mut inner[i];
+                let value = subtree.remove(key, summary);
+                // The child has shrunk, so it may now fit into one node with either neighbor.
+                merge_with_next(inner, i);
+                merge_with_next(inner, i.saturating_sub(1));
                 value
             }
         };
-        self.exclude(1, summary);
+        self.subtract_from_totals(1, summary);
         value
     }
 
-    /// See [`Tree::remove_range`](super::Tree::remove_range).
+    /// Removes the keys from `start` on while `is_in_range` holds, and passes them to `removed`.
     pub fn remove_range(
         &mut self,
         start: &[u8],
@@ -189,7 +200,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                     summary.add(S::of(&value));
                     removed(key, value);
                 }
-                self.exclude(end - first, summary);
+                self.subtract_from_totals(end - first, summary);
             }
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
@@ -200,18 +211,11 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                     node.remove_range(start, is_in_range, removed);
                 }
 
-                // Drop empty children. The first stays, because its separator is also that of this
-                // node.
-                let mut is_first = true;
-                inner.retain(|(_, node)| {
-                    let stays = is_first || node.len > 0;
-                    is_first = false;
-                    stays
-                });
+                drop_empty_children(inner);
                 // What is left of the first and the last child may fit into their neighbors.
                 let neighbors = first.saturating_sub(1)..inner.len().min(first + 2);
                 for i in neighbors.rev() {
-                    merge(inner, i);
+                    merge_with_next(inner, i);
                 }
                 (self.len, self.summary) = totals(inner);
             }
@@ -243,7 +247,8 @@ fn totals<V, S: Summary<V>>(children: &Children<V, S>) -> (usize, S) {
     (len, summary)
 }
 
-/// Returns the separator of a node. It is not a clone, because defragmentation skips shared keys.
+/// Copies a node's first key for use as its separator. A clone would share the key's allocation,
+/// and defragmentation cannot move shared keys.
 fn separator<T>(slots: &[(Key, T)]) -> Key {
     Key::from(&slots[0].0[..])
 }
@@ -253,7 +258,8 @@ pub fn find<V>(leaf: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
     leaf.binary_search_by(|(other, _)| other[..].cmp(key))
 }
 
-/// Whether the key is after all slots. Keys in order, as in a snapshot, then need no search.
+/// Whether the key sorts after all slots. This saves the binary search when keys are inserted in
+/// ascending order, as when a snapshot is loaded.
 fn is_after<T>(slots: &[(Key, T)], key: &Key) -> bool {
     slots.last().is_some_and(|(last, _)| last < key)
 }
@@ -277,13 +283,13 @@ fn insert_or_split<T, const N: usize>(
     slots: &mut ArrayVec<(Key, T), N>,
     i: usize,
     slot: (Key, T),
-    is_last: bool,
+    is_rightmost: bool,
 ) -> Option<ArrayVec<(Key, T), N>> {
     if !slots.is_full() {
         slots.insert(i, slot);
         return None;
     }
-    let middle = if is_last && i == N { N } else { N / 2 };
+    let middle = if is_rightmost && i == N { N } else { N / 2 };
     let mut upper: ArrayVec<(Key, T), N> = slots.drain(middle..).collect();
     if i < middle {
         slots.insert(i, slot);
@@ -293,8 +299,19 @@ fn insert_or_split<T, const N: usize>(
     Some(upper)
 }
 
-/// Joins the child at `i` and the next one, if they fit into one node.
-fn merge<V: Clone, S: Summary<V>>(inner: &mut Children<V, S>, i: usize) {
+/// Drops the children without keys. The first child stays, because its separator must equal that of
+/// its parent.
+fn drop_empty_children<V, S>(children: &mut Children<V, S>) {
+    let mut is_first = true;
+    children.retain(|(_, node)| {
+        let stays = is_first || node.len > 0;
+        is_first = false;
+        stays
+    });
+}
+
+/// Merges the child at `i` and the next one, if they fit into one node.
+fn merge_with_next<V: Clone, S: Summary<V>>(inner: &mut Children<V, S>, i: usize) {
     if let [(_, one), (_, next), ..] = &inner[i..]
         && one.slot_count() + next.slot_count() <= one.slots_max()
     {
