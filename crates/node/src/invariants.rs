@@ -1,4 +1,4 @@
-//! What always holds when the node waits for its next event.
+//! Checks the invariants that must hold whenever the node waits for its next event.
 //!
 //! Each part states its own invariants in a method `check_invariants`, which panics if one is
 //! broken. The simulation and the node's tests check them after every step. A bug in the
@@ -23,8 +23,8 @@ impl<A> Node<A> {
         self.changes.check_invariants(&self.core, self.now);
         self.snapshotter.check_invariants(&self.core, self.commits.published());
         self.integrity.check_invariants();
-        // Raft adopts the membership of a received snapshot at once, and the node once it is
-        // durable.
+        // The two memberships differ during a restore: raft adopts that of a received snapshot
+        // immediately, while the node waits until the snapshot is durable.
         if !self.core.is_restoring() {
             self.members.check_invariants(self.core.conf_state());
         }

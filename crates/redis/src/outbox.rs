@@ -46,7 +46,7 @@ impl Outbox {
         let _permit = self.reserve(bytes.min(CLIENT_BYTES_MAX)).await;
         self.queue.send(Unread { replies, _permit, _charge }).map_err(|_| io::ErrorKind::BrokenPipe)?;
 
-        // While the budget is short, a client must read its replies before its next command runs.
+        // Under memory pressure, a client must read its replies before its next command runs.
         let unread_bytes = CLIENT_BYTES_MAX - self.capacity.available_permits();
         if !self.account.has_space(unread_bytes) {
             // All permits are free only once the queue is empty.

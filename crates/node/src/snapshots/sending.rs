@@ -81,12 +81,12 @@ fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTa
         let responds = now - table.get(id).append_response_at <= table.timeout_ticks();
         if is_stuck
             && responds
-            && let Some(reached) = core.reached(id)
+            && let Some(last_index) = core.reached(id)
         {
             info!(member = id, "a follower is not accepting log entries; sending it a snapshot");
             // Drop all entries from memory up to the one that the member needs next (a size limit
             // of 0). Raft can then only send a snapshot.
-            core.shrink(reached + 1, 0);
+            core.shrink(last_index + 1, 0);
             table.reset_progress_timer(id);
         }
     }

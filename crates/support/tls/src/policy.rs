@@ -13,7 +13,8 @@ use crate::provider::provider;
 pub struct ClientPolicy {
     /// Whether a handshake fails without a client certificate, even if the client has a password.
     pub requires_certificate: bool,
-    /// Whether a member's certificate counts only at the peer port. Otherwise it is root here.
+    /// Whether member certificates are valid only on the peer port. Otherwise they also
+    /// authenticate as root on the client ports.
     pub excludes_members: bool,
     /// The cipher suites that TLS 1.2 may use. `None` allows all, and an empty list turns TLS 1.2
     /// off.

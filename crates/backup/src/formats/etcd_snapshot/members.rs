@@ -29,7 +29,7 @@ pub fn read_members(path: &Path) -> io::Result<Vec<StoredMember>> {
 }
 
 impl Snapshot {
-    /// Returns the members, without the URLs that raftkv cannot have, such as Unix sockets.
+    /// Returns the members, without the URLs that raftkv does not support, such as Unix sockets.
     pub(super) fn members(&self) -> io::Result<Vec<Member>> {
         let convert = |StoredMember { id, peer_urls, .. }| Member {
             id,
@@ -48,6 +48,7 @@ impl Snapshot {
     }
 }
 
+/// Writes the `members` bucket, sorted by key. The key is the member ID in hexadecimal.
 pub(super) fn write_members(members: &[MemberStatus], out: &mut Writer<'_>) -> io::Result<()> {
     let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.id), member)));
     by_key.sort_by(|(key, _), (other, _)| key.cmp(other));
