@@ -11,6 +11,7 @@ use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_log::status::MemberStatus;
+use raftkv_store::Hasher;
 use raftkv_store::backup::{self as store, Access, Auth, Bounds, PasswordHash, ROOT, SnapshotCopy, State};
 
 use super::members::write_members;
@@ -21,8 +22,7 @@ use super::{
 use crate::formats::bolt::{self, Writer};
 
 /// etcd's defaults and limits.
-const BCRYPT_COST: u32 = 10;
-const PASSWORD_BYTES_MAX: usize = 72;
+const HASHER: Hasher = Hasher::Bcrypt { cost: 10 };
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 const QUOTA_BYTES: u64 = 2 << 30;
 
@@ -36,10 +36,11 @@ pub fn needs_root_password(state: &State) -> bool {
 
 /// Hashes a password for etcd.
 pub fn hash_password(password: &str) -> Result<PasswordHash, String> {
-    if password.len() > PASSWORD_BYTES_MAX {
-        return Err(format!("etcd limits a password to {PASSWORD_BYTES_MAX} bytes; choose a shorter one"));
+    let bytes_max = HASHER.password_bytes_max();
+    if password.len() > bytes_max {
+        return Err(format!("etcd limits a password to {bytes_max} bytes; choose a shorter one"));
     }
-    bcrypt::hash(password, BCRYPT_COST).map(PasswordHash).map_err(|error| format!("cannot hash the password: {error}"))
+    Ok(HASHER.hash(password.as_bytes()))
 }
 
 /// Writes a snapshot into an empty file. Returns warnings about what etcd cannot represent.

@@ -44,15 +44,16 @@ pub enum Hasher {
 }
 
 impl Hasher {
-    pub(crate) fn password_bytes_max(self) -> usize {
+    /// Returns the maximum length of a password.
+    pub fn password_bytes_max(self) -> usize {
         match self {
             Hasher::Argon2id => PASSWORD_BYTES_MAX,
             Hasher::Bcrypt { .. } => BCRYPT_BYTES_MAX,
         }
     }
 
-    /// Hashes a password with a random salt.
-    pub(crate) fn hash(self, password: &[u8]) -> PasswordHash {
+    /// Hashes a password with a random salt. The caller checks [`Hasher::password_bytes_max`].
+    pub fn hash(self, password: &[u8]) -> PasswordHash {
         PasswordHash(match self {
             Hasher::Argon2id => Argon2::default().hash_password(password).expect("the defaults are valid").to_string(),
             Hasher::Bcrypt { cost } => bcrypt::hash(password, cost).expect("the cost is valid"),
