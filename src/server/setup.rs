@@ -200,6 +200,7 @@ impl Setup {
             txn_ops_max: self.config.max_txn_ops,
             etcd_version: self.config.etcd.version().expect("the settings are checked"),
             etcd_progress_interval: self.config.etcd.etcd_progress_interval,
+            is_drop_in: self.config.etcd.drop_in.is_some(),
             etcd_snapshot_encoder: self.config.etcd.drop_in.and(Some(backup::etcd_snapshot::save)),
             ..Limits::default()
         }

@@ -50,7 +50,7 @@ impl Etcd {
         let mut member = members.iter().find(|member| member.id == id).cloned();
         // Scripts parse what etcdctl prints for this field. So it has the role that the member is
         // going to have, while the list has the current one.
-        if self.api.limits.is_drop_in() {
+        if self.api.limits.is_drop_in {
             member = member.map(|member| Member { is_learner, ..member });
         }
         Ok(MemberAddResponse { header, member, members })

@@ -119,7 +119,9 @@ pub struct Limits {
     pub etcd_version: EtcdVersion,
     /// The idle time after which an etcd watcher with `progress_notify` gets a notification.
     pub etcd_progress_interval: Duration,
-    /// Set if the member runs as `raftkv etcd`. It writes snapshots in etcd's format.
+    /// Whether the member runs as `raftkv etcd`.
+    pub is_drop_in: bool,
+    /// Encodes the snapshots that etcd clients download. With `None`, they get a raftkv backup.
     pub etcd_snapshot_encoder: Option<Encoder>,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
     /// is closed.
@@ -135,13 +137,6 @@ pub struct Limits {
     pub probe_timeout: Duration,
 }
 
-impl Limits {
-    /// Returns whether the member runs as `raftkv etcd`.
-    pub fn is_drop_in(&self) -> bool {
-        self.etcd_snapshot_encoder.is_some()
-    }
-}
-
 impl Default for Limits {
     fn default() -> Self {
         Limits {
@@ -153,6 +148,7 @@ impl Default for Limits {
             txn_ops_max: 128,
             etcd_version: EtcdVersion::default(),
             etcd_progress_interval: Duration::from_secs(10),
+            is_drop_in: false,
             etcd_snapshot_encoder: None,
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),
