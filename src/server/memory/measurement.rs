@@ -3,10 +3,9 @@
 //! There are up to two limits: one for the process, and one for its cgroup, which other processes
 //! may share. The *headroom* is the part of a limit that should stay free.
 
-use raftkv_front_end::metrics::{ProcessMemory, process_memory};
 use raftkv_memory_budget::Budget;
-use raftkv_process::MemoryLimit;
 use raftkv_process::cgroup::{Cgroup, Counters};
+use raftkv_process::{MemoryLimit, ProcessMemory, process_memory};
 use raftkv_store::HEADROOM_DIVISOR;
 
 /// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts

@@ -24,7 +24,6 @@ use raftkv_store::verdict::Verdict;
 use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
 pub use self::grpc::{GrpcMethod, GrpcMetrics};
-pub use self::process::{ProcessMemory, process_memory};
 pub use self::requests::{Measurement, Operation, Outcome, Protocol, Requests};
 use crate::Api;
 

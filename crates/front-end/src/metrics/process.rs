@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use raftkv_log::metrics::add;
+use raftkv_process::process_memory;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -29,43 +30,6 @@ pub fn sample(to: &mut Registry) {
     gauge(to, "process_max_fds", "Limit on open file descriptors", files_max);
 }
 
-/// The memory of this process.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ProcessMemory {
-    pub resident_bytes: u64,
-    /// The resident memory that no file backs. Outside of Linux, this equals `resident_bytes`.
-    pub anonymous_bytes: u64,
-}
-
-/// Measures the memory of this process.
-#[cfg(target_os = "linux")]
-pub fn process_memory() -> Option<ProcessMemory> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let get = |name: &str| {
-        let size = status.lines().find_map(|line| line.strip_prefix(name))?;
-        Some(size.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
-    };
-    let resident_bytes = get("VmRSS:")?;
-    Some(ProcessMemory { resident_bytes, anonymous_bytes: get("RssAnon:").unwrap_or(resident_bytes) })
-}
-
-/// Measures the memory of this process.
-#[cfg(not(target_os = "linux"))]
-pub fn process_memory() -> Option<ProcessMemory> {
-    use std::sync::{LazyLock, Mutex};
-
-    use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
-
-    // Only the first refresh of a `System` also reads the arguments and the environment.
-    static SYSTEM: LazyLock<Mutex<System>> = LazyLock::new(Mutex::default);
-    let pid = sysinfo::get_current_pid().ok()?;
-    let memory = ProcessRefreshKind::nothing().with_memory();
-    let mut system = SYSTEM.lock().ok()?;
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
-    let resident_bytes = system.process(pid)?.memory();
-    Some(ProcessMemory { resident_bytes, anonymous_bytes: resident_bytes })
-}
-
 /// Returns the number of open file descriptors.
 fn open_files() -> Option<i64> {
     if !cfg!(target_os = "linux") {
@@ -80,17 +44,7 @@ fn open_files() -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use std::hint::black_box;
-
     use super::*;
-
-    #[test]
-    fn resident_memory_counts_written_pages_in_bytes() {
-        let written = black_box(vec![1_u8; 32 << 20]);
-        let memory = process_memory().unwrap();
-        assert!([32 << 20, memory.anonymous_bytes, memory.resident_bytes, 1 << 30].is_sorted(), "{memory:?}");
-        drop(written);
-    }
 
     #[test]
     fn open_files_counts_each_descriptor() {

@@ -3,7 +3,8 @@
 use std::sync::LazyLock;
 
 use raftkv_front_end::Api;
-use raftkv_front_end::metrics::{self, Protocol};
+use raftkv_front_end::metrics::Protocol;
+use raftkv_process::process_memory;
 use raftkv_store::{ApplyError, Error, KeyCount, KeyRange, Session};
 
 use crate::client::Client;
@@ -66,7 +67,7 @@ pub fn memory(api: &Api) -> Fields {
         ("maxmemory_human", human(max)),
         ("maxmemory_policy", "noeviction".to_owned()),
     ];
-    fields.extend(metrics::process_memory().map(|memory| ("used_memory_rss", memory.resident_bytes.to_string())));
+    fields.extend(process_memory().map(|memory| ("used_memory_rss", memory.resident_bytes.to_string())));
     fields
 }
 

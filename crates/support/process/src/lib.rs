@@ -5,11 +5,13 @@
 
 pub mod cgroup;
 mod memory_limit;
+mod memory_usage;
 mod open_files;
 mod signals;
 mod watchdog;
 
 pub use self::memory_limit::MemoryLimit;
+pub use self::memory_usage::{ProcessMemory, process_memory};
 pub use self::open_files::raise_open_files_limit;
 pub use self::signals::Signals;
 pub use self::watchdog::Watchdog;
