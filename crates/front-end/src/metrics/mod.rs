@@ -56,12 +56,10 @@ impl Metrics {
         let to = registry.sub_registry_with_prefix("raftkv");
         let build: Labeled = add(to, "build_info", "Always 1, with the version as a label");
         build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
-        let requests = Requests::default();
-        to.register_collector(Box::new(requests.clone()));
         Metrics {
             started: Instant::now(),
             log: Arc::new(log::Metrics::new(to)),
-            requests,
+            requests: Requests::default(),
             grpc: None,
             memory_limit_bytes: add(to, "memory_limit_bytes", "The detected memory limit, or --memory-bytes"),
             defragmentations: add(to, "memory_defragmentations", "Completed passes of the active defragmentation"),
@@ -97,7 +95,9 @@ impl Metrics {
 
     /// Returns these metrics in the Prometheus text format. [`scrape`] adds the sampled ones.
     pub fn encode(&self) -> String {
-        to_text_format(&self.registry)
+        let mut requests = Registry::with_prefix("raftkv");
+        self.requests.sample(&mut requests);
+        to_text_format(&self.registry) + &to_text_format(&requests)
     }
 }
 
@@ -196,6 +196,8 @@ fn to_text_format(registry: &Registry) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use raftkv_log::metrics::Peer;
 
     use super::*;
@@ -207,6 +209,23 @@ mod tests {
                         raftkv_wal_written_bytes_total 0\n";
         let text = Metrics::default().encode();
         assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn first_request_creates_its_operations_series() {
+        let metrics = Metrics::default();
+        let started = Instant::now() - Duration::from_secs(3);
+        metrics.requests.measure(Protocol::Redis, Operation::Put, started).conclude(Outcome::Ok);
+        let text = metrics.encode();
+        for series in [
+            r#"raftkv_requests_total{protocol="redis",operation="put",outcome="ok"} 1"#,
+            r#"raftkv_requests_total{protocol="redis",operation="put",outcome="unknown"} 0"#,
+            r#"raftkv_request_duration_seconds_bucket{le="2.5",protocol="redis",operation="put"} 0"#,
+            r#"raftkv_request_duration_seconds_bucket{le="10.0",protocol="redis",operation="put"} 1"#,
+        ] {
+            assert!(text.contains(series), "{series} is not in {text}");
+        }
+        assert!(!text.contains(r#"operation="get""#), "{text}");
     }
 
     #[test]

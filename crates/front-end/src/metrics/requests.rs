@@ -1,18 +1,16 @@
 //! Counts and times the client requests of all protocols.
 //!
-//! Labels are enums that index a table of atomics. A request therefore needs no lock, hash or
-//! allocation, and a client cannot create time series.
+//! Labels are enums that index a table of metrics. A request therefore needs no hash or allocation,
+//! and a client cannot create time series.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
-use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use strum::VariantArray;
+
+use super::series::{Labels, family};
 
 /// The front end that serves a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
@@ -125,22 +123,12 @@ impl From<raftkv_store::Outcome> for Outcome {
 }
 
 /// The upper bounds of the latency buckets. One more bucket has no bound.
-const BOUNDS_MICROS: [u64; 16] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
-    5_000_000, 10_000_000,
-];
+const BOUNDS_SECONDS: [f64; 16] =
+    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// The metrics of all requests. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub struct Requests(Arc<[[Row; Operation::VARIANTS.len()]; Protocol::VARIANTS.len()]>);
-
-/// The requests of one protocol and operation.
+/// The metrics of all requests.
 #[derive(Debug, Default)]
-struct Row {
-    outcomes: [AtomicU64; Outcome::VARIANTS.len()],
-    buckets: [AtomicU64; BOUNDS_MICROS.len() + 1],
-    sum_nanos: AtomicU64,
-}
+pub struct Requests([[Row; Operation::VARIANTS.len()]; Protocol::VARIANTS.len()]);
 
 impl Requests {
     /// Returns the measurement of a request that arrived at `started`.
@@ -157,67 +145,55 @@ impl Requests {
         &self.0[protocol as usize][operation as usize]
     }
 
-    /// Returns the combinations that have had a request. Only these are exported.
-    fn used_rows(&self) -> Vec<(Protocol, Operation)> {
-        let mut used = Vec::new();
+    /// Adds the rows that have had a request to the registry of one scrape.
+    pub(super) fn sample(&self, to: &mut Registry) {
+        let mut counts = Vec::new();
+        let mut latencies = Vec::new();
         for &protocol in Protocol::VARIANTS {
             for &operation in Operation::VARIANTS {
-                if self.row(protocol, operation).total() > 0 {
-                    used.push((protocol, operation));
+                let row = self.row(protocol, operation);
+                if row.total() == 0 {
+                    continue;
+                }
+                let labels = vec![("protocol", protocol.label().into()), ("operation", operation.label().into())];
+                counts.extend(row.by_outcome(&labels));
+                if operation.is_timed() {
+                    latencies.push((labels, row.latency.clone()));
                 }
             }
         }
-        used
+        family(to, "requests", "Client requests", counts);
+        let help = "Time until the response to a request for keys or leases is ready";
+        family(to, "request_duration_seconds", help, latencies);
     }
+}
 
-    fn encode_counts(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let mut family = encoder.encode_descriptor("requests", "Client requests.", None, MetricType::Counter)?;
-        for (protocol, operation) in self.used_rows() {
-            // Zeros are included, because PromQL's `rate` misses the first increase of a new
-            // series.
-            for &outcome in Outcome::VARIANTS {
-                let count = self.row(protocol, operation).outcomes[outcome as usize].load(Relaxed);
-                let labels =
-                    [("protocol", protocol.label()), ("operation", operation.label()), ("outcome", outcome.label())];
-                family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
-            }
-        }
-        Ok(())
-    }
+/// The requests of one protocol and operation.
+#[derive(Debug)]
+struct Row {
+    outcomes: [Counter; Outcome::VARIANTS.len()],
+    latency: Histogram,
+}
 
-    fn encode_latencies(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Time until the response to a request for keys or leases is ready.";
-        let mut family = encoder.encode_descriptor("request_duration_seconds", help, None, MetricType::Histogram)?;
-        for (protocol, operation) in self.used_rows() {
-            if !operation.is_timed() {
-                continue;
-            }
-            let row = self.row(protocol, operation);
-            // The library writes the bound `f64::MAX` as `+Inf`.
-            let bounds_seconds = BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::MAX]);
-            let counts = row.buckets.iter().map(|count| count.load(Relaxed));
-            let buckets: Vec<_> = bounds_seconds.zip(counts).collect();
-            let count = buckets.iter().map(|(_bound, count)| count).sum();
-            let sum_seconds = row.sum_nanos.load(Relaxed) as f64 / 1e9;
-
-            let labels = [("protocol", protocol.label()), ("operation", operation.label())];
-            family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum_seconds, count, &buckets, None)?;
-        }
-        Ok(())
+impl Default for Row {
+    fn default() -> Self {
+        Row { outcomes: Default::default(), latency: Histogram::new(BOUNDS_SECONDS) }
     }
 }
 
 impl Row {
     fn total(&self) -> u64 {
-        self.outcomes.iter().map(|count| count.load(Relaxed)).sum()
+        self.outcomes.iter().map(Counter::get).sum()
     }
 
-    /// Adds a request to the latency histogram.
-    fn observe(&self, duration: Duration) {
-        let nanos = duration.as_nanos() as u64;
-        let bucket = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
-        self.buckets[bucket].fetch_add(1, Relaxed);
-        self.sum_nanos.fetch_add(nanos, Relaxed);
+    /// Returns a series for each outcome. Zeros are included, because PromQL's `rate` misses the
+    /// first increase of a new series.
+    fn by_outcome(&self, labels: &Labels) -> impl Iterator<Item = (Labels, Counter)> {
+        Outcome::VARIANTS.iter().map(|&outcome| {
+            let mut labels = labels.clone();
+            labels.push(("outcome", outcome.label().into()));
+            (labels, self.outcomes[outcome as usize].clone())
+        })
     }
 }
 
@@ -258,35 +234,14 @@ impl Measurement<'_> {
 impl Drop for Measurement<'_> {
     fn drop(&mut self) {
         let row = self.requests.row(self.protocol, self.operation);
-        row.outcomes[self.outcome as usize].fetch_add(1, Relaxed);
+        row.outcomes[self.outcome as usize].inc();
         // Client errors and canceled requests are not timed, because a client could distort the
         // histogram with them. For example, a wrong password takes a second.
         if let Some(started) = self.started
             && self.operation.is_timed()
             && !matches!(self.outcome, Outcome::ClientError | Outcome::Canceled)
         {
-            row.observe(started.elapsed());
-        }
-    }
-}
-
-impl Collector for Requests {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        self.encode_counts(&mut encoder)?;
-        self.encode_latencies(&mut encoder)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn duration_falls_into_the_first_bucket_that_fits() {
-        for (nanos, bucket) in [(0, 0), (100_000, 0), (100_001, 1), (10_000_000_000, 15), (10_000_000_001, 16)] {
-            let row = Row::default();
-            row.observe(Duration::from_nanos(nanos));
-            assert_eq!(row.buckets.iter().position(|count| count.load(Relaxed) == 1), Some(bucket), "{nanos} ns");
+            row.latency.observe(started.elapsed().as_secs_f64());
         }
     }
 }
