@@ -62,6 +62,12 @@ fn settings(flags: &Bench) -> Result<(Settings, Client)> {
             "--connections \"{connections}\": use at least one for each of the {servers} endpoints"
         )));
     }
+    if flags.pipeline > 1 && flags.protocol != Protocol::Etcd {
+        return Err(CommandError::Usage(format!(
+            "--pipeline \"{}\": requires --protocol etcd; for more concurrent HTTP requests, increase --connections",
+            flags.pipeline
+        )));
+    }
     let urls = if servers == 0 { DEFAULT_ENDPOINT.to_owned() } else { flags.endpoints.join(",") };
     let client = flags.security.client(&urls)?.timeout(flags.timeout);
     let addresses = client.endpoints().iter().filter_map(|url| Some(url.split_once("://")?.1.to_owned()));
@@ -189,6 +195,7 @@ mod tests {
             ("--connections 0", ["'0' for '--connections", "from 1 to 50000"]),
             ("--connections 1 http://a:1 http://b:1", ["--connections \"1\"", "each of the 2 endpoints"]),
             ("--pipeline -1", ["'-1' for '--pipeline", "from 1 to 10000"]),
+            ("--pipeline 2", ["requires --protocol etcd", "increase --connections"]),
             ("--rate fast", ["'fast' for '--rate", "an integer"]),
             ("--arrivals often", ["'often' for '--arrivals", "poisson, fixed"]),
             ("--threads 0", ["'0' for '--threads", "from 1"]),

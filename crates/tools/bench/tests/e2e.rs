@@ -30,7 +30,7 @@ fn sequential_load_writes_each_key_once() {
     let mut cluster = Cluster::start(3);
     let urls: Vec<String> = cluster.nodes.iter().map(|node| format!("http://127.0.0.1:{}", node.port)).collect();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
-    let load = ["--connections", "5", "--pipeline", "3", "--threads", "2", "--keys", "500", "--value-bytes", "77"];
+    let load = ["--connections", "15", "--threads", "2", "--keys", "500", "--value-bytes", "77"];
     let once = ["--distribution", "sequential", "--stop-after", "500", "--warm-up", "0s", "--keep-keys"];
     let report = run_load(&[&load, &once[..], &urls].concat());
     assert_eq!((&report["operations"], &report["writes"]["count"]), (&500.into(), &500.into()), "{report}");
@@ -90,6 +90,14 @@ fn bench_with_only_failures_exits_1() {
     let address = free.trim_start_matches("http://");
     assert!(stderr.starts_with(&format!("raftkv: {address}: cannot connect: ")), "{stderr}");
     assert_eq!((output.status.code(), stderr.lines().count(), output.stdout.len()), (Some(1), 1, 0));
+}
+
+#[test]
+fn pipeline_over_http1_exits_2() {
+    let output = bench(&["--pipeline", "2", "http://a:1"]);
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("requires --protocol etcd"), "{stderr}");
 }
 
 /// `bench` raises the soft limit on open files. If the hard limit is too low, the error says that

@@ -89,9 +89,8 @@ fn bench_uses_tls_and_credentials() {
     let (shell, root) = (Shell::new(&cluster), Shell::root(&cluster));
     root.export_ca();
     root.add_user("bench", "_bench/");
-    let load =
-        "--connections 2 --pipeline 2 --reads 50 --value-bytes 100KiB --stop-after 40 --warm-up 0s --output json";
-    for protocol in ["http", "etcd"] {
+    let load = "--connections 2 --reads 50 --value-bytes 100KiB --stop-after 40 --warm-up 0s --output json";
+    for protocol in ["http", "etcd --pipeline 2"] {
         let bench = format!("bench {} --protocol {protocol} {load}", cluster.nodes[0].endpoint());
         for flags in ["--secret-file secret", "--cacert ca.crt --user bench --password-file password"] {
             let report = json(&shell.must_run(&format!("{bench} {flags}")));

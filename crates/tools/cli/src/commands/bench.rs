@@ -59,7 +59,7 @@ start; 2 a flag is invalid.";
 /// With --rate, requests are sent at a given rate, however slow the responses are (an open loop).
 /// This measures how long users wait. Latency counts from when a request was due. Each request is
 /// assigned to a connection in advance. It waits for that connection even if others are free, so
-/// use enough connections or --pipeline.
+/// use enough connections.
 #[derive(Debug, Args)]
 #[command(version, allow_negative_numbers = true, after_long_help = EXAMPLES)]
 pub struct Bench {
@@ -78,7 +78,7 @@ pub struct Bench {
 
     /// Maximum number of requests in flight on each connection
     ///
-    /// With etcd, it is the number of clients that share a connection.
+    /// Values above 1 require --protocol etcd.
     #[arg(long, value_name = "N", default_value = "1", value_parser = number(1..=10_000_usize))]
     #[arg(help_heading = "Load")]
     pub pipeline: usize,
