@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{process, thread};
 
+use hyper::header::HeaderValue;
 use raftkv_cli::load_generator::{
     Bench, CommandError, DEFAULT_ENDPOINT, Format, Protocol, Result, USAGE, block_on, succeed, warn,
 };
@@ -72,6 +73,8 @@ fn settings(flags: &Bench) -> Result<(Settings, Client)> {
     let client = flags.security.client(&urls)?.timeout(flags.timeout);
     let addresses = client.endpoints().iter().filter_map(|url| Some(url.split_once("://")?.1.to_owned()));
     let authorization = block_on(authorize(client.clone(), flags.protocol))?;
+    let invalid_token = |_| CommandError::failed("the token contains a control character, such as a line break");
+    let authorization = authorization.map(HeaderValue::try_from).transpose().map_err(invalid_token)?;
     let default_duration = if flags.stop_after.is_some() { None } else { Some(DURATION_DEFAULT) };
     let settings = Settings {
         endpoints: addresses.collect(),

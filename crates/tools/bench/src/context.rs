@@ -1,4 +1,4 @@
-//! What every connection needs, whatever its protocol: the server, the requests, the counters, and
+//! What every connection needs, whatever its protocol: the server, the value, the counters, and
 //! the rules for when to reconnect.
 
 use std::cell::RefCell;
@@ -6,20 +6,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use raftkv_base::Backoff;
 
 use super::Settings;
 use super::server::{Server, Stream};
 use super::source::{Operation, Source};
 use super::stats::{Outcome, RequestError, Stats};
-use super::template::Templates;
 use super::timer::Timer;
 
 #[derive(Clone)]
 pub struct ConnectionContext {
     pub settings: Arc<Settings>,
     pub server: Server,
-    pub templates: Arc<Templates>,
+    /// The value of every write.
+    pub value: Bytes,
     pub stats: Rc<RefCell<Stats>>,
     pub timer: Timer,
 }
@@ -98,7 +99,6 @@ pub mod fixture {
 
     /// Must be called on a `LocalSet`.
     pub fn context(protocol: Protocol, address: &str, pipeline: usize, timeout: Duration) -> ConnectionContext {
-        let value = [b'v'; 1 << 16];
         let progress = Arc::new(Progress::default());
         ConnectionContext {
             settings: Arc::new(Settings {
@@ -109,7 +109,7 @@ pub mod fixture {
                 ..settings()
             }),
             server: Server { address: address.to_owned(), tls: None, authorization: None },
-            templates: Arc::new(Templates::new(protocol, Consistency::Linearizable, "", &value)),
+            value: Bytes::from(vec![b'v'; 1 << 16]),
             stats: Rc::new(RefCell::new(Stats::new(timeline(), progress))),
             timer: Timer::start().unwrap(),
         }

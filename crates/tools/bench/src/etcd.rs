@@ -5,24 +5,28 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use h2::client::SendRequest;
 use hyper::http::{HeaderMap, Request, StatusCode};
 use prost::Message;
-use raftkv_etcd_proto::etcdserverpb::RangeResponse;
+use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use tokio::task::{JoinSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use super::Consistency;
 use super::context::{ConnectionContext, RECONNECT_BACKOFF};
-use super::response::RESPONSE_BYTES_MAX;
+use super::keys::key_name;
 use super::server::{Server, Stream};
 use super::source::{Next, Operation, OperationKind, Source};
 use super::stats::{Outcome, RequestError, Success};
-use super::template::GRPC_PREFIX_BYTES;
 
 /// HTTP/2's flow-control window.
 const WINDOW_BYTES: u32 = 16 << 20;
+/// Enough for the largest value, which has 4 MiB.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// A gRPC message follows a compression flag of one byte and a length of four.
+const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Runs a client for each source. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: Stream) {
@@ -83,7 +87,6 @@ async fn run_client(
     mut connection: Connection,
 ) -> Result<(), RequestError> {
     let [put, range] = ["Put", "Range"].map(|method| request_head(&context.server, method));
-    let mut body = Vec::new();
     loop {
         let now = Instant::now();
         if now >= context.deadline(source) {
@@ -102,9 +105,7 @@ async fn run_client(
             }
         };
 
-        body.clear();
-        context.templates.append(&operation, &mut body);
-        let message = Bytes::copy_from_slice(&body);
+        let message = request_body(&operation, &context.value, context.settings.consistency);
         let head = if operation.kind == OperationKind::Write { &put } else { &range };
         let call = call(&mut connection.requests, head.clone(), message, &operation);
         let outcome = tokio::time::timeout(context.settings.timeout, call).await.unwrap_or(Err(RequestError::TimedOut));
@@ -199,7 +200,26 @@ fn request_head(server: &Server, method: &str) -> Request<()> {
         request = request.header("token", token);
     }
     let request = request.header("content-type", "application/grpc").header("te", "trailers");
-    request.body(()).expect("the address was valid when connecting, and a token is plain text")
+    request.body(()).expect("the address was valid when connecting")
+}
+
+fn request_body(operation: &Operation, value: &Bytes, consistency: Consistency) -> Bytes {
+    let key = Bytes::copy_from_slice(&key_name(operation.key));
+    let serializable = consistency == Consistency::Stale;
+    match operation.kind {
+        OperationKind::Write => encode(&PutRequest { key, value: value.clone(), ..PutRequest::default() }),
+        OperationKind::Read => encode(&RangeRequest { key, serializable, ..RangeRequest::default() }),
+    }
+}
+
+/// Returns gRPC's prefix and the uncompressed message.
+fn encode(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut body = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
+    body.put_u8(0);
+    body.put_u32(length.try_into().expect("a value has at most 4 MiB"));
+    message.encode(&mut body).expect("a Vec grows as needed");
+    body.into()
 }
 
 fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, RequestError> {
@@ -315,6 +335,19 @@ mod tests {
         use Reaction::{Ignore, Respond};
         let (_, failures, connections) = run_against(vec![vec![Ignore, Respond]], 200).await;
         assert_eq!((failures, connections), (vec![(RequestError::TimedOut, 1)], 1));
+    }
+
+    #[test]
+    fn grpc_messages_follow_the_proto() {
+        let value = Bytes::from(vec![b'v'; 300]);
+        let body = |kind| request_body(&Operation { kind, key: 1234, due: Instant::now() }, &value, Consistency::Stale);
+        let write = body(OperationKind::Write);
+        // The key field has 20 bytes. Then come the tag, two bytes of length, and the value.
+        assert_eq!(write[..7], [0, 0, 0, 1, 67, 0x0a, 18]);
+        assert_eq!(&write[7..25], b"_bench/00000001234");
+        assert_eq!((&write[25..28], write.len()), (&[0x12, 0xac, 0x02][..], 5 + 323));
+        let read = body(OperationKind::Read);
+        assert_eq!((&read[..7], &read[25..]), (&[0, 0, 0, 0, 22, 0x0a, 18][..], &[0x38, 1][..]));
     }
 
     /// Returns gRPC's prefix and a message.

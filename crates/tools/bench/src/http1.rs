@@ -1,29 +1,23 @@
-//! An HTTP/1.1 connection under load. It sends requests when they are due, at most `pipeline` of
-//! them ahead of their responses. Responses arrive in the order of the requests.
-//!
-//! The load generator often shares its machine with the servers. To use little CPU time, it reuses
-//! its buffers and copies requests from templates.
+//! An HTTP/1.1 connection under load. It has one request in flight at a time.
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::io;
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::pin::pin;
 use std::time::Instant;
 
-use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncReadExt, AsyncWrite};
-use tokio::time::{Sleep, sleep_until};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
+use hyper::{Method, Request, Uri};
+use hyper_util::rt::TokioIo;
+use tokio::task::spawn_local;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::context::{ConnectionContext, RECONNECT_BACKOFF};
-use super::response::Response;
+use super::keys::key_name;
 use super::server::Stream;
-use super::source::{Next, Operation, Source};
-use super::stats::RequestError;
-
-const READ_BYTES_MIN: usize = 16 << 10;
-/// No further request is added to the output while the server has this much left to read.
-const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
+use super::source::{Next, Operation, OperationKind, Source};
+use super::stats::{Outcome, RequestError, Success};
+use super::{Consistency, Protocol};
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream) {
@@ -33,7 +27,7 @@ pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream)
         let outcome = match connected {
             Ok(stream) => {
                 backoff.reset();
-                Connection::new(&context, &mut source, stream).run().await
+                run_connection(&context, &mut source, stream).await
             }
             Err(failure) => Err(failure),
         };
@@ -46,194 +40,186 @@ pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream)
     }
 }
 
-struct Connection<'a> {
-    context: &'a ConnectionContext,
-    source: &'a mut Source,
-    stream: Stream,
-    /// Operations without a response, and when each was sent.
-    in_flight: VecDeque<(Operation, Instant)>,
-    output: Vec<u8>,
-    /// How much of `output` has been written to the stream.
-    written: usize,
-    input: BytesMut,
-}
-
-/// Why a connection adds no further request for now.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Pause {
-    /// The next request is due at this instant.
-    Until(Instant),
-    /// The pipeline or the output is full.
-    Full,
-    /// The source has no more operations.
-    Done,
-}
-
-impl<'a> Connection<'a> {
-    fn new(context: &'a ConnectionContext, source: &'a mut Source, stream: Stream) -> Self {
-        let in_flight = VecDeque::with_capacity(context.settings.pipeline);
-        let input = BytesMut::with_capacity(READ_BYTES_MIN);
-        Connection { context, source, stream, in_flight, output: Vec::new(), written: 0, input }
-    }
-
-    /// Returns when the source is done and has all its responses. If the connection breaks first,
-    /// the operations in flight fail.
-    async fn run(mut self) -> Result<(), RequestError> {
-        let outcome = self.send_and_receive().await;
-        if let Err(failure) = outcome {
-            let now = Instant::now();
-            for (operation, sent) in self.in_flight.drain(..) {
-                self.context.record(self.source, operation, sent, now, Err(failure));
-            }
-        }
-        outcome
-    }
-
-    async fn send_and_receive(&mut self) -> Result<(), RequestError> {
-        let mut timeout = pin!(sleep_until((Instant::now() + self.context.settings.timeout).into()));
-        loop {
-            let now = Instant::now();
-            let pause = self.add_due_requests(now);
-            if pause == Pause::Done && self.in_flight.is_empty() {
-                return Ok(());
-            }
-            if now >= self.context.deadline(self.source) {
-                return Err(RequestError::TimedOut);
-            }
-            let timer = &self.context.timer;
-            let due = async {
-                match pause {
-                    Pause::Until(instant) => timer.sleep_until(instant).await,
-                    Pause::Full | Pause::Done => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                biased;
-                transferred = poll_fn(|cx| self.poll_transfer(cx)) => transferred?,
-                () = due => {}
-                () = timeout.as_mut() => self.check_timeout(timeout.as_mut())?,
-            }
-        }
-    }
-
-    /// Appends the requests that are due to the output.
-    fn add_due_requests(&mut self, now: Instant) -> Pause {
-        while self.in_flight.len() < self.context.settings.pipeline && self.unwritten() < UNWRITTEN_BYTES_MAX {
-            match self.source.next(now) {
-                Next::Send(operation) => {
-                    self.context.templates.append(&operation, &mut self.output);
-                    self.in_flight.push_back((operation, now));
-                }
-                Next::WaitUntil(instant) => return Pause::Until(instant),
-                Next::Done => return Pause::Done,
-            }
-        }
-        Pause::Full
-    }
-
-    fn unwritten(&self) -> usize {
-        self.output.len() - self.written
-    }
-
-    /// Writes and reads. Is ready when input has arrived, or when a full output has room again.
-    fn poll_transfer(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RequestError>> {
-        let was_full = self.unwritten() >= UNWRITTEN_BYTES_MAX;
-        if let Poll::Ready(written) = self.poll_write(cx) {
-            written?;
-        }
-        if was_full && self.unwritten() < UNWRITTEN_BYTES_MAX {
-            return Poll::Ready(Ok(()));
-        }
-        self.input.reserve(READ_BYTES_MIN);
-        let read_bytes = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx))?;
-        Poll::Ready(if read_bytes == 0 { Err(RequestError::Broken) } else { self.record_responses() })
-    }
-
-    /// Writes as much output as the stream accepts.
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.unwritten() > 0 {
-            // Discard the written part. Otherwise a buffer that never runs empty would keep
-            // growing.
-            if self.written >= UNWRITTEN_BYTES_MAX {
-                self.output.drain(..self.written);
-                self.written = 0;
-            }
-            self.written += ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output[self.written..]))?;
-        }
-        self.output.clear();
-        self.written = 0;
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    /// Records the outcome of each complete response in the input.
-    fn record_responses(&mut self) -> Result<(), RequestError> {
+/// Sends one request after the other until the source is done. Fails when the connection is closed,
+/// a request times out, or the run's deadline has passed.
+async fn run_connection(context: &ConnectionContext, source: &mut Source, stream: Stream) -> Result<(), RequestError> {
+    let (mut requests, driver) = handshake(TokioIo::new(stream)).await?;
+    let mut driver = AbortOnDropHandle::new(spawn_local(driver));
+    let host = HeaderValue::from_str(&context.server.address).expect("the address was valid when connecting");
+    // Postponing one timer is cheaper than starting one for each request.
+    let mut timeout = pin!(tokio::time::sleep(context.settings.timeout));
+    loop {
         let now = Instant::now();
-        while let Some(response) = Response::parse(&self.input)? {
-            // A 1xx response precedes the final response to the same request.
-            if !(100..200).contains(&response.status) {
-                let (operation, sent) = self.in_flight.pop_front().ok_or(RequestError::Malformed)?;
-                let outcome = response.outcome(self.context.settings.protocol, operation.kind);
-                self.context.record(self.source, operation, sent, now, outcome);
-            }
-            self.input.advance(response.length);
-            if response.closes_connection {
-                return Err(RequestError::Broken);
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if the oldest request has timed out. Otherwise sets `timeout` to when it will. One
-    /// timer for all requests is cheaper than one for each.
-    fn check_timeout(&self, mut timeout: Pin<&mut Sleep>) -> Result<(), RequestError> {
-        let now = Instant::now();
-        let oldest_sent = self.in_flight.front().map_or(now, |(_, sent)| *sent);
-        let deadline = oldest_sent + self.context.settings.timeout;
-        if now >= deadline {
+        if now >= context.deadline(source) {
             return Err(RequestError::TimedOut);
         }
-        timeout.as_mut().reset(deadline.into());
-        Ok(())
+        let operation = match source.next(now) {
+            Next::Send(operation) => operation,
+            Next::Done => return Ok(()),
+            Next::WaitUntil(instant) => tokio::select! {
+                biased;
+                _closed = &mut driver => return Err(RequestError::Broken),
+                () = context.timer.sleep_until(instant) => continue,
+            },
+        };
+
+        timeout.as_mut().reset((now + context.settings.timeout).into());
+        let status = tokio::select! {
+            biased;
+            status = send(&mut requests, request(context, &host, &operation)) => status,
+            () = &mut timeout => Err(RequestError::TimedOut),
+        };
+        let outcome = status.and_then(|status| outcome(context.settings.protocol, operation.kind, status));
+        context.record(source, operation, now, Instant::now(), outcome);
+        // Without a complete response, the connection cannot be reused.
+        status?;
+
+        // A response may close the connection. That must not fail the next operation.
+        tokio::select! {
+            biased;
+            ready = requests.ready() => ready?,
+            () = &mut timeout => return Err(RequestError::TimedOut),
+        }
+    }
+}
+
+fn request(context: &ConnectionContext, host: &HeaderValue, operation: &Operation) -> Request<Full<Bytes>> {
+    let (method, query, body) = match (operation.kind, context.settings.consistency) {
+        (OperationKind::Write, _) => (Method::PUT, "", context.value.clone()),
+        (OperationKind::Read, Consistency::Linearizable) => (Method::GET, "", Bytes::new()),
+        (OperationKind::Read, Consistency::Stale) => (Method::GET, "?consistency=stale", Bytes::new()),
+    };
+    let target = [b"/", &key_name(operation.key)[..], query.as_bytes()].concat();
+    let mut request = Request::new(Full::new(body));
+    *request.method_mut() = method;
+    *request.uri_mut() = Uri::try_from(target).expect("a key needs no escaping");
+    request.headers_mut().insert(HOST, host.clone());
+    if let Some(authorization) = &context.server.authorization {
+        request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+    }
+    request
+}
+
+/// Sends a request, reads the whole response, and returns its status.
+async fn send(requests: &mut SendRequest<Full<Bytes>>, request: Request<Full<Bytes>>) -> Result<u16, RequestError> {
+    let response = requests.send_request(request).await?;
+    let status = response.status().as_u16();
+    let mut body = response.into_body();
+    while let Some(frame) = body.frame().await {
+        frame?;
+    }
+    Ok(status)
+}
+
+fn outcome(protocol: Protocol, kind: OperationKind, status: u16) -> Outcome {
+    use OperationKind::{Read, Write};
+    match (protocol, kind, status) {
+        (Protocol::Http, Write, 204) | (Protocol::Plain, Write, 200..300) => Ok(Success::Written),
+        (Protocol::Http, Read, 200) | (Protocol::Plain, Read, 200..300) => Ok(Success::Found),
+        (Protocol::Http, Read, 404) => Ok(Success::NotFound),
+        _ => Err(RequestError::Status(status)),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::time::Duration;
 
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
     use tokio::task::LocalSet;
 
-    use super::super::Protocol;
     use super::super::context::fixture;
     use super::*;
 
-    /// The server accepts the connection and reads nothing.
-    #[tokio::test]
-    async fn output_to_stalled_server_is_bounded() {
-        let body = async {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            let context = fixture::context(Protocol::Http, &address, 10_000, Duration::from_secs(60));
-            let mut source = fixture::sources(1, None).remove(0);
-            let stream = context.connect().await.unwrap();
-            let mut connection = Connection::new(&context, &mut source, stream);
-            let now = Instant::now();
-            // The last request can exceed the bound.
-            let most = UNWRITTEN_BYTES_MAX + (1 << 17);
-            // The loop ends when the kernel's buffers are full too.
-            while connection.unwritten() < UNWRITTEN_BYTES_MAX {
-                tokio::task::yield_now().await;
-                connection.add_due_requests(now);
-                assert!(connection.unwritten() <= most, "{}", connection.unwritten());
-                let written = poll_fn(|cx| Poll::Ready(connection.poll_write(cx))).await;
-                assert!(!matches!(written, Poll::Ready(Err(_))), "{written:?}");
-                assert!(connection.output.len() <= UNWRITTEN_BYTES_MAX + most, "{}", connection.output.len());
-                if connection.unwritten() > 0 {
-                    connection.add_due_requests(now);
+    const WRITTEN: &str = "HTTP/1.1 204 No Content\r\n\r\n";
+
+    /// Accepts a connection for each response, and sends that response to all of its requests.
+    async fn serve(listener: TcpListener, responses: [&str; 2]) {
+        for response in responses {
+            let (stream, _) = listener.accept().await.unwrap();
+            let mut lines = BufReader::new(stream).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                if line.is_empty() {
+                    lines.get_mut().write_all(response.as_bytes()).await.unwrap();
                 }
             }
-            assert!(connection.unwritten() <= most && connection.in_flight.len() < context.settings.pipeline);
+        }
+    }
+
+    /// Sends five writes. The first connection gets `response`, and the second one works. Returns
+    /// the number of successes, and the failures.
+    async fn run_against(response: &'static str) -> (u64, Vec<(RequestError, u64)>) {
+        let body = async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            spawn_local(serve(listener, [response, WRITTEN]));
+            let mut context = fixture::context(Protocol::Http, &address, 1, Duration::from_secs(1));
+            context.value.clear();
+            let source = fixture::sources(1, Some(5)).remove(0);
+            let stream = context.connect().await.unwrap();
+            tokio::time::timeout(Duration::from_secs(60), run(context.clone(), source, stream)).await.unwrap();
+            let stats = context.stats.borrow();
+            (stats.writes.len(), stats.failures.clone().into_iter().collect())
+        };
+        LocalSet::new().run_until(body).await
+    }
+
+    #[tokio::test]
+    async fn announced_close_fails_no_operation() {
+        assert_eq!(run_against("HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await, (5, vec![]));
+    }
+
+    #[tokio::test]
+    async fn error_status_keeps_the_connection() {
+        let outcome = run_against("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 2\r\n\r\nno").await;
+        assert_eq!(outcome, (0, vec![(RequestError::Status(503), 5)]));
+    }
+
+    #[tokio::test]
+    async fn incomplete_response_times_out() {
+        let outcome = run_against("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n").await;
+        assert_eq!(outcome, (4, vec![(RequestError::TimedOut, 1)]));
+    }
+
+    #[tokio::test]
+    async fn unreadable_body_breaks_the_connection() {
+        let outcome = run_against("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n").await;
+        assert_eq!(outcome, (4, vec![(RequestError::Broken, 1)]));
+    }
+
+    #[tokio::test]
+    async fn invalid_response_is_malformed() {
+        assert_eq!(run_against("SSH-2.0-OpenSSH\r\n").await, (4, vec![(RequestError::Malformed, 1)]));
+    }
+
+    #[tokio::test]
+    async fn only_a_stale_read_has_a_query() {
+        let body = async {
+            let mut context = fixture::context(Protocol::Http, "h:1", 1, Duration::ZERO);
+            for (kind, consistency, expected) in [
+                (OperationKind::Write, Consistency::Stale, "PUT /_bench/00000001234"),
+                (OperationKind::Read, Consistency::Linearizable, "GET /_bench/00000001234"),
+                (OperationKind::Read, Consistency::Stale, "GET /_bench/00000001234?consistency=stale"),
+            ] {
+                Arc::make_mut(&mut context.settings).consistency = consistency;
+                let operation = Operation { kind, key: 1234, due: Instant::now() };
+                let request = request(&context, &HeaderValue::from_static("h:1"), &operation);
+                assert_eq!(format!("{} {}", request.method(), request.uri()), expected);
+            }
         };
         LocalSet::new().run_until(body).await;
+    }
+
+    #[test]
+    fn outcome_depends_on_the_protocol() {
+        use OperationKind::{Read, Write};
+        assert_eq!(outcome(Protocol::Http, Write, 204), Ok(Success::Written));
+        assert_eq!(outcome(Protocol::Http, Write, 200), Err(RequestError::Status(200)));
+        assert_eq!(outcome(Protocol::Http, Write, 404), Err(RequestError::Status(404)));
+        assert_eq!(outcome(Protocol::Http, Read, 404), Ok(Success::NotFound));
+        assert_eq!(outcome(Protocol::Plain, Read, 404), Err(RequestError::Status(404)));
+        assert_eq!(outcome(Protocol::Plain, Write, 201), Ok(Success::Written));
     }
 }

@@ -1,10 +1,16 @@
 //! Which key an operation uses: a random one, or the next in sequence.
-//! A key is a number here; `template` formats it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raftkv_cli::load_generator::KEYS_MAX;
+
 use super::Distribution;
+
+/// All keys of a load start with this.
+pub const KEY_PREFIX: &str = "_bench/";
+
+const KEY_BYTES: usize = KEY_PREFIX.len() + KEYS_MAX.ilog10() as usize;
 
 /// Chooses keys from 0 to `keys - 1`. Clones share the position in the sequence.
 #[derive(Debug, Clone)]
@@ -28,6 +34,18 @@ impl KeyChooser {
             KeyChooser::Sequential { keys, next } => next.fetch_add(1, Ordering::Relaxed) % keys,
         }
     }
+}
+
+/// Returns the name of a key: 42 becomes `_bench/00000000042`.
+pub fn key_name(mut number: u64) -> [u8; KEY_BYTES] {
+    let mut name = [0; KEY_BYTES];
+    let (prefix, digits) = name.split_at_mut(KEY_PREFIX.len());
+    prefix.copy_from_slice(KEY_PREFIX.as_bytes());
+    for digit in digits.iter_mut().rev() {
+        *digit = b'0' + (number % 10) as u8;
+        number /= 10;
+    }
+    name
 }
 
 #[cfg(test)]

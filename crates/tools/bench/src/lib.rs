@@ -12,12 +12,10 @@ mod etcd;
 mod http1;
 mod keys;
 mod report;
-mod response;
 mod schedule;
 mod server;
 mod source;
 mod stats;
-mod template;
 mod timer;
 mod worker;
 
@@ -29,18 +27,19 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use hyper::header::HeaderValue;
 use raftkv_base::counted;
 use raftkv_cli::load_generator::{Arrivals, Consistency, Distribution, Protocol};
 use rustix::time::{ClockId, clock_gettime};
 
+pub use self::keys::KEY_PREFIX;
 use self::keys::KeyChooser;
 pub use self::report::{Report, failures_line};
 use self::schedule::Timeline;
 use self::server::Server;
 use self::source::{Load, Remaining};
 use self::stats::{Progress, Stats};
-pub use self::template::KEY_PREFIX;
-use self::template::Templates;
 use self::worker::Worker;
 
 /// Longer than any run. Used when only the number of operations ends the run.
@@ -55,10 +54,10 @@ pub struct Settings {
     /// `None` for servers without TLS.
     pub tls: Option<raftkv_tls::ClientConfig>,
     /// The value of the `Authorization` header.
-    pub authorization: Option<String>,
+    pub authorization: Option<HeaderValue>,
     pub protocol: Protocol,
     pub connections: usize,
-    /// The maximum number of requests in flight on each connection.
+    /// The maximum number of requests in flight on each connection. Always 1 for HTTP/1.
     pub pipeline: usize,
     pub threads: usize,
     /// Requests per second over all connections. `None` selects a closed loop, which sends each
@@ -157,15 +156,11 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     let keys = KeyChooser::new(settings.distribution, settings.keys);
     let budget = Arc::new(Remaining::new(settings.stop_after));
     let load = Load { keys, settings: settings.clone(), budget, retry_failures };
-    // Values can be large, so all connections to a server share one copy.
     let value = random_value(settings.value_bytes, settings.seed);
-    let servers = Vec::from_iter(settings.endpoints.iter().map(|address| {
-        let server = Server::new(address, settings);
-        let templates = Templates::new(settings.protocol, settings.consistency, &server.http1_headers(), &value);
-        (server, Arc::new(templates))
-    }));
+    let servers = Vec::from_iter(settings.endpoints.iter().map(|address| Server::new(address, settings)));
     let threads = settings.threads.min(settings.connections);
-    let first = Worker { settings: settings.clone(), load, servers, progress: Arc::default(), thread: 0, threads };
+    let first =
+        Worker { settings: settings.clone(), load, servers, value, progress: Arc::default(), thread: 0, threads };
 
     // Each worker reports on `ready` once it has connected, and then waits for the timeline.
     let (ready_sender, ready) = mpsc::channel();
@@ -229,7 +224,7 @@ fn cpu_seconds() -> f64 {
 }
 
 /// Returns letters and digits without a pattern, so that a server cannot compress them.
-fn random_value(bytes: usize, seed: u64) -> Vec<u8> {
+fn random_value(bytes: usize, seed: u64) -> Bytes {
     let mut random = fastrand::Rng::with_seed(seed);
     (0..bytes).map(|_| random.alphanumeric() as u8).collect()
 }

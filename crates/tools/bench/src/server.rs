@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use hyper::header::HeaderValue;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -18,7 +19,7 @@ pub struct Server {
     pub address: String,
     pub tls: Option<TlsConnector>,
     /// The value of the `Authorization` header.
-    pub authorization: Option<String>,
+    pub authorization: Option<HeaderValue>,
 }
 
 impl Server {
@@ -39,14 +40,5 @@ impl Server {
         let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
         let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
         Ok(Either::Right(tls.connect(name, stream).await?))
-    }
-
-    /// Returns the header lines that every HTTP/1.1 request has.
-    pub fn http1_headers(&self) -> String {
-        let mut headers = format!("Host: {}\r\n", self.address);
-        if let Some(authorization) = &self.authorization {
-            headers += &format!("Authorization: {authorization}\r\n");
-        }
-        headers
     }
 }

@@ -14,7 +14,7 @@ use super::schedule::{Schedule, Timeline};
 /// The delay before a retry, so that a server that rejects requests immediately is not flooded.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The operations of one client, or of one HTTP/1.1 connection.
+/// The operations of one client.
 pub struct Source {
     load: Load,
     pub timeline: Timeline,

@@ -5,6 +5,7 @@
 //! Latencies count from that time.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -167,10 +168,13 @@ fn nanos(duration: Duration) -> u64 {
     duration.as_nanos().try_into().unwrap_or(u64::MAX)
 }
 
-impl From<io::Error> for RequestError {
-    /// Converts an error of an established connection.
-    fn from(error: io::Error) -> Self {
-        RequestError::from_local_limit(&error).unwrap_or(RequestError::Broken)
+impl From<hyper::Error> for RequestError {
+    fn from(error: hyper::Error) -> Self {
+        if error.is_parse() {
+            return RequestError::Malformed;
+        }
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+        cause.and_then(RequestError::from_local_limit).unwrap_or(RequestError::Broken)
     }
 }
 
@@ -213,9 +217,8 @@ mod tests {
     fn io_error_from_local_limit_is_exhausted() {
         let error = |errno: Errno| io::Error::from_raw_os_error(errno.raw_os_error());
         assert_eq!(RequestError::from_connect(&error(Errno::MFILE)), RequestError::Exhausted);
-        assert_eq!(RequestError::from(error(Errno::ADDRNOTAVAIL)), RequestError::Exhausted);
+        assert_eq!(RequestError::from_connect(&error(Errno::ADDRNOTAVAIL)), RequestError::Exhausted);
         assert_eq!(RequestError::from_connect(&error(Errno::CONNREFUSED)), RequestError::Unreachable);
-        assert_eq!(RequestError::from(error(Errno::CONNRESET)), RequestError::Broken);
     }
 
     #[test]

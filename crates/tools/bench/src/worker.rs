@@ -5,6 +5,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 
+use bytes::Bytes;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::context::ConnectionContext;
@@ -12,7 +13,6 @@ use super::schedule::Timeline;
 use super::server::{Server, Stream};
 use super::source::{Load, Source};
 use super::stats::{Progress, RequestError, Stats};
-use super::template::Templates;
 use super::timer::Timer;
 use super::{Error, Protocol, Settings, etcd, http1};
 
@@ -20,8 +20,9 @@ use super::{Error, Protocol, Settings, etcd, http1};
 pub struct Worker {
     pub settings: Arc<Settings>,
     pub load: Load,
-    /// Each server with its requests.
-    pub servers: Vec<(Server, Arc<Templates>)>,
+    pub servers: Vec<Server>,
+    /// The value of every write.
+    pub value: Bytes,
     pub progress: Arc<Progress>,
     /// This worker's index, from 0 to `threads - 1`.
     pub thread: usize,
@@ -61,7 +62,7 @@ impl Worker {
         (self.thread..self.settings.connections).step_by(self.threads)
     }
 
-    fn server(&self, connection: usize) -> &(Server, Arc<Templates>) {
+    fn server(&self, connection: usize) -> &Server {
         &self.servers[connection % self.servers.len()]
     }
 
@@ -69,7 +70,7 @@ impl Worker {
         let timer = Timer::start()?;
         let mut streams = Vec::new();
         for connection in self.connections() {
-            let (server, _) = self.server(connection);
+            let server = self.server(connection);
             let unreachable = |why: String| Error::Unreachable { endpoint: server.address.clone(), why };
             match tokio::time::timeout(self.settings.timeout, server.connect()).await {
                 Ok(Ok(stream)) => streams.push(stream),
@@ -85,11 +86,10 @@ impl Worker {
         let stats = Rc::new(RefCell::new(Stats::new(timeline, self.progress.clone())));
         let mut connections = JoinSet::new();
         for (connection, stream) in self.connections().zip(streams) {
-            let (server, templates) = self.server(connection).clone();
             let context = ConnectionContext {
                 settings: settings.clone(),
-                server,
-                templates,
+                server: self.server(connection).clone(),
+                value: self.value.clone(),
                 stats: stats.clone(),
                 timer: timer.clone(),
             };
