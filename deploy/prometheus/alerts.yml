@@ -22,7 +22,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} accepts no writes."
+          summary: "{{ $labels.job }} is not accepting writes."
           runbook_url: docs/troubleshooting.md#writesstopped
 
       # A member that is cut off reports this, too, while the others work.
@@ -54,7 +54,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Writes at member {{ $labels.member }} of {{ $labels.job }} time out."
+          summary: "Writes at member {{ $labels.member }} of {{ $labels.job }} are timing out."
           runbook_url: docs/troubleshooting.md#writestimingout
 
       - alert: RaftkvReplicationSlow
@@ -81,7 +81,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Member {{ $labels.member }} of {{ $labels.job }} is unreachable for another member."
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} is unreachable from another member."
           runbook_url: docs/troubleshooting.md#memberunreachable
 
       - alert: RaftkvMemberStuck
@@ -99,7 +99,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A learner waits for the repair or the removal of member {{ $labels.member }} of {{ $labels.job }}."
+          summary: "A learner cannot be promoted until member {{ $labels.member }} of {{ $labels.job }} is repaired or removed."
           runbook_url: docs/troubleshooting.md#promotionwaiting
 
       - alert: RaftkvOtherCluster
@@ -108,7 +108,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} overlaps with another cluster, so clients may see different data."
+          summary: "{{ $labels.job }} shares member addresses with another cluster, so clients may see different data."
           runbook_url: docs/troubleshooting.md#othercluster
 
       - alert: RaftkvClockSkewed
@@ -117,7 +117,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The clock of member {{ $labels.member }} of {{ $labels.job }} is off."
+          summary: "The clock of member {{ $labels.member }} of {{ $labels.job }} is out of sync."
           runbook_url: docs/troubleshooting.md#clockskewed
 
       - alert: RaftkvMemberRestarting
@@ -183,7 +183,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} closes connections for lack of client memory."
+          summary: "{{ $labels.instance }} is closing connections because clients use too much memory."
           runbook_url: docs/troubleshooting.md#clientsevicted
 
       - alert: RaftkvWatchersCanceled
@@ -191,7 +191,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Watchers of {{ $labels.instance }} fall behind the history."
+          summary: "{{ $labels.instance }} is canceling watchers that have fallen too far behind."
           runbook_url: docs/troubleshooting.md#watcherscanceled
 
   - name: raftkv-capacity
@@ -296,7 +296,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A member of {{ $labels.job }} failed its {{ $labels.kind }} check."
+          summary: "A member of {{ $labels.job }} failed an integrity check ({{ $labels.kind }})."
           runbook_url: docs/troubleshooting.md#corruptionfound
 
       - alert: RaftkvCorruptionUnrepaired
@@ -305,7 +305,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot repair itself."
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} failed an integrity check and cannot repair itself."
           runbook_url: docs/troubleshooting.md#corruptionunrepaired
 
       - alert: RaftkvVerificationFailing
@@ -323,7 +323,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has not verified itself for over an hour."
+          summary: "{{ $labels.instance }} has not completed an integrity check for over an hour."
           runbook_url: docs/troubleshooting.md#verificationoverdue
 
   - name: raftkv-backups
@@ -334,7 +334,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Scheduled backups of {{ $labels.job }} fail."
+          summary: "Scheduled backups of {{ $labels.job }} are failing."
           runbook_url: docs/troubleshooting.md#backupfailing
 
       # Before the first backup, the time counts from the start of the oldest process.
@@ -348,7 +348,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.job }} has had no backup for two intervals."
+          summary: "{{ $labels.job }} has had no full backup for twice the --backup-interval."
           runbook_url: docs/troubleshooting.md#backupoverdue
 
       # An old gap stays for the whole retention, so only a new or an open one fires.
@@ -371,7 +371,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Member {{ $labels.member }} of {{ $labels.job }} would not continue the backups."
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} could not continue the backups if it became the leader."
           runbook_url: docs/troubleshooting.md#backupmisconfigured
 
       - alert: RaftkvBackupLacksPasswords
@@ -388,7 +388,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A clone of {{ $labels.job }} writes to its backup target."
+          summary: "A clone of {{ $labels.job }} writes to the same backup location."
           runbook_url: docs/troubleshooting.md#backuptargetshared
 
       - alert: RaftkvBackupsFillingDisk
@@ -397,7 +397,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Backups take the disk space that the log of member {{ $labels.member }} of {{ $labels.job }} needs."
+          summary: "Backups are filling the data disk of member {{ $labels.member }} of {{ $labels.job }}."
           runbook_url: docs/troubleshooting.md#backupsfillingdisk
 
   - name: raftkv-security

@@ -35,7 +35,7 @@
 {{- end }}
 {{- if or .fromBackup .fromVolume }}
 {{- if $.Release.IsUpgrade }}
-{{- fail "a restore needs a new release. To start the members after a restore, upgrade with --reset-values and without restore.fromBackup and restore.fromVolume" }}
+{{- fail "a restore needs a new release (helm install). To start the members after a restore, upgrade with --reset-values and without restore.fromBackup and restore.fromVolume" }}
 {{- end }}
 {{- $claims := list }}
 {{- range until (int $.Values.replicaCount) }}
