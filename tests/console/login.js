@@ -33,7 +33,7 @@ story(async ({ page, see, click, check }) => {
     (route) => route.continue({ headers: { ...route.request().headers(), authorization: 'Bearer expired' } }),
     { times: 1 },
   );
-  await see('Your login has ended');
+  await see('Your session has expired');
   await logIn('ann', 'password');
   await click('Save');
   await see('Last changed');

@@ -81,14 +81,15 @@ const PARTIAL: &str = ".partial";
 const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes);
 
 /// Why only the full backups of version 0.2 restore, and how to get the moments between them.
-const ARCHIVE_OF_0_2: &str = "this version cannot replay the archive of version 0.2. If you need it, restore and start \
-                              the cluster with 0.2, and run `raftkv backup`";
+const ARCHIVE_OF_0_2: &str = "this version restores only the full backups of version 0.2, not the changes between \
+                              them; \
+                              see docs/upgrade-from-0.2.md";
 
 const READ_BYTES: u64 = 256 << 10;
 
 /// Why a *flat* target, whose scheduled backups are at its top level, has no archive.
-const FLAT_TARGET: &str = "the scheduled backups are not in the subdirectories of their hours. For a copy, give the \
-                           whole target, with its subdirectories";
+const FLAT_TARGET: &str = "the backup files are not in their hourly subdirectories. If this is a copy, copy the whole \
+                           backup directory, with its subdirectories";
 
 /// Explains a flat target from the names of its files, which do not tell their version.
 fn explain_flat_target() -> String {

@@ -16,7 +16,7 @@ use crate::values::{duration, value};
 pub struct BackupFlags {
     /// Back up continuously, to a directory or to s3://BUCKET/PREFIX [default: none]
     ///
-    /// The leader takes full backups, and archives each change within 10 s. So all members need the
+    /// The leader takes full backups, and uploads each change within 10 s. So all members need the
     /// same backup flags, and a directory must be on a file system that they share. S3 settings
     /// come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
     // `schedule` checks the value. An error from clap would quote the value, including any
@@ -28,18 +28,18 @@ pub struct BackupFlags {
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration(ranges::BACKUP_INTERVAL))]
     pub backup_interval: Duration,
 
-    /// How far back a moment can be restored. Older files are deleted
+    /// How long to keep backups for point-in-time restores
     ///
-    /// The longest value among the voters applies, so a shorter one takes effect once all have it.
+    /// If the voters have different values, the longest applies.
     #[arg(long, protective(), value_name = "TIME", default_value = "7d")]
     #[arg(value_parser = duration(ranges::BACKUP_RETENTION))]
     pub backup_retention: Duration,
 
-    /// Time in which the leader reads all retained files again, or 0 for never [default: the
-    /// retention]
+    /// How often the leader rereads all backup files to detect corruption, or 0 for never [default:
+    /// --backup-retention]
     ///
-    /// This finds corrupt files, and needs no private key. On S3, it downloads each file once per
-    /// interval. The leader checks the presence and the size of the files in any case.
+    /// This needs no private key. On S3, it downloads each file once per interval. Even with 0, the
+    /// leader checks that the files exist and have the right size.
     #[arg(long, value_name = "TIME", value_parser = duration(ranges::BACKUP_VERIFY_INTERVAL))]
     pub backup_verify_interval: Option<Duration>,
 
@@ -50,10 +50,10 @@ pub struct BackupFlags {
     #[arg(long, protective(), list(","), value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
     pub backup_recipients: Option<String>,
 
-    /// End the encryption of backups
+    /// Turn off backup encryption in a cluster that has used it
     ///
-    /// Once a cluster encrypts its backups, a member without --backup-recipients writes none,
-    /// until all voters have this flag and none has recipients.
+    /// Replace --backup-recipients with this flag on all voters. Until then, a leader without
+    /// --backup-recipients writes no backups.
     #[arg(long, switch())]
     pub backup_allow_plaintext: bool,
 }
@@ -64,7 +64,7 @@ impl BackupFlags {
         let recipients = self.recipients()?;
         let Some(url) = &self.backup_to else { return Ok(None) };
         if url.parse::<bool>().is_ok() {
-            return Err(format!("--backup-to takes a directory or a URL, not {url}; to take no backups, remove it"));
+            return Err(format!("--backup-to takes a directory or a URL, not {url}; to disable backups, remove it"));
         }
         let location = Location::parse(url.as_ref()).map_err(|why| format!("--backup-to: {why}"))?;
         if self.backup_interval.subsec_nanos() != 0 {

@@ -86,7 +86,7 @@ fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>
 /// Returns the error for a key or a variable whose flag takes no value. That is `--temporary`: a
 /// leftover setting must not make a real member delete its data.
 pub fn command_line_only(name: &str) -> String {
-    format!("only the flag --{name} has this effect; remove this setting")
+    format!("--{name} works only on the command line; remove this setting")
 }
 
 /// Returns advice for an unknown key: the most similar flag, or where to find all of them.

@@ -105,14 +105,14 @@ pub struct Config {
 
     /// Rejoin under a new ID if the data directory is empty, corrupt or rolled back
     ///
-    /// A member that returns with the directory that it had lost rejoins, too.
+    /// A replaced member also rejoins if it starts with its old directory again.
     ///
     /// With false, the member waits until you start it once with true, or remove its old ID. Use
     /// that if a machine may start before its data volume is mounted.
     #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true, help_heading = "Membership")]
     pub auto_rejoin: bool,
 
-    /// Lead only if no other voter is fit to, for example on a small or distant machine
+    /// Avoid making this member the leader, for example on a small or distant machine
     ///
     /// The member campaigns later than the others. If it wins anyway, it transfers leadership to a
     /// healthy voter without this flag, as soon as one has caught up. Any number of members may
@@ -146,8 +146,7 @@ pub struct Config {
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
     pub listen: Option<Addresses>,
 
-    /// More addresses for clients, which never use TLS and need no certificate, for example
-    /// 127.0.0.1:9122
+    /// Additional client addresses that never use TLS, for example 127.0.0.1:9122
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
     pub listen_plain: Option<Addresses>,
 
@@ -190,7 +189,7 @@ pub struct Config {
     #[arg(long, list(","), value_name = "URL,URL", value_parser = value(client_urls), help_heading = "Addresses")]
     pub advertise_client: Option<ClientUrls>,
 
-    /// Redis address that Sentinel replies name for this member [default: the listen address]
+    /// Address to advertise to Redis Sentinel clients [default: the listen address]
     ///
     /// If the server listens on all interfaces, the default prefers a host that other machines can
     /// reach.
@@ -217,24 +216,24 @@ pub struct Config {
 
     /// Memory that this member may use [default: the limit of its machine, container or service]
     ///
-    /// The defaults of --quota-bytes and --client-memory-bytes follow from it. The smallest voter's
-    /// memory caps the quota and the history of the whole cluster.
+    /// The defaults of --quota-bytes and --client-memory-bytes are derived from it. The voter with
+    /// the least memory limits --quota-bytes and --history-bytes for the whole cluster.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::MEMORY_BYTES), help_heading = "Storage")]
     pub memory_bytes: Option<u64>,
 
     /// Reject writes while keys and values use more memory than this [default: a third of the
     /// memory above 64MiB]
     ///
-    /// The largest value among the voters applies, so a lower one takes effect once all have it.
-    /// The smallest voter's default is the upper limit: for a larger quota, add memory.
+    /// If the voters have different values, the largest applies. It cannot exceed the default of
+    /// the voter with the least memory, so for a larger quota, add memory.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::QUOTA_BYTES), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 
     /// Size limit for the history of changes, which serves watches and historical reads [default:
     /// 64MiB]
     ///
-    /// The default is a quarter of --quota-bytes if that is less. The largest value among the
-    /// voters applies, up to a sixth of the smallest voter's memory above 64MiB.
+    /// The default is a quarter of --quota-bytes if that is less. If the voters have different
+    /// values, the largest applies. It cannot exceed a sixth of any voter's memory above 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::HISTORY_BYTES), help_heading = "Storage")]
     pub history_bytes: Option<u64>,
 
@@ -262,8 +261,8 @@ pub struct Config {
 
     /// Election timeout, in ticks without a heartbeat. Use the same value on all members
     ///
-    /// Each follower adds random jitter of up to the same length. While heartbeats are regular, a
-    /// silent leader is replaced after two fifths of the timeout, but at least 400ms.
+    /// Each follower adds random jitter of up to the same length. If heartbeats have been regular
+    /// and then stop, the election starts sooner: after 40% of the timeout, but at least 400ms.
     #[arg(long, value_name = "TICKS", default_value = "10", value_parser = number(ranges::ELECTION_TICKS))]
     #[arg(help_heading = "Timing")]
     pub election_ticks: usize,
@@ -280,7 +279,8 @@ pub struct Config {
     #[arg(help_heading = "Limits and logs")]
     pub max_value_bytes: u64,
 
-    /// Most conditions, or operations in one branch, of an etcd transaction, up to 10000
+    /// Maximum number of conditions, or of operations per branch, in an etcd transaction, up to
+    /// 10000
     #[arg(long, value_name = "OPS", default_value = "128", value_parser = number(ranges::MAX_TXN_OPS))]
     #[arg(help_heading = "Limits and logs")]
     pub max_txn_ops: usize,
@@ -288,8 +288,8 @@ pub struct Config {
     /// Memory for all connections, requests, responses and watchers [default: a quarter of the
     /// memory above 128MiB, from 48MiB to 1GiB]
     ///
-    /// When it is short, large requests wait. As a last resort, the member disconnects slow clients
-    /// and the heaviest user.
+    /// When it runs low, large requests wait. As a last resort, the member disconnects slow clients
+    /// and the user that holds the most memory.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::CLIENT_MEMORY_BYTES), help_heading = "Limits and logs")]
     pub client_memory_bytes: Option<u64>,
 
@@ -304,7 +304,7 @@ pub struct Config {
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
     pub log_format: LogFormat,
 
-    /// Least severe level to log: error, warn, info, debug or trace. RUST_LOG overrides it
+    /// Log level: error, warn, info, debug or trace. RUST_LOG overrides it
     #[arg(long, value_name = "LEVEL", default_value = "info", help_heading = "Limits and logs")]
     pub log_level: tracing::Level,
 
@@ -356,8 +356,8 @@ impl Config {
             && self.temporary
         {
             return Err(format!(
-                "--temporary deletes its data, so it cannot use --data-dir {}; remove one of them. TMPDIR selects \
-                 the place of the temporary directory",
+                "--temporary deletes its data, so it cannot use --data-dir {}; remove one of them. To choose where the \
+                 data goes, set TMPDIR",
                 data_dir.display()
             ));
         }

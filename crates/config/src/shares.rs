@@ -88,11 +88,15 @@ impl Shares {
             warn!("--quota-bytes is {wanted}, but the quota is {quota}, because {memory} of memory cannot hold more");
         }
         if memory_bytes < MEMORY_BYTES_MIN {
-            warn!("a full store may exceed the memory limit: give this member more memory");
+            warn!("this member may run out of memory when the store fills up; give it more memory");
         }
         let cap_bytes = self.history_cap_bytes();
         if self.history_bytes > cap_bytes {
-            warn!(cap_bytes, "this member's memory caps the history below --history-bytes; give it more memory");
+            warn!(
+                cap_bytes,
+                "this member has too little memory for --history-bytes, so the cluster keeps less history; give it \
+                 more memory"
+            );
         }
     }
 }

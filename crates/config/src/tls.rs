@@ -25,13 +25,13 @@ pub struct TlsFlags {
     #[arg(long, protective(), value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
 
-    /// More host names or IP addresses for the certificate from the secret, such as a load
-    /// balancer's
+    /// Additional host names or IP addresses for the server certificate that is generated from the
+    /// secret, such as a load balancer's
     #[arg(long, list(","), value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
     pub tls_name: Option<Hosts>,
 
-    /// Also accept plain connections, and connect to plain members. Use it to secure a running
-    /// cluster
+    /// Also accept connections without TLS, and connect to members without TLS. Use it while
+    /// enabling TLS in a running cluster
     ///
     /// The cluster stays open to unauthenticated clients until all members run without this flag.
     #[arg(long, switch())]
@@ -45,7 +45,7 @@ pub struct TlsFlags {
     #[arg(long, protective(), value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
 
-    /// CAs whose certificates identify clients, as PEM, in addition to the CA from the secret
+    /// CAs that sign client certificates, as PEM. The CA generated from the secret is trusted, too
     #[arg(long, protective(), value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
 
@@ -53,7 +53,7 @@ pub struct TlsFlags {
     #[arg(long, protective(), switch())]
     pub tls_require_client_cert: bool,
 
-    /// Log a client in as the user that the common name of its certificate names
+    /// Use the common name (CN) of a client certificate as the user name
     #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true)]
     pub tls_cert_login: bool,
 
@@ -72,12 +72,13 @@ pub struct TlsFlags {
 
     /// CAs of the members' certificates, as PEM
     ///
-    /// A member's certificate must also allow server and client authentication, and name the host
-    /// of a member, of --cluster or of --peer-tls-name. So clients can have the same CA.
+    /// A member's certificate must also allow server and client authentication, and be issued for a
+    /// host in the member list, --cluster or --peer-tls-name. So the same CA can also sign client
+    /// certificates.
     #[arg(long, protective(), value_name = "FILE", requires = "peer_tls_cert")]
     pub peer_tls_ca: Option<PathBuf>,
 
-    /// More hosts whose certificates count as members, such as kv-*.example.com or 10.0.0.*
+    /// Additional host names to accept in peer certificates, such as kv-*.example.com or 10.0.0.*
     #[arg(long, list(","), value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
     pub peer_tls_name: Option<Patterns>,
 
@@ -123,11 +124,11 @@ impl TlsFlags {
         // A program that embeds a member bypasses clap's checks. A certificate without its key must
         // not silently turn TLS off.
         if self.tls_cert.is_some() != self.tls_key.is_some() {
-            return Err("--tls-cert and --tls-key need each other".to_owned());
+            return Err("--tls-cert and --tls-key must be set together".to_owned());
         }
         let peer_files = [&self.peer_tls_cert, &self.peer_tls_key, &self.peer_tls_ca];
         if peer_files.iter().any(|file| file.is_some() != self.peer_tls_cert.is_some()) {
-            return Err("--peer-tls-cert, --peer-tls-key and --peer-tls-ca need each other".to_owned());
+            return Err("--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be set together".to_owned());
         }
 
         let Sources { secret, server, client_ca, peer } = self.sources();
@@ -144,7 +145,8 @@ impl TlsFlags {
         } else if self.tls_require_client_cert && client_ca.is_none() {
             "--tls-require-client-cert needs a CA for clients; add --tls-client-ca or --secret-file".into()
         } else if self.tls_name.is_some() {
-            "--tls-name adds names to the certificate from the secret; add --secret-file".into()
+            "--tls-name applies only to the certificate that is generated from the cluster secret; add --secret-file"
+                .into()
         } else {
             return Ok(());
         };

@@ -147,7 +147,7 @@ pub fn cipher_suites(text: &str) -> Result<Vec<Tls12Suite>, String> {
 
 pub fn id(text: &str) -> Result<u64, String> {
     match digits(text) {
-        Some(0) | None => Err("use an integer from 1, this member's position in --cluster".to_owned()),
+        Some(0) | None => Err("use this member's position in --cluster, counting from 1".to_owned()),
         Some(id) => Ok(id),
     }
 }
@@ -191,8 +191,7 @@ pub fn join(text: &str) -> Result<Join, String> {
         "true" | "1" => Ok(Join::Listed),
         "false" | "0" => Ok(Join::No),
         _ => peer_urls(text).map(Join::Through).map_err(|_| {
-            "use the client URL of a member, like http://10.0.0.1:9121, a list of such URLs, or true or false"
-                .to_owned()
+            "use the client URL of a member, like http://10.0.0.1:9121; separate several URLs with commas".to_owned()
         }),
     }
 }

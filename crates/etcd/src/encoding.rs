@@ -262,7 +262,7 @@ pub fn grpc_length(start: &[u8]) -> Option<usize> {
 
 fn check_grpc_length(request: &[u8]) -> Result<(), Status> {
     if grpc_length(request) != Some(request.len()) {
-        return Err(Status::internal("the length of the request differs from its prefix"));
+        return Err(Status::internal("the size of the gRPC message does not match its length prefix"));
     }
     Ok(())
 }

@@ -73,7 +73,7 @@ impl Etcd {
         let query = query(&request)?;
         let is_sorted = query.order != Order::default();
         if (is_sorted && request.sort_order() != SortOrder::None) || query.has_filter() {
-            return Err(Status::unimplemented("etcdserver: a stream has no custom order and no revision bounds"));
+            return Err(Status::unimplemented("etcdserver: RangeStream does not support sorting or revision filters"));
         }
         // etcd accepts a sort target without an order. Sorting needs all keys, so they form one
         // part.

@@ -139,7 +139,7 @@ impl Etcd {
         let backup = self.kv().export(encoder).await?;
         if !is_current {
             let revision = backup.header.revision;
-            warn!(revision, "this member reaches no quorum, so its snapshot may lack the newest writes");
+            warn!(revision, "this member cannot reach a quorum, so its snapshot may lack the newest writes");
         }
         Ok(backup)
     }

@@ -92,8 +92,8 @@ impl Availability {
         loop {
             if !is_available {
                 warn!(
-                    "no leader or not caught up for {GRACE:?}: ending watches and Redis connections, so that clients \
-                     fail over"
+                    "this member has had no leader or has lagged behind for {GRACE:?}; closing watches and Redis \
+                     connections, so that clients fail over"
                 );
                 self.begin_period(false);
                 until_caught_up(service).await;

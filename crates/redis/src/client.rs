@@ -178,7 +178,6 @@ impl Queue {
 }
 
 pub fn too_large_error() -> Frame {
-    let reason =
-        format!("a transaction has at most {OPS_MAX} keys to read or write, and {} MiB", TRANSACTION_BYTES_MAX >> 20);
+    let reason = format!("a transaction is limited to {OPS_MAX} keys and {} MiB", TRANSACTION_BYTES_MAX >> 20);
     ErrorCode::ExecAbort.reply(format!("not applied: {reason}"))
 }

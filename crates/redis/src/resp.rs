@@ -121,7 +121,7 @@ impl Parser {
             match buffer.get(end..end + 2) {
                 None => return Ok(Some(end + 2)),
                 Some(b"\r\n") => found(start..end),
-                Some(_) => return Err(BadInput::Malformed("a string is longer than its length says")),
+                Some(_) => return Err(BadInput::Malformed("a bulk string is longer than its declared length")),
             }
             self.checked = end + 2;
             self.strings_left -= 1;
@@ -157,7 +157,7 @@ fn header(buffer: &[u8], at: usize, type_byte: u8) -> Result<Option<(usize, usiz
     const DIGITS_MAX: usize = 10;
     let Some((first, rest)) = buffer.get(at..).and_then(<[u8]>::split_first) else { return Ok(None) };
     if *first != type_byte {
-        return Err(BadInput::Malformed("an argument is no string"));
+        return Err(BadInput::Malformed("an argument is not a bulk string"));
     }
     let digits = rest.iter().take(DIGITS_MAX + 1).take_while(|byte| byte.is_ascii_digit()).count();
     match rest.get(digits..digits + 2) {

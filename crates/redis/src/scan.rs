@@ -129,7 +129,10 @@ fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanR
         None if cursor == 0 => (keys, 0),
         None if restarts < RESTARTS_MAX => (keys, restarts + 1),
         None => {
-            return Err(Frame::unsupported("this member does not know the cursor; start the scan again on one member"));
+            return Err(Frame::unsupported(
+                "this member does not know the cursor; start the scan again and send all of its commands to the same \
+                 member",
+            ));
         }
     };
     // All values are strings, so another type matches no key.

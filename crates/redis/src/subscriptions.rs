@@ -105,7 +105,7 @@ impl Subscriptions {
     /// `SUBSCRIBE channel …` and `PSUBSCRIBE pattern …`
     pub fn subscribe(&mut self, sentinel: &Sentinel, kind: Kind, names: &[Bytes]) -> Frame {
         if self.names.len() + names.len() > SUBSCRIPTIONS_MAX {
-            return Frame::unsupported(format!("a connection has at most {SUBSCRIPTIONS_MAX} subscriptions"));
+            return Frame::unsupported(format!("a connection can have at most {SUBSCRIPTIONS_MAX} subscriptions"));
         }
         if !names.iter().all(|name| kind.is_for_sentinel(name)) {
             let reason = "raftkv does not have channels, except those of Sentinel, such as +switch-master";

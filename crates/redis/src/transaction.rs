@@ -32,7 +32,8 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     let watched = &mut client.watched;
     let bytes: usize = keys.iter().map(Bytes::len).sum();
     if watched.keys.len() + keys.len() > OPS_MAX || watched.bytes + bytes > TRANSACTION_BYTES_MAX {
-        let reason = format!("at most {OPS_MAX} keys can be watched, with {} MiB", TRANSACTION_BYTES_MAX >> 20);
+        let reason =
+            format!("at most {OPS_MAX} keys can be watched, with a total size of {} MiB", TRANSACTION_BYTES_MAX >> 20);
         return Ok(Frame::unsupported(reason));
     }
     keys.iter().try_for_each(|key| check_key(key))?;

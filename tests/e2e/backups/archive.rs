@@ -49,7 +49,7 @@ fn restore_to_a_time_has_its_users_and_roles() {
     assert_eq!(root.must_run("history --from backups -o json"), history);
     let restore = format!("restore {} --data-dir {} --to", text(&target), text(&cluster.nodes[0].dir));
     root.must_fail(&format!("{restore} 0s"), 1, &["does not cover", last]);
-    root.must_fail(&format!("{restore} 1h"), 1, &["its oldest moment is"]);
+    root.must_fail(&format!("{restore} 1h"), 1, &["its oldest restore point is"]);
     root.must_run(&format!("{restore} {moment}"));
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
@@ -117,7 +117,7 @@ fn gap_shows_in_status_and_a_full_backup_follows() {
     assert_eq!(shell.must_run("get k --from backups"), "in the gap");
     shell.must_fail("get k --from backups --at 36", 3, &["does not cover revision 36"]);
     let (_, changes, warnings) = shell.run("history k --from backups");
-    assert!(changes.contains("before the gap") && warnings.contains("lacks revisions"), "{changes}{warnings}");
+    assert!(changes.contains("before the gap") && warnings.contains("lack revisions"), "{changes}{warnings}");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn vanished_file_or_rollback_starts_a_new_chain() {
     };
     fs::remove_file(put_archived(node, "k", "vanished")).unwrap();
     node.must_put("k", "old");
-    wait_gap(node, "lacks the last backup");
+    wait_gap(node, "the last full backup");
 
     node.stop();
     copy_dir(&node.dir, &earlier);
@@ -199,7 +199,7 @@ fn encrypted_backups_need_the_private_key() {
 
     shell.must_fail("restore backups --data-dir new", 1, &[".backup.age", "add --identity"]);
     let (code, report, _) = shell.run("inspect backups --identity wrong");
-    assert!(code == Some(1) && report.contains(".backup.age: it is encrypted for another key"), "{report}");
+    assert!(code == Some(1) && report.contains(".backup.age: it is encrypted, and none of the keys"), "{report}");
     assert!(shell.must_run("restore backups --data-dir new --identity key").starts_with("2 keys"));
     shell.must_run(&format!("backup manual --recipients {public}"));
     assert_eq!(shell.must_run("get second --from manual --identity key"), "plaintext");
@@ -223,7 +223,7 @@ fn encrypted_backups_need_the_private_key() {
     fs::write(copy.join(Path::new(&archived).strip_prefix(&target).unwrap()), &whole[..whole.len() - 1]).unwrap();
     shell.must_fail("revert --all --from copy --identity key", 3, &[".archive.age was truncated"]);
     let (_, _, warnings) = shell.run("history --from copy --identity key");
-    assert!(warnings.contains("the archive lacks revisions 3 to 3"), "{warnings}");
+    assert!(warnings.contains("the backups lack revisions 3 to 3"), "{warnings}");
 
     let first = wait_status(&cluster.nodes[0], "last", Value::is_object);
     schedule(&mut cluster, &["--backup-recipients", &other]);

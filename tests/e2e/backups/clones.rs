@@ -50,7 +50,7 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
         start_clone(clone, &target, "1s");
         let histories = [original, clone].map(wait_second_writer);
         assert_eq!(histories[0].ends_with("-00000000"), is_original_ahead);
-        assert_eq!(original.wait_reported("BackupTargetShared: another cluster with this ID"), Some(1));
+        assert_eq!(original.wait_reported("BackupTargetShared: a clone of this cluster"), Some(1));
         original.wait_reported(&histories[0]);
 
         clone.must_put("owner", "clone");
@@ -62,13 +62,13 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
 
         put_archived(original, "owner", "original");
         let flags = histories.map(|id| format!("--history {id}"));
-        shell.must_fail("restore backups --data-dir new", 1, &["2 histories", &flags[0], &flags[1]]);
+        shell.must_fail("restore backups --data-dir new", 1, &["2 timelines", &flags[0], &flags[1]]);
         for (flag, owner) in flags.iter().zip(["original", "clone"]) {
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag}")), owner);
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag} --at 2")), "both");
         }
 
-        shell.must_fail(&format!("delete-backups backups --yes {}", flags[1]), 1, &["a running cluster writes"]);
+        shell.must_fail(&format!("delete-backups backups --yes {}", flags[1]), 1, &["still backs up to"]);
         shell.must_run("revert owner --from backups --yes");
         assert_eq!(original.must_get("owner"), b"original");
         shell.must_run(&format!("revert owner --from backups --yes {}", flags[1]));
@@ -94,9 +94,9 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     let facts = [&abandoned, &history(node), "(127.0.0.1:", "keys        2", "keys        1", "(revision 3)"];
     shell.must_fail("restore backups --data-dir new", 1, &facts);
     assert_eq!(shell.must_run(&format!("get order --from backups --history {abandoned}")), "abandoned");
-    assert_eq!(node.wait_reported(&format!("also has history {abandoned}")), Some(0));
+    assert_eq!(node.wait_reported(&format!("another timeline, {abandoned}")), Some(0));
     let (_, _, warnings) = shell.run("list-backups backups");
-    assert!(warnings.contains("from several histories"), "{warnings}");
+    assert!(warnings.contains("from several timelines"), "{warnings}");
 
     // With the default retention, the new history still needs the shared past.
     let delete = format!("delete-backups backups --history {abandoned}");
@@ -122,7 +122,7 @@ fn empty_cluster_mentions_the_lost_one() {
     let lost = history(node);
     node.wipe();
     node.start();
-    node.wait_reported(&format!("also has history {}", &lost[..16]));
+    node.wait_reported(&format!("another timeline, {}", &lost[..16]));
     let (_, _, notes) = shell.run("revert --all --from backups --yes");
     assert!(notes.contains(&format!("--history {lost}")), "{notes}");
     shell.must_run(&format!("revert --all --from backups --yes --history {lost}"));

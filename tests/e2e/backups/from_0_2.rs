@@ -17,7 +17,7 @@ use crate::harness::{Cluster, copy_dir, wait_for};
 use crate::pages::root;
 use crate::shell::Shell;
 
-const NO_REPLAY: &str = "cannot replay the archive of version 0.2";
+const NO_REPLAY: &str = "restores only the full backups of version 0.2";
 const TIME_OF_3: &str = "2026-12-31T03:34:04.794Z";
 
 /// Returns a member that is not started, beside the directory `backups`.
@@ -54,7 +54,7 @@ fn restored_cluster_leaves_the_old_files_alone() {
     let before = Directory::read(&target);
 
     let (code, _, notes) = Shell::new(&cluster).run("restore backups --data-dir raftkv-1");
-    assert!(code == Some(0) && notes.contains("leaving out the archive"), "{notes}");
+    assert!(code == Some(0) && notes.contains("leaving out all writes"), "{notes}");
     let node = &mut cluster.nodes[0];
     let flags = ["--backup-interval=1s", "--backup-retention=1s", "--backup-verify-interval=1s"];
     node.set_flags(&[&["--backup-to", text(&target)], &flags[..]].concat());
@@ -79,5 +79,5 @@ fn backup_outside_its_hour_gets_a_warning() {
     let target = schedule(&mut cluster, &[]);
     let backup = target.join(files(&target).first().unwrap());
     let (_, _, notes) = Shell::new(&cluster).run(&format!("restore {} --data-dir new", text(backup.parent().unwrap())));
-    assert!(notes.contains("leaving out the archive") && !notes.contains(NO_REPLAY), "{notes}");
+    assert!(notes.contains("leaving out all writes") && !notes.contains(NO_REPLAY), "{notes}");
 }

@@ -84,7 +84,7 @@ fn lost_file_costs_only_the_moments_that_need_it() {
         assert_eq!(get(""), newest, "{lost:?}");
         let (_, changes, warnings) = shell.run("history k --from backups");
         assert_eq!(String::from_iter(changes.lines().map(|line| &line[..1])), history, "{lost:?}");
-        let reported = Vec::from_iter(warnings.split("lacks revisions ").skip(1).map(|rest| &rest[..6]));
+        let reported = Vec::from_iter(warnings.split("lack revisions ").skip(1).map(|rest| &rest[..6]));
         assert_eq!(reported.join(", "), gaps, "{lost:?}");
         if let (revision @ (3 | 4 | 6), "archive") = lost {
             shell.must_fail(&format!("get k --from backups --at {}", times[revision as usize - 3]), 3, &[&name]);

@@ -176,7 +176,7 @@ fn new_leader_backs_up_to_its_own_directory() {
     cluster.start_all();
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let first = wait_status(&cluster.nodes[follower], "last", |last| last["member"] == cluster.nodes[leader].id);
-    let cause = format!("BackupMisconfigured: member {} does not find", cluster.nodes[follower].id);
+    let cause = format!("BackupMisconfigured: member {} cannot find", cluster.nodes[follower].id);
     assert_eq!(cluster.nodes[leader].wait_reported(&cause), Some(1));
     cluster.nodes[leader].kill();
     let second = wait_status(&cluster.nodes[follower], "last", |last| last["member"] != first["member"]);
@@ -280,7 +280,7 @@ fn backups_leave_room_for_the_log() {
     node.dir = disk.join("data");
     let Some(()) = start_with_small_disk(node, &disk, "64m") else { return };
     let error = wait_status(node, "error", Value::is_object);
-    assert!(error["message"].as_str().unwrap().contains("the space for the log"), "{error}");
+    assert!(error["message"].as_str().unwrap().contains("space is reserved"), "{error}");
     node.must_put("later", "value");
 }
 
@@ -295,7 +295,7 @@ fn backups_leave_the_store_room_to_double() {
     (0..9).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_for("a lack of space", || {
         node.must_put("small", "value");
-        node.status()?["backup"]["error"].to_string().contains("backups share the disk of the log").then_some(())
+        node.status()?["backup"]["error"].to_string().contains("backups share the disk").then_some(())
     });
     let backup_bytes = disk_bytes(&node.path(disk.join("backups")));
     assert!((30 << 20..60 << 20).contains(&backup_bytes), "{backup_bytes}");
@@ -313,9 +313,9 @@ fn unarchived_changes_give_way_to_the_log() {
     // The writes are limited, because their history would fill the disk even without a journal.
     let put = |key: u8| node.must_put(&key.to_string(), vec![0; 1 << 20]);
     (0..12).for_each(put);
-    wait_status(node, "error", |error| error.to_string().contains("the space for the log"));
+    wait_status(node, "error", |error| error.to_string().contains("space is reserved"));
     (12..17).for_each(put);
-    wait_last_gap(node, |gap| gap["reason"].to_string().contains("no room"));
+    wait_last_gap(node, |gap| gap["reason"].to_string().contains("no space to queue"));
     wait_status(node, "unarchived_bytes", |bytes| bytes == 0);
     node.must_put("later", "value");
 }
@@ -338,7 +338,7 @@ fn backups_that_fill_the_disk_are_reported_and_stay() {
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_status(node, "log_lacks_space", |lacks| lacks == true);
-    assert_eq!(node.wait_reported("BackupsFillingDisk: the log of member 1 is short of space"), Some(1));
+    assert_eq!(node.wait_reported("BackupsFillingDisk: the data disk of member 1 is almost full"), Some(1));
     assert!(oldest.exists() && newest.exists());
 
     fs::remove_file(oldest).unwrap();

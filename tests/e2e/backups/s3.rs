@@ -300,7 +300,7 @@ fn secured_cluster_is_restored_after_total_loss() {
 
     let data_dir = cluster.nodes[0].dir.clone();
     let (is_restored, printed) = s3.run(&["restore", URL, "--data-dir", text(&data_dir)], &[]);
-    assert!(!is_restored && printed.contains("has 2 histories"), "{printed}");
+    assert!(!is_restored && printed.contains("backups of 2 timelines"), "{printed}");
     assert!(printed.contains(&format!("--history {lost}")), "{printed}");
     let (is_restored, printed) = s3.run(&["restore", URL, "--history", &lost, "--data-dir", text(&data_dir)], &[]);
     assert!(is_restored && !files(&data_dir).iter().any(|name| name.contains("download")), "{printed}");

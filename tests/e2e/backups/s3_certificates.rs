@@ -64,6 +64,6 @@ fn self_signed_certificate_works_or_gets_advice() {
 
     check(start(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "CA:FALSE");
     check(start(|params| params.subject_alt_names.clear()), "subjectAltName=DNS:HOST");
-    check(start(|params| *params = CertificateParams::new(["nas".to_owned()]).unwrap()), "use one of its names");
+    check(start(|params| *params = CertificateParams::new(["nas".to_owned()]).unwrap()), "a host name that");
     check(start(|params| params.not_after = date_time_ymd(2020, 1, 1)), "renew");
 }

@@ -24,11 +24,11 @@ fn voter_without_the_target_is_named_until_fixed() {
     cluster.nodes.iter_mut().for_each(|node| node.set_flags(&["--backup-to", text(&shared)]));
     cluster.nodes[2].set_flags(&["--last-resort"]);
     cluster.start_all();
-    assert_eq!(cluster.nodes[0].wait_reported("BackupMisconfigured: member 3 lacks the --backup-to"), Some(1));
+    assert_eq!(cluster.nodes[0].wait_reported("BackupMisconfigured: member 3 has no --backup-to"), Some(1));
     wait_backup(&cluster.nodes[0]);
 
     restart_with(&mut cluster.nodes[2], &["--last-resort", "--backup-to", text(&mount)]);
-    cluster.nodes[0].wait_reported("BackupMisconfigured: member 3 does not find");
+    cluster.nodes[0].wait_reported("BackupMisconfigured: member 3 cannot find");
     let (_, report) = cluster.nodes[2].report();
     assert!(report.matches("BackupMisconfigured").count() == 1 && report.contains(text(&shared)), "{report}");
 
@@ -49,7 +49,7 @@ fn leader_writes_no_plaintext_once_a_voter_has_keys() {
 
     restart_with(&mut cluster.nodes[2], &[&flags[..], &["--last-resort"]].concat());
     cluster.must_agree();
-    cluster.nodes[0].wait_reported("BackupMisconfigured: member 1 lacks the --backup-recipients");
+    cluster.nodes[0].wait_reported("BackupMisconfigured: member 1 has no --backup-recipients");
     cluster.nodes[0].put_with_retries("password", "hunter2");
     wait_status(&cluster.nodes[0], "error", |error| error.to_string().contains("must be encrypted"));
 

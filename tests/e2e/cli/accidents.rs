@@ -205,8 +205,8 @@ fn signal_ends_each_command() {
                 let _connection = wait_for(line, || silent.accept().ok());
                 let status = terminate(line, process);
                 // The benchmark catches the signal to delete its keys, and then fails.
-                let has_cleaned_up =
-                    status.code() == Some(1) && io::read_to_string(stderr).unwrap().contains("load was interrupted");
+                let has_cleaned_up = status.code() == Some(1)
+                    && io::read_to_string(stderr).unwrap().contains("benchmark was interrupted");
                 assert!(status.signal().is_some() || has_cleaned_up, "{line}: {status}");
             }
             // These never wait, so they may finish before the signal arrives.

@@ -71,7 +71,7 @@ const BITNAMI_CHART: &str = "
 fn settings_of_installers_start_and_restart() {
     for (settings, has_tls, notice) in [
         (KUBESPRAY, true, "ignoring ETCD_ENABLE_V2"),
-        (K0S, true, "accepts no token from elsewhere"),
+        (K0S, true, "rejects externally signed ones"),
         ("--config-file=rke2.yaml", true, "ignoring logger in rke2.yaml"),
         (&format!("{BITNAMI_IMAGE} {APISIX}"), false, "there is no v2 API"),
         (&format!("{BITNAMI_IMAGE} {BITNAMI_CHART}"), false, "ignoring ETCD_ROOT_PASSWORD"),

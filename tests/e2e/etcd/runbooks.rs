@@ -231,8 +231,8 @@ fn commands_find_the_store_inside_member() {
     let member = machines.start(0, READY);
     machines.ctl(0, "put key precious");
     machines.ctl(0, "snapshot save saved.db");
-    must_print("! raftkv export --format etcd --file back.db --from 0", "still runs");
-    must_print("! raftkv restore saved.db --data-dir 0", "still runs");
+    must_print("! raftkv export --format etcd --file back.db --from 0", "is still running");
+    must_print("! raftkv restore saved.db --data-dir 0", "is still running");
     drop(member);
 
     must_print("! raftkv restore saved.db --data-dir 0", "already holds");

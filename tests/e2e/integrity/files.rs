@@ -33,7 +33,7 @@ fn must_repair(mut cluster: Cluster, file: impl AsRef<Path>, offset: u64) {
     let stderr = wait_exit_code(peer, "status", 0);
     assert!(stderr.contains("now repaired"), "{stderr}");
     let kept = faulty.dir.join("set-aside-corrupt");
-    let notice = format!("member 1 has set files aside in {}", kept.display());
+    let notice = format!("member 1 has moved its previous data to {}", kept.display());
     wait_for("the notice", || wait_exit_code(faulty, "status", 0).contains(&notice).then_some(()));
     let copies = Vec::from_iter(fs::read_dir(&kept).unwrap().map(|entry| entry.unwrap().path()));
     assert!(!copies.is_empty() && copies.iter().all(|copy| copy.file_stem() == path.file_name()), "{copies:?}");

@@ -52,7 +52,7 @@ fn removal_of_a_healthy_voter_needs_confirmation() {
     let node = &cluster.nodes[0];
     wait_for("a healthy cluster", || (run(&["status", "--endpoints", &node.endpoint()]).0 == Some(0)).then_some(()));
     let (code, _, why) = run(&["member", "remove", "3", "--endpoints", &node.endpoint()]);
-    assert!(code == Some(2) && why.contains("tolerates 1 failure now, but 0 without member 3"), "{why}");
+    assert!(code == Some(2) && why.contains("tolerates 1 failure now, but would tolerate 0 without member 3"), "{why}");
     assert_eq!(voters(node), [1, 2, 3]);
     must_run(&["member", "remove", "3", "--yes", "--endpoints", &node.endpoint()]);
     assert_eq!(voters(node), [1, 2]);

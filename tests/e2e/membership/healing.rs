@@ -201,7 +201,7 @@ fn files_set_aside_are_small_and_listed() {
     let kept = node.dir.join("set-aside");
     assert!(fs::read(kept.join("wal/0000000000000001.wal")).unwrap() == segment);
     assert!(disk_bytes(&kept) < 1 << 20, "{} bytes", disk_bytes(&kept));
-    node.wait_reported(&format!("has set files aside in {};", kept.display()));
+    node.wait_reported(&format!("has moved its previous data to {};", kept.display()));
 }
 
 /// The machine that `--join` names is gone. The second mark stands for a crash while healing.

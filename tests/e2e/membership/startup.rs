@@ -483,7 +483,7 @@ fn check_last_member_waits_for_users(mut cluster: Cluster) {
     drop((connection, peer_port));
 
     // Redis connections end at this point, so it must not come during the checks.
-    node.wait_logged("no leader or not caught up", 1);
+    node.wait_logged("no leader or has lagged behind", 1);
     for (method, path, status) in [
         ("GET", "/k?consistency=stale", 503),
         ("GET", "/v1/members?consistency=stale", 503),

@@ -65,7 +65,7 @@ fn shorter_retention_applies_once_all_voters_have_it() {
     cluster.nodes[0].set_flags(&short);
     cluster.nodes[0].start();
     wait_for("the deletion", || (!full_backups(target.path()).contains(&first)).then_some(()));
-    wait_for("its log line", || cluster.nodes.iter().find(|node| node.log().contains("have left the retention")));
+    wait_for("its log line", || cluster.nodes.iter().find(|node| node.log().contains("deleting backups older")));
 }
 
 #[test]
@@ -95,9 +95,9 @@ fn leader_without_target_is_reported_and_adds_no_gap() {
     lead(without);
     without.put_with_retries("key", "value");
     for node in [with_target, without] {
-        assert_eq!(node.wait_reported("member 2 leads, and has no --backup-to"), Some(1));
+        assert_eq!(node.wait_reported("member 2 is the leader, but has no --backup-to"), Some(1));
     }
-    without.wait_logged("keeps the changes for a leader", 1);
+    without.wait_logged("backups are paused", 1);
     lead(with_target);
     wait_archived(with_target);
     assert_eq!(with_target.status().unwrap()["backup"]["gaps"], Value::Array(Vec::new()));
@@ -243,5 +243,5 @@ fn unarchived_changes_obey_a_lower_cap() {
     write_mebibytes(node, 20, |_| "key".to_owned());
     wait_status(node, "unarchived_bytes", |bytes| bytes.as_u64() > Some(20 << 20));
     write_mebibytes(node, 13, |_| "key".to_owned());
-    node.wait_logged("discarded the unarchived changes", 1);
+    node.wait_logged("dropped changes from the backup queue", 1);
 }

@@ -2,7 +2,7 @@
 
 use crate::redis_port::{check, connect, query, start, start_with_flags};
 
-const TOO_LARGE: &str = "-EXECABORT not applied: a transaction has at most 10000 keys";
+const TOO_LARGE: &str = "-EXECABORT not applied: a transaction is limited to 10000 keys";
 
 #[test]
 fn oversized_argument_is_rejected() {
@@ -15,7 +15,10 @@ fn oversized_argument_is_rejected() {
             (&format!("CLIENT SETNAME {}", "n".repeat(257)), "-UNSUPPORTED a client name must have at most 256"),
             (&format!("SENTINEL REPLICAS {}", "n".repeat(128)), "*0"),
             (&format!("SENTINEL REPLICAS {}", "n".repeat(129)), "-ERR No such master"),
-            (&format!("SUBSCRIBE{}", " +sdown".repeat(129)), "-UNSUPPORTED a connection has at most 128 subscriptions"),
+            (
+                &format!("SUBSCRIBE{}", " +sdown".repeat(129)),
+                "-UNSUPPORTED a connection can have at most 128 subscriptions",
+            ),
             (&format!("SET {} 1", "a".repeat(2000)), "+OK"),
             (&format!("SCAN 0 MATCH {slow_pattern}"), "-UNSUPPORTED the pattern takes too long"),
             (&format!("EVAL redis.call('KEYS',ARGV[1]) 0 {slow_pattern}"), "-UNSUPPORTED the pattern takes too long"),

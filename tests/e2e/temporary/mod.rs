@@ -188,7 +188,10 @@ fn only_the_flag_makes_a_member_temporary() {
     let by_file = raftkv(&["config", "--config", "kv.toml"]).current_dir(&dir).output();
     for (output, place) in [(by_variable.unwrap(), "RAFTKV_TEMPORARY"), (by_file.unwrap(), "kv.toml, line 1")] {
         assert_eq!(output.status.code(), Some(2));
-        assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{place}: only the flag")), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(&format!("{place}: --temporary works only")),
+            "{output:?}"
+        );
     }
 }
 

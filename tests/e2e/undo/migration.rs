@@ -47,7 +47,7 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     assert_eq!(keys(&shell.must_run("export k/ --prefix"))["k/10"], "again");
 
     let (_, _, warnings) = shell.run("import etcd.db --dry-run");
-    for part in ["does not carry over versions", "must list their keys again", "raftkv restore"] {
+    for part in ["without versions", "list their keys again", "raftkv restore"] {
         assert!(warnings.contains(part), "{warnings}");
     }
     assert!(!warnings.contains("has no checksum"), "{warnings}");
@@ -66,7 +66,7 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     }
 
     let running = format!("export --format etcd --file back.db --from {}", cluster.nodes[0].dir.display());
-    shell.must_fail(&running, 3, &["still runs"]);
+    shell.must_fail(&running, 3, &["is still running"]);
     shell.must_fail("restore default.etcd/member/snap/db --data-dir new", 1, &["etcd is still running"]);
     stdout_of(&mut etcdctl(&format!("put {} v", "k".repeat(5000))));
     stdout_of(&mut etcdctl("snapshot save overlong.db"));

@@ -209,7 +209,7 @@ fn truncated_export_needs_a_flag_and_deletes_nothing() {
         shell.must_run("put k/0000 wrong");
         shell.must_fail(line, 2, &["not a complete export", "--allow-incomplete"]);
         assert_eq!(shell.must_run("get k/0000"), "wrong");
-        shell.must_fail(&format!("{line} --allow-incomplete"), 1, &["only a complete export"]);
+        shell.must_fail(&format!("{line} --allow-incomplete"), 1, &["not a complete export of their range"]);
         assert_eq!(shell.must_run("list"), "k/0000\told\nk/0001\told\nk/0002\told\n");
     }
 }

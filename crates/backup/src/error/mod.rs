@@ -29,25 +29,25 @@ pub enum Error {
          storage"
     )]
     Mismatch { url: String, read_bytes: u64, written_bytes: u64 },
-    #[error("cannot write to {url}: it needs {missing} more; free some space, or shorten --backup-retention")]
+    #[error("cannot write to {url}: not enough disk space; free at least {missing}")]
     NoRoom { url: String, missing: ByteSize },
     #[error(
-        "cannot write to {url}: backups share the disk of the log, and need {missing} more, after keeping the space \
-         for the log and for the store to double; free some space, shorten --backup-retention, or use another disk"
+        "cannot write to {url}: backups share the disk of the data directory, and the remaining space is reserved for \
+         the member's data; free at least {missing}"
     )]
     NoRoomBesideLog { url: String, missing: ByteSize },
-    #[error(
-        "cannot write to {url}: it has too few free inodes, after keeping those for the log; shorten \
-         --backup-retention, or use another disk"
-    )]
+    #[error("cannot write to {url}: the disk has too few free inodes; shorten --backup-retention to keep fewer files")]
     NoInodes { url: String },
-    #[error("cannot check {url}: the archive is broken in more than {breaks} places; run `raftkv inspect` on it")]
+    #[error(
+        "cannot check {url}: backup files are missing or damaged in more than {breaks} places; run `raftkv inspect` on \
+         it"
+    )]
     Fragmented { url: String, breaks: usize },
-    #[error("a file before {0} has disappeared since the target was listed; try again")]
+    #[error("a backup file older than {0} has disappeared while the backups were being read; try again")]
     Changed(String),
     #[error(
-        "the backups must be encrypted, but member {0} has no --backup-recipients; set it, or replace it with \
-         --backup-allow-plaintext on all voters"
+        "the backups must be encrypted, but member {0} has no --backup-recipients; set that flag. To turn encryption \
+         off instead, see --backup-allow-plaintext"
     )]
     NoRecipients(u64),
     #[error("cannot back up to {location}: {source}")]
@@ -64,31 +64,37 @@ pub enum Error {
     /// A full backup cannot be loaded. The message names it.
     #[error("{0}")]
     Unreadable(String),
-    #[error("{} has only one moment; to choose another, give the directory or the prefix of --backup-to", .0.display())]
+    #[error("{} is a single backup; to choose a revision or a time, pass the URL of --backup-to", .0.display())]
     OneMoment(PathBuf),
     #[error("{} is not encrypted, but --identity is set; if you trust it, add --allow-plaintext", .0.display())]
     Plaintext(PathBuf),
-    #[error("the time is ambiguous: the clock stepped back in or before {0}, which is missing; give a revision")]
+    #[error(
+        "the time is ambiguous, because the cluster's clock jumped back and the changes from that period are missing \
+         ({0}); specify a revision instead"
+    )]
     AmbiguousTime(String),
-    #[error("{0} has no backups; check the URL, or name one backup")]
+    #[error("{0} has no backups; check the URL")]
     NoBackups(String),
     #[error(
-        "{url} has {count} histories, and the latest one may lack your data. Run the command again with one of these \
-         flags:{list}"
+        "{url} has backups of {count} timelines (from different, restored or cloned clusters), and the latest one may \
+         lack your data. Run the command again with one of these flags:{list}"
     )]
     SeveralHistories { url: String, count: usize, list: String },
-    #[error("{url} has no backups of history {id}; check the URL, or use one of these flags:{list}")]
+    #[error("{url} has no backups of timeline {id}; check the URL, or use one of these flags:{list}")]
     NoHistory { url: String, id: HistoryId, list: String },
-    #[error("nothing was deleted: a running cluster writes history {0}; stop it, or give it another --backup-to")]
+    #[error(
+        "nothing was deleted: a running cluster still backs up to timeline {0}; check the ID, or stop that cluster \
+         first"
+    )]
     HistoryInUse(HistoryId),
     #[error(
-        "the cluster was rolled back after {earlier}, which has writes that the newer {later} lacks; give one of these \
-         files, or a moment"
+        "the cluster was rolled back after {earlier}, which has writes that the newer {later} lacks; pass the file \
+         that you want to use"
     )]
     RolledBack { earlier: String, later: String },
     #[error("{url} does not cover {moment}: {why}")]
     NotCovered { url: String, moment: String, why: String },
-    #[error("{problem}. Put back an intact copy, or choose a moment up to {covered}, which starts from {base}")]
+    #[error("{problem}. Put back an intact copy, or choose a point in time up to {covered} (based on {base})")]
     BrokenChain { problem: String, covered: String, base: String },
 }
 
@@ -97,9 +103,12 @@ pub enum Error {
 pub enum LeaderError {
     #[error("this member is no longer the leader")]
     Deposed,
-    #[error("the cluster has begun a new history meanwhile")]
+    #[error("the backups have switched to a new timeline during this operation")]
     NewTimeline,
-    #[error("the unarchived changes exceeded --history-bytes, or a leader had no --backup-to")]
+    #[error(
+        "changes were dropped from the backup queue, because it exceeded --history-bytes or a leader had no \
+         --backup-to"
+    )]
     JournalStopped,
     #[error(transparent)]
     Service(#[from] ServiceError),

@@ -19,7 +19,7 @@ pub enum S3Error {
     /// The library has rejected the settings before it sent a request.
     #[error("{0}; check the AWS_* variables")]
     InvalidSettings(String),
-    #[error("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the machine a role")]
+    #[error("found no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
     NoCredentials,
     #[error("{}{cause}; {}", prefix(host), certificate_advice(cause))]
     Certificate { host: Option<String>, cause: String },
@@ -109,12 +109,12 @@ fn certificate_advice(cause: &str) -> &'static str {
          -x509 -noenc -days 3650 -subj /CN=HOST -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:HOST \
          -keyout s3.key -out s3.crt`, using IP: for an address, and restart raftkv with SSL_CERT_FILE set to s3.crt"
     } else if cause.contains("not valid for name") {
-        "use one of its names in AWS_ENDPOINT_URL, or add this host to its subjectAltName"
+        "set AWS_ENDPOINT_URL to a host name that the certificate lists"
     } else if cause.contains("expired") || cause.contains("not valid yet") {
         "renew the S3 server's certificate, or correct this machine's clock"
     } else {
-        "install ca-certificates, or set SSL_CERT_FILE to a readable file with the server's CA or its self-signed \
-         certificate, and restart raftkv"
+        "set SSL_CERT_FILE to a readable file with the S3 server's CA certificate (for a public CA, install \
+         ca-certificates), and restart raftkv"
     }
 }
 
@@ -125,7 +125,9 @@ fn advice(code: &str) -> Option<&'static str> {
         "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID",
         "SignatureDoesNotMatch" => "check AWS_SECRET_ACCESS_KEY",
         "ExpiredToken" | "InvalidToken" => "check AWS_SESSION_TOKEN",
-        "AccessDenied" | "403 Forbidden" => "check the credentials, and that they may list, read, write and delete",
+        "AccessDenied" | "403 Forbidden" => {
+            "check that the credentials allow listing, reading, writing and deleting objects"
+        }
         "AuthorizationHeaderMalformed" | "PermanentRedirect" => "check AWS_REGION",
         "RequestTimeTooSkewed" => "correct this machine's clock",
         _ => return None,

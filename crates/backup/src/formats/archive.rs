@@ -98,11 +98,13 @@ pub fn is_intact(file_name: &Name, mut file: impl BufRead, size_bytes: u64) -> b
 
 /// Returns the header at the start of a file, and the bytes after it.
 fn split_header<'a>(file_name: &Name, content: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
-    let content = content.strip_prefix(MAGIC).ok_or("it is not an archive file")?;
+    let content = content.strip_prefix(MAGIC).ok_or("it is not an incremental backup")?;
     let newline = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
     let header = match serde_json::from_slice::<Header>(&content[..newline]) {
         Ok(header) if header.format == FORMAT => header,
-        Ok(_) | Err(_) => return Err("it has another format; use the version of raftkv that wrote it".to_owned()),
+        Ok(_) | Err(_) => {
+            return Err("it has an unsupported format; use the version of raftkv that wrote it".to_owned());
+        }
     };
 
     let name_of_content = name(file_name.cluster_id, header.start, header.end);

@@ -39,7 +39,7 @@ impl Recipients {
             } else if let Ok(post_quantum) = key.parse::<age::pq::Recipient>() {
                 recipients.keys.push(Arc::new(post_quantum));
             } else {
-                return Err("use public keys that start with age1, as `age-keygen -y FILE` prints them".to_owned());
+                return Err("use public keys that start with age1; `age-keygen -y FILE` prints them".to_owned());
             }
         }
         // age rejects a mix of classic and post-quantum keys.
@@ -154,10 +154,10 @@ impl Identities {
         match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
             Ok(plaintext) => Ok(Some(plaintext)),
             Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => {
-                Err(io::Error::other("it is encrypted; add --identity with the file of the private key"))
+                Err(io::Error::other("it is encrypted; add --identity with the private key file"))
             }
             Err(DecryptError::NoMatchingKeys) => {
-                Err(io::Error::other("it is encrypted for another key than those in --identity"))
+                Err(io::Error::other("it is encrypted, and none of the keys in --identity can decrypt it"))
             }
             Err(error) => Err(io::Error::other(format!("its header is corrupt: {error}"))),
         }

@@ -24,7 +24,7 @@ const STORE: &str = "raftkv";
 /// The file of a store in which the server records its protections.
 pub const SECURED: &str = "secured";
 
-const EXPLANATION: &str = "This marker holds no data. It keeps etcd from starting in a data directory of raftkv.\n\
+const EXPLANATION: &str = "This marker holds no data. It keeps etcd from starting in a raftkv data directory.\n\
                            To take a backup, run `etcdctl snapshot save`.\n\
                            To go back to etcd, see `raftkv export --help`.\n";
 
@@ -39,8 +39,8 @@ pub fn find_store(path: &Path) -> Result<PathBuf, String> {
     }
     if nested.exists() {
         return Err(format!(
-            "both {} and {} are directories of a store; start the member, which completes a conversion or says what \
-             to move away",
+            "both {} and {} contain raftkv data; start the member, which either finishes an interrupted move or \
+             reports which one to move away",
             path.display(),
             nested.display()
         ));

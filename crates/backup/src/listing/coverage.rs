@@ -15,7 +15,7 @@ use crate::{Damage, Kind, Listing, Name, RestorePoint, explain_flat_target};
 /// this many gaps.
 const GAPS_MAX: usize = 16;
 
-const FILES_MISSING: &str = "the target lacks the files for this time";
+const FILES_MISSING: &str = "the backup files for this period are missing";
 const MERGED: &str = "several gaps were merged; `raftkv inspect` lists each one";
 
 /// A period in which every moment can be restored, including both ends.

@@ -32,11 +32,14 @@ pub fn inspect(path: &Path) -> Result<Findings, Error> {
 fn directory(path: &Path) -> Result<Findings, Error> {
     let mut lines = Vec::new();
     if let Some(marked) = offline::marked(path)? {
-        lines.push(format!("mark: {marked}"));
+        lines.push(format!("marked as unsafe: {marked}"));
     }
     let copy = path.join(offline::SET_ASIDE);
     if copy.exists() {
-        lines.push(format!("set aside: {} has the files from before a fault", copy.display()));
+        lines.push(format!(
+            "set aside: {} has the member's previous data, which it moved there after a fault",
+            copy.display()
+        ));
     }
     let has_identity = match raftkv_log::owner(path) {
         Ok(Some(owner)) => {
@@ -71,8 +74,8 @@ fn directory(path: &Path) -> Result<Findings, Error> {
     lines.push(format!("recoverable: {}", describe(salvaged.position(), salvaged.state.expect_loaded())));
     let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
     if is_corrupt {
-        let advice = "if the other members have a quorum, the member sets these files aside and rejoins when it \
-                      restarts; if not, keep them: see raftkv recover --help";
+        let advice = "if the other members have a quorum, restart this member: it moves these files aside and rejoins. \
+                      Otherwise keep the files, and see raftkv recover --help";
         lines.push(advice.to_owned());
     }
     Ok(Findings { lines, state: Some(salvaged.state.expect_loaded().clone()), is_corrupt })
@@ -119,7 +122,9 @@ fn file(path: &Path) -> Result<Findings, Error> {
     if let Some(corruption) = &corruption {
         let keys = counted(state.len(), "key");
         lines.push(corruption.to_string());
-        lines.push(format!("raftkv restore rejects it; raftkv inspect --keys prints the {keys} before the corruption"));
+        lines.push(format!(
+            "this file cannot be restored; raftkv inspect --keys prints the {keys} before the corruption"
+        ));
     } else {
         lines.push(format!("intact: {}", describe(position, &state)));
     }

@@ -100,9 +100,9 @@ impl LocalBackup {
     pub(crate) fn warn_of_ignored_archive(&self) -> Result<(), Error> {
         let url = self.url();
         if self.open()?.is_from_0_2 {
-            (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {ARCHIVE_OF_0_2}"));
+            (self.notify)(format!("warning: leaving out all writes after {url}: {ARCHIVE_OF_0_2}"));
         } else if self.is_from_flat_target {
-            (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {FLAT_TARGET}"));
+            (self.notify)(format!("warning: leaving out all writes after {url}: {FLAT_TARGET}"));
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl LocalBackup {
         visit: &mut dyn FnMut(PastChange),
     ) -> Result<(), Error> {
         let unusable = |why: String| {
-            file.unusable(format_args!("{why}. The moments up to revision {} do not need it", state.revision()))
+            file.unusable(format_args!("{why}. You can still restore up to revision {}", state.revision()))
         };
         let content = file.read(&self.identities)?;
         let (header, records) = archive::decode(&name, &content).map_err(unusable)?;
@@ -161,7 +161,7 @@ impl LocalBackup {
     pub fn explain(&self, error: &restore::Error) -> String {
         let url = self.url();
         if matches!(error, restore::Error::CorruptBackup { .. }) && etcd_snapshot::is_snapshot(self.path()) {
-            return format!("{url} is a snapshot of etcd; `raftkv restore` and `raftkv import` can read it");
+            return format!("{url} is an etcd snapshot; `raftkv restore` and `raftkv import` can read it");
         }
         error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string())
     }

@@ -55,7 +55,7 @@ pub enum Error {
     #[error("{} is a WAL segment; inspect the data directory that contains it", .0.display())]
     WalSegment(PathBuf),
     #[error(
-        "{} belongs to user {uid}, who could not read the new files; run this command with: sudo -u '#{uid}'",
+        "{} belongs to user {uid}, who would be unable to read the new files; run this command with: sudo -u '#{uid}'",
         data_dir.display()
     )]
     OtherUser { data_dir: PathBuf, uid: u32 },
@@ -67,18 +67,18 @@ pub enum Error {
     RevisionTooHigh(u64),
     #[error(
         "the cluster still has a quorum, according to member {0}, and recovery would lose its newer writes. Start this \
-         member with its usual flags instead. If its files are corrupt, it sets them aside and rejoins"
+         member with its usual flags instead; it rejoins even if its files are corrupt"
     )]
     HasQuorum(u64),
     #[error(
-        "member {0} is running, and has a newer log than this directory. Stop it, and recover from its \
-         directory instead. To discard its entries, stop it and run this command again"
+        "member {0} is running, and has a newer log than this directory. Stop it, and recover from its directory \
+         instead, or its newer writes will be lost"
     )]
     NewerMember(u64),
     #[error(
-        "the former peer {0} belongs to another cluster with a leader, perhaps one that was already recovered or \
-         restored. To join it, move this data directory aside and start this member with its usual flags. If that \
-         cluster is obsolete, stop its members first"
+        "the former peer {0} belongs to another cluster with a leader, so the cluster may already have been recovered. \
+         To join it, move this data directory aside and start this member. If that cluster is obsolete, stop its \
+         members first"
     )]
     OtherCluster(PeerUrl),
     #[error(
@@ -87,8 +87,8 @@ pub enum Error {
     )]
     SecuredPeer(String),
     #[error(
-        "cannot listen at peer port {port} for members that the corrupt log does not list: {source}; stop the process \
-         that uses the port"
+        "cannot listen at peer port {port} to detect other running members: {source}; stop the process that uses the \
+         port"
     )]
     Listen { port: u16, source: std::io::Error },
     #[error("cannot start the runtime: {0}")]

@@ -95,7 +95,7 @@ impl Directory {
         let mut last_seen = self.last_seen.lock();
         let why = match (presence, *last_seen) {
             (Presence::Missing | Presence::Empty, Some(seen)) if seen.device != device => {
-                "its file system is no longer mounted; mount it, or restart this member to use the current one"
+                "its file system is no longer mounted; mount it again"
             }
             (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => "it has disappeared",
             (Presence::Missing, _) => return Ok(()),

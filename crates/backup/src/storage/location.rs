@@ -43,9 +43,11 @@ impl Location {
                 let decoded = OsString::from_vec(percent_decode_str(path).collect());
                 Ok(Location::Path(decoded.into()))
             }
-            Some(("file", _)) => Err("a file URL has an absolute path and no host; use file:///PATH".to_owned()),
+            Some(("file", _)) => Err("a file URL must have an absolute path and no host; use file:///PATH".to_owned()),
             Some(("s3", rest)) => S3Url::parse(rest).map(Location::S3),
-            Some(_) => Err(format!("the URL has an unknown scheme; {FORMS}, with the S3 server in AWS_ENDPOINT_URL")),
+            Some(_) => {
+                Err(format!("the URL has an unknown scheme; {FORMS}, and set the S3 server in AWS_ENDPOINT_URL"))
+            }
         }
     }
 }
@@ -63,7 +65,8 @@ impl S3Url {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
         if !bucket.starts_with(char::is_alphanumeric) || bucket.len() > 255 || !bucket.chars().all(is_allowed) {
             return Err(
-                "the bucket name is invalid; use s3://BUCKET/PREFIX, with the S3 server in AWS_ENDPOINT_URL".to_owned()
+                "the bucket name is invalid; use s3://BUCKET/PREFIX, and set the S3 server in AWS_ENDPOINT_URL"
+                    .to_owned(),
             );
         }
 

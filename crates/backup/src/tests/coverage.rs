@@ -74,7 +74,7 @@ async fn gap_names_the_file_that_causes_it() {
         Vec::from_iter(gaps.iter().map(ToString::to_string)),
         [
             format!("gap before 1970-01-01T00:59:00.000Z (revision 59): {} was truncated or replaced", names[0]),
-            format!("gap between {} and {}: the target lacks the files for this time", point(60), point(64)),
+            format!("gap between {} and {}: the backup files for this period are missing", point(60), point(64)),
             format!("gap after {}: {} was truncated or replaced", point(65), archive(66)),
         ]
     );

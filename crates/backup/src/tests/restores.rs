@@ -30,8 +30,8 @@ async fn restore_lists_old_files_only_if_it_needs_them() {
     assert_eq!(files.plan_newest().await.unwrap(), [days[29], newest]);
     assert_eq!(files.plan_revision(days[29]).await.unwrap(), days[28..]);
     assert_eq!(files.plan_before(days[1]).await.unwrap(), days[..2]);
-    assert_fails(files.plan_revision(5).await, "its oldest moment is 1970-01-02");
-    assert_fails(files.plan_revision(newest + 1).await, "no later change is archived");
+    assert_fails(files.plan_revision(5).await, "its oldest restore point is 1970-01-02");
+    assert_fails(files.plan_revision(newest + 1).await, "the backups have no later change");
 }
 
 /// Makes the directory of an hour a symbolic link to itself, so that each listing of it fails.

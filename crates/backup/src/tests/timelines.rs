@@ -79,7 +79,7 @@ async fn rollback_between_manual_backups_is_no_guess() {
     let earlier = files.manual(30);
     files.add_backup(Name { revision: 5, ..Files::new().manual(40) });
     assert_fails(files.plan_newest().await, format!("{earlier}, which has writes"));
-    assert_fails(files.plan_before(35).await, "covers only its own moment");
+    assert_fails(files.plan_before(35).await, "only the time at which it was taken");
     assert_eq!(files.plan_revision(30).await.unwrap(), [30]);
 }
 
@@ -95,7 +95,7 @@ async fn deletion_keeps_only_what_another_history_needs() {
 
     // Files that come back count again.
     files.add_backup(Files::new().backup(14));
-    assert_fails(files.plan_newest().await, "has 2 histories");
+    assert_fails(files.plan_newest().await, "backups of 2 timelines");
     assert_eq!(delete(FIRST).await, (2, 3));
     assert_eq!(delete(SECOND).await, (6, 0));
     assert_eq!(files.directory.path().read_dir().unwrap().count(), 0);
@@ -110,7 +110,7 @@ async fn old_history_is_found_without_a_live_claim() {
     let deleted = TimelineClaim { is_deleted: true, ..claim(Timeline::default(), 1) };
     for claims in [vec![current.clone()], vec![current, deleted]] {
         Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
-        assert_fails(files.plan_newest().await, "has 2 histories");
+        assert_fails(files.plan_newest().await, "backups of 2 timelines");
     }
 }
 
@@ -118,7 +118,7 @@ async fn old_history_is_found_without_a_live_claim() {
 async fn timelines_without_claims_need_the_flag() {
     let (files, _) = with_copy(4).await;
     files.write(format!("raftkv-{}.timelines", cluster_id()), "{corrupt");
-    assert_fails(files.plan_newest().await, "has 2 histories");
+    assert_fails(files.plan_newest().await, "backups of 2 timelines");
 }
 
 #[tokio::test]

@@ -36,11 +36,11 @@ impl Backlog {
         let seconds = since.elapsed().as_secs();
         let cause = if has_backup {
             let size = ByteSize(journal.size_bytes);
-            format!("the backups are at least {seconds} s behind: member {leader} has {size} left to archive")
+            format!("the backups are at least {seconds} s behind: member {leader} has {size} left to upload")
         } else {
             format!("nothing can be restored yet: member {leader} has not completed a backup in {seconds} s")
         };
-        let action = "if it does not catch up, read its log, and check the speed of its link to the target";
+        let action = "if the backups do not catch up, check that member's log and its bandwidth to the backup storage";
         Some(ProblemKind::BackupFailing.problem(Some(leader), cause, action))
     }
 }

@@ -75,7 +75,7 @@ async fn end_claim(
         timelines.write(target, cluster_id).await?;
     }
 
-    notify(format!("waiting {TAKEOVER_DELAY:?} to see whether a running cluster writes this history"));
+    notify(format!("waiting {TAKEOVER_DELAY:?} to check that no running cluster still writes these backups"));
     sleep(TAKEOVER_DELAY).await;
     let timelines = Timelines::read(target, cluster_id).await?;
     if timelines.get(id).is_some_and(|claim| !claim.is_deleted) {

@@ -34,10 +34,18 @@ impl Metrics {
     pub fn new(to: &mut Registry) -> Self {
         Metrics {
             status: Mutex::default(),
-            failures: add(to, "backup_failures", "Scheduled backups and archive files that failed on this member"),
-            oldest: add(to, "backup_oldest_restorable_timestamp_seconds", "Unix time of the oldest restorable moment"),
-            newest: add(to, "backup_newest_restorable_timestamp_seconds", "Unix time of the newest restorable moment"),
-            failing: add(to, "backup_failing", "1 if the cluster's last attempt at a backup or an archive file failed"),
+            failures: add(to, "backup_failures", "Full and incremental backups that failed on this member"),
+            oldest: add(
+                to,
+                "backup_oldest_restorable_timestamp_seconds",
+                "Unix time of the oldest restore point in the backups",
+            ),
+            newest: add(
+                to,
+                "backup_newest_restorable_timestamp_seconds",
+                "Unix time of the newest restore point in the backups",
+            ),
+            failing: add(to, "backup_failing", "1 if the cluster's last full or incremental backup failed"),
             interval: add(to, "backup_interval_seconds", "The value of --backup-interval, or 0 without --backup-to"),
             last_success: add(
                 to,
@@ -45,13 +53,29 @@ impl Metrics {
                 "Unix time of the cluster's last scheduled backup, or 0 if none is known",
             ),
             size: add(to, "backup_size_bytes", "Size of the cluster's last scheduled backup"),
-            gap: add(to, "backup_gap", "1 while changes are missing from the archive, until the next full backup"),
-            gaps: add(to, "backup_gaps", "Time spans within the retention that cannot be restored"),
-            damaged: add(to, "backup_damaged_files", "Retained files that are known to be missing or corrupt"),
-            last_loss: add(to, "backup_last_loss_timestamp_seconds", "Unix time of the last new gap or damaged file"),
-            last_check: add(to, "backup_last_check_timestamp_seconds", "Unix time of the last check of all files"),
-            other_writers: add(to, "backup_other_writers", "Other clusters with this ID that write to the target"),
-            unarchived: add(to, "backup_unarchived_bytes", "Size of the changes that are not archived yet"),
+            gap: add(
+                to,
+                "backup_gap",
+                "1 while recent changes are missing from the backups, until the next full backup",
+            ),
+            gaps: add(to, "backup_gaps", "Number of time spans within --backup-retention that cannot be restored"),
+            damaged: add(to, "backup_damaged_files", "Backup files that are known to be missing or corrupt"),
+            last_loss: add(
+                to,
+                "backup_last_loss_timestamp_seconds",
+                "Unix time at which a new gap or damaged file was last found in the backups",
+            ),
+            last_check: add(
+                to,
+                "backup_last_check_timestamp_seconds",
+                "Unix time of the last check that all backup files exist",
+            ),
+            other_writers: add(
+                to,
+                "backup_other_writers",
+                "Clones of this cluster that write to the same backup location",
+            ),
+            unarchived: add(to, "backup_unarchived_bytes", "Size of the changes that are not backed up yet"),
         }
     }
 

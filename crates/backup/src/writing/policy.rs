@@ -68,9 +68,9 @@ pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<Problem> {
         let Some(&(other, expected)) = most_common else { continue };
         for &(id, value) in values.iter().filter(|(_, value)| *value != expected) {
             let cause = if value == 0 {
-                format!("member {id} lacks the --{flag} of member {other}, so backups stop while it leads")
+                format!("member {id} has no --{flag}, unlike member {other}, so backups stop whenever it is the leader")
             } else {
-                format!("member {id} has other --{flag} than member {other}")
+                format!("member {id} and member {other} have different values for --{flag}")
             };
             let action = format!("give all voters the same --{flag}");
             problems.push(ProblemKind::BackupMisconfigured.problem(Some(id), cause, action));

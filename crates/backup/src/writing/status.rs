@@ -88,10 +88,14 @@ impl fmt::Display for OtherHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id;
         if self.is_live {
-            write!(f, "another cluster with this ID writes history {id} to the backup target; ")?;
+            write!(f, "a clone of this cluster backs up to the same location (timeline {id}); ")?;
             write!(f, "{STOP_THE_CLONE}")
         } else {
-            write!(f, "the backup target also has history {id}, which stays until `raftkv delete-backups` removes it")
+            write!(
+                f,
+                "the backup location also has backups of another timeline, {id}; they stay until you run `raftkv \
+                 delete-backups`"
+            )
         }
     }
 }
@@ -293,25 +297,25 @@ impl BackupStatus {
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
-            let action = "check that member's backup flags, and its access to the target with `raftkv inspect`";
+            let action =
+                "run `raftkv inspect` with the --backup-to URL on that member, to check its access to the backups";
             problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
         } else if let Some(FailedAttempt { member, message, .. }) = verify_error {
             let cause = format!("member {member} cannot read the backups to verify them: {message}");
-            let action = "check its access to the target with `raftkv inspect`, and then wait for its next attempt, or \
-                          start one with `raftkv leader transfer ID`";
+            let action = "run `raftkv inspect` with the --backup-to URL on that member to check its access, and wait \
+                          for its next attempt";
             problems.push(ProblemKind::BackupFailing.problem(Some(*member), cause, action));
         }
         if let Some(gap) = gaps.last().filter(|gap| gap.is_open()) {
-            let action = "run `raftkv backup FILE` to be safe until the leader's next full backup";
+            let action = "take a backup now with `raftkv backup FILE`; the leader's next full backup will end the gap";
             problems.push(ProblemKind::BackupDamaged.problem(None, format!("the backups have a {gap}"), action));
         }
         if let Some(other) = other_histories.iter().find(|other| other.is_live) {
-            let cause = format!("another cluster with this ID writes history {} to the backup target", other.id);
+            let cause = format!("a clone of this cluster backs up to the same location (timeline {})", other.id);
             problems.push(ProblemKind::BackupTargetShared.problem(None, cause, STOP_THE_CLONE));
         }
         if self.log_lacks_space {
-            let cause =
-                format!("the log of member {id} is short of space, and the backups in {} share its disk", self.to);
+            let cause = format!("the data disk of member {id} is almost full, and the backups in {} share it", self.to);
             let action = "free some space, or move the backups to another disk";
             problems.push(ProblemKind::BackupsFillingDisk.problem(Some(id), cause, action));
         }

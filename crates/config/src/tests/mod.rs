@@ -200,7 +200,7 @@ fn error_names_the_source_of_the_value() {
         (&["--backup-to=b", "--tick=z"], &[("RAFTKV_TICK", "y")], "'z' for '--tick <TIME>'"),
         (&["--backup-to=b"], &[("RAFTKV_TICK", "y")], "'y' for 'RAFTKV_TICK'"),
         (&["--backup-to=b"], &[("RAFTKV_TICK", "")], "'x' for 'tick in "),
-        (&[], &[("RAFTKV_TEMPORARY", "true")], "RAFTKV_TEMPORARY: only the flag --temporary"),
+        (&[], &[("RAFTKV_TEMPORARY", "true")], "RAFTKV_TEMPORARY: --temporary works only"),
     ] {
         let error = parse(&[args, &[&config]].concat(), variables).unwrap_err().to_string();
         assert!(error.contains(expected), "{args:?} {variables:?}: {error}");

@@ -93,7 +93,7 @@ impl ApiError {
 
     /// The path does not exist under `/v1`.
     pub fn no_path() -> Self {
-        ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all")
+        ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all paths")
             .with_code("unknown_path")
     }
 
@@ -118,7 +118,10 @@ impl ApiError {
     /// The request was served, but its response exceeds the memory budget. The connection is
     /// evicted, so the client never sees this error.
     pub fn evicted() -> Self {
-        ApiError::new(StatusCode::GATEWAY_TIMEOUT, "outcome unknown: the response exceeds the memory budget")
+        ApiError::new(
+            StatusCode::GATEWAY_TIMEOUT,
+            "outcome unknown: the response exceeds the memory available for clients (--client-memory-bytes)",
+        )
     }
 
     /// Tells the client to try again in a second.
@@ -223,7 +226,7 @@ fn write_hint(rejection: Rejection) -> &'static str {
     match rejection {
         Rejection::NoLeader | Rejection::Busy => "; try again",
         Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung => "; try another member",
-        Rejection::DiskFull { .. } => "; free space there, or try another member. `raftkv status` checks all disks",
+        Rejection::DiskFull { .. } => "; free disk space on that member. `raftkv status` shows which disks are full",
         _ => "",
     }
 }

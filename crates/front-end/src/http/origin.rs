@@ -76,7 +76,7 @@ fn default_port(scheme: &str) -> u16 {
 /// Why a request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OriginError {
-    #[error("web pages from {0} may not use this server; --allow-origin {0} permits them")]
+    #[error("web pages from {0} may not use this server; to allow them, start it with --allow-origin {0}")]
     ForeignPage(Origin),
     /// A page with an opaque origin, or a cross-site link.
     #[error("a web page from another site sent this request; open the address directly instead")]

@@ -29,18 +29,18 @@ fn sample_member(to: &mut Registry, api: &Api) {
         ("server_version", version.to_string()),
         ("cluster_version", format!("{}.{}", version.major, version.minor)),
     ] {
-        family(to, name, "Always 1, with the value as a label", [(vec![(name, value)], ConstGauge::new(1_i64))]);
+        family(to, name, "Always 1; the label has the version or ID", [(vec![(name, value)], ConstGauge::new(1_i64))]);
     }
     gauge(to, "server_is_leader", "1 if this member is the leader", api.service.leadership().leader == id);
-    gauge(to, "server_is_learner", "1 if this member does not vote", api.metrics.log.raft_is_learner.get());
+    gauge(to, "server_is_learner", "1 if this member is a learner", api.metrics.log.raft_is_learner.get());
 }
 
 fn sample_store(to: &mut Registry, api: &Api) {
     let stats = api.service.stats();
-    gauge(to, "server_proposals_applied_total", "Highest index applied by the store", stats.applied);
-    gauge(to, "server_quota_backend_bytes", "Size above which writes are rejected", api.service.quota_bytes());
+    gauge(to, "server_proposals_applied_total", "Index of the last applied raft entry", stats.applied);
+    gauge(to, "server_quota_backend_bytes", "Store size above which writes are rejected", api.service.quota_bytes());
     for name in ["mvcc_db_total_size_in_bytes", "mvcc_db_total_size_in_use_in_bytes"] {
-        gauge(to, name, "Size of the store, as it counts for the quota", stats.size_bytes);
+        gauge(to, name, "Store size that counts toward the quota", stats.size_bytes);
     }
     gauge(to, "debugging_mvcc_keys_total", "Keys in the store", stats.keys);
     gauge(to, "debugging_mvcc_current_revision", "Revision of the store", stats.revision);
@@ -50,13 +50,23 @@ fn sample_store(to: &mut Registry, api: &Api) {
 
 fn sample_log(to: &mut Registry, log: &log::Metrics) {
     let timed_out = |reason| log.proposals_timed_out.get(&Reason { reason }).map_or(0, |count| count.get());
-    counter(to, "server_leader_changes_seen", "New leaders that this member has seen", log.raft_leader_changes.get());
-    gauge(to, "server_proposals_committed_total", "Highest index known committed", log.raft_commit_index.get());
-    gauge(to, "server_proposals_pending", "Writes that wait for their outcome", log.proposals_pending.get());
+    counter(
+        to,
+        "server_leader_changes_seen",
+        "Leader changes that this member has seen",
+        log.raft_leader_changes.get(),
+    );
+    gauge(
+        to,
+        "server_proposals_committed_total",
+        "Index of the last raft entry known to be committed",
+        log.raft_commit_index.get(),
+    );
+    gauge(to, "server_proposals_pending", "Proposed writes that have not completed yet", log.proposals_pending.get());
     counter(to, "server_proposals_failed", "Writes that timed out", timed_out("rejected") + timed_out("unknown"));
     counter(to, "server_read_indexes_failed", "Linearizable reads that timed out", timed_out("read"));
-    counter(to, "disk_wal_write_bytes", "Bytes written to the log", log.wal_written_bytes.get());
-    to.register("disk_wal_fsync_duration_seconds", "Duration of a log fsync", log.wal_fsync_seconds.clone());
+    counter(to, "disk_wal_write_bytes", "Bytes written to the WAL", log.wal_written_bytes.get());
+    to.register("disk_wal_fsync_duration_seconds", "Duration of a WAL fsync", log.wal_fsync_seconds.clone());
 }
 
 fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
@@ -84,7 +94,7 @@ fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
     family(to, "active_peers", "1 while this member is connected to a peer", active);
 
     let round_trips = peers.into_iter().map(|(peer, histogram)| (vec![("To", id_label(peer))], histogram));
-    family(to, "peer_round_trip_time_seconds", "Round trips of the probes", round_trips);
+    family(to, "peer_round_trip_time_seconds", "Round-trip time to a peer", round_trips);
 }
 
 /// Formats a member ID as etcd does.

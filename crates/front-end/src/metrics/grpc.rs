@@ -54,19 +54,19 @@ impl GrpcMetrics {
         let mut by_method = |name, help, count: fn(&GrpcMethod) -> &Counter| {
             family(to, name, help, methods().map(|method| (method.labels(), count(method).clone())));
         };
-        by_method("grpc_server_started", "Calls that have started", |method| &method.started);
-        by_method("grpc_server_msg_received", "Request messages", |method| &method.received);
-        by_method("grpc_server_msg_sent", "Response messages", |method| &method.sent);
-        family(to, "grpc_server_handled", "Calls that have ended", methods().flat_map(|method| method.by_code()));
+        by_method("grpc_server_started", "gRPC calls started", |method| &method.started);
+        by_method("grpc_server_msg_received", "gRPC messages received", |method| &method.received);
+        by_method("grpc_server_msg_sent", "gRPC messages sent", |method| &method.sent);
+        family(to, "grpc_server_handled", "gRPC calls completed", methods().flat_map(|method| method.by_code()));
 
         let used = methods().filter(|method| method.started.get() > 0);
         let latencies = used.filter_map(|method| Some((method.labels(), method.latency.clone()?)));
-        family(to, "grpc_server_handling_seconds", "Duration of a call", latencies);
+        family(to, "grpc_server_handling_seconds", "Duration of a gRPC call", latencies);
 
         let received_bytes = methods().map(|method| method.received_bytes.get()).sum();
-        counter(to, "etcd_network_client_grpc_received_bytes", "Bytes of request messages", received_bytes);
+        counter(to, "etcd_network_client_grpc_received_bytes", "Bytes received from gRPC clients", received_bytes);
         let sent_bytes = methods().map(|method| method.sent_bytes.get()).sum();
-        counter(to, "etcd_network_client_grpc_sent_bytes", "Bytes of response messages", sent_bytes);
+        counter(to, "etcd_network_client_grpc_sent_bytes", "Bytes sent to gRPC clients", sent_bytes);
         if let Some(watch) = self.method("/etcdserverpb.Watch/Watch") {
             gauge(to, "etcd_debugging_mvcc_watch_stream_total", "Open watch streams", watch.open_calls());
         }

@@ -62,7 +62,7 @@ impl Metrics {
             requests: Requests::default(),
             grpc: None,
             memory_limit_bytes: add(to, "memory_limit_bytes", "The detected memory limit, or --memory-bytes"),
-            defragmentations: add(to, "memory_defragmentations", "Completed passes of the active defragmentation"),
+            defragmentations: add(to, "memory_defragmentations", "Completed memory defragmentation passes"),
             client_connections: add(to, "client_connections", "Open client connections"),
             plain_connections: PlainConnections {
                 open: add(to, "tls_plaintext_connections", "Open plaintext connections that --allow-plain permits"),
@@ -75,7 +75,7 @@ impl Metrics {
             certificate_expiry: add(
                 to,
                 "tls_certificate_expiry_timestamp_seconds",
-                "Unix time at which a certificate in use ends",
+                "Unix time at which a certificate in use expires",
             ),
             redis_connections: add(to, "redis_connections", "Open Redis connections"),
             verdict: Mutex::default(),
@@ -106,7 +106,7 @@ pub fn scrape(api: &Api) -> String {
     let mut sampled = Registry::default();
     // etcd tools expect this metric, so it is exported even without `--etcd-metrics`.
     let has_leader = api.metrics.log.raft_leader.get() != 0;
-    gauge(&mut sampled, "etcd_server_has_leader", "1 if this member knows a leader", has_leader);
+    gauge(&mut sampled, "etcd_server_has_leader", "1 if this member has a leader", has_leader);
     if let Some(grpc) = &api.metrics.grpc {
         etcd::sample(&mut sampled, api);
         grpc.sample(&mut sampled);
@@ -128,16 +128,21 @@ fn sample_service(to: &mut Registry, service: &Service) {
     let stats = service.stats();
     gauge(to, "member_id", "ID of this member", service.id().cast_signed());
     gauge(to, "raft_is_leader", "1 if this member is the leader", service.leadership().leader == service.id());
-    gauge(to, "raft_applied_index", "Highest index applied by the store", stats.applied);
+    gauge(to, "raft_applied_index", "Index of the last applied raft entry", stats.applied);
     gauge(to, "store_keys", "Keys in the store", stats.keys);
     gauge(to, "store_revision", "Revision of the store", stats.revision);
-    gauge(to, "store_size_bytes", "Size of the store, as it counts for the quota", stats.size_bytes);
-    gauge(to, "store_quota_bytes", "Size above which this member rejects writes", service.quota_bytes());
+    gauge(to, "store_size_bytes", "Store size that counts toward the quota", stats.size_bytes);
+    gauge(to, "store_quota_bytes", "Store size above which this member rejects writes", service.quota_bytes());
     gauge(to, "leases", "Leases in the store", stats.leases);
     gauge(to, "watchers", "Watchers that this member serves", stats.watchers);
-    counter(to, "watchers_canceled", "Watchers that needed changes beyond --history-bytes", stats.canceled_watchers);
+    counter(
+        to,
+        "watchers_canceled",
+        "Watchers canceled because they fell behind by more than --history-bytes",
+        stats.canceled_watchers,
+    );
 
-    let parts: Labeled = add(to, "memory_bytes", "Memory that counts toward the limit, by its use");
+    let parts: Labeled = add(to, "memory_bytes", "Memory that counts toward the memory limit, by purpose");
     if let Some(memory) = service.memory() {
         for (part, bytes) in memory.parts().into_iter().chain([("others", memory.others_bytes)]) {
             parts.get_or_create(&[("part", part)]).set(bytes.cast_signed());
@@ -147,7 +152,7 @@ fn sample_service(to: &mut Registry, service: &Service) {
 
 fn sample_audit_events(to: &mut Registry, api: &Api) {
     let audit_events: Family<[(&str, &str); 2], Counter> =
-        add(to, "audit_events", "Events of the audit log, by kind and outcome");
+        add(to, "audit_events", "Audit log events, by kind and outcome");
     let login_failures: Counter = add(to, "login_failures", "Logins with a wrong user name or password");
     for ((event, outcome), count) in api.service.audit_counts() {
         audit_events.get_or_create(&[("event", event.name()), ("outcome", outcome.name())]).inc_by(count);

@@ -163,7 +163,7 @@ impl Requests {
             }
         }
         family(to, "requests", "Client requests", counts);
-        let help = "Time until the response to a request for keys or leases is ready";
+        let help = "Latency of key and lease requests";
         family(to, "request_duration_seconds", help, latencies);
     }
 }

@@ -92,7 +92,7 @@ function demoOutage() {
 const disconnected = () => outage('does not respond.', 'What you see is stale. Reconnecting…');
 
 const withoutQuorum = () =>
-  outage(monitor.cluster.isIsolated ? 'reaches no other member.' : 'has no quorum.', 'The others may still be working.');
+  outage(monitor.cluster.isIsolated ? 'cannot reach any other member.' : 'has no quorum.', 'The others may still be working.');
 
 /** Says what is wrong with this member, and links to the same view on the others. */
 function outage(problem, advice) {
@@ -160,7 +160,7 @@ async function start() {
     return setTimeout(start, RETRY_MS);
   }
   fill(banner);
-  api.onUnauthenticated(() => logIn('Your login has ended, or authentication was turned on.'));
+  api.onUnauthenticated(() => logIn('Your session has expired, or authentication was turned on.'));
   if (!isLoggedIn) await logIn(takeLogoutWarning());
   monitor.addEventListener('update', renderFrame);
   await Promise.all([poll(), sample()]);

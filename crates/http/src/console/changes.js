@@ -51,7 +51,7 @@ class Feed {
         }
         if (error.status === 410) {
           this.#lastId = undefined;
-          this.problem = `Some changes before ${clock(Date.now())} are not counted, because the history no longer had them.`;
+          this.problem = `Some changes before ${clock(Date.now())} are not counted, because they were compacted.`;
         }
       }
       this.state = 'reconnecting';

@@ -163,7 +163,7 @@ async function transfer({ id, name }, report) {
     await api.send('POST', `v1/members/${id}/lead`);
     report(null);
   } catch (error) {
-    report(api.writeFailure(error, 'The diagram shows who leads.'));
+    report(api.writeFailure(error, 'The diagram shows the current leader.'));
   }
 }
 
@@ -198,9 +198,9 @@ function backup({ backup, cluster_id }, result, report) {
           h('span.muted', {}, `${size(last.size_bytes)}, revision ${integer(last.revision)}`),
         ),
       last && h('p.muted', {}, h('code', {}, last.url)),
-      backup?.archive && h('p.muted', {}, `Changes are archived up to revision ${integer(backup.archive.revision)}.`),
+      backup?.archive && h('p.muted', {}, `Changes are backed up to revision ${integer(backup.archive.revision)}.`),
       backup && coverage(backup),
-      backup?.log_lacks_space && notice('error', 'On this member, the log is short of space, and backups share its disk.'),
+      backup?.log_lacks_space && notice('error', 'The data disk of this member is almost full, and backups share it.'),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
     h('div.actions', {}, session.isAdmin && button('Download a backup', () => downloadBackup(cluster_id, report))),
@@ -215,8 +215,8 @@ function coverage({ spans, gaps, damaged, damaged_files, other_histories, verify
     notice(until ? 'warning' : 'error', `The backups have a gap${bound('from', after)}${bound('until', until)}: ${reason}.`);
   const describeHistory = ({ id, is_live }) =>
     is_live
-      ? notice('error', `A clone of this cluster writes history ${id} to the same target.`)
-      : h('p.muted', {}, `The target also has history ${id}, from another cluster, a rollback or a clone.`);
+      ? notice('error', `A clone of this cluster backs up to the same location (timeline ${id}).`)
+      : h('p.muted', {}, `The backups also include timeline ${id}, from another cluster, a rollback or a clone.`);
   return [
     ...spans.map(({ from, to }) => h('p.muted', {}, `Restorable${bound('from', from)}${bound('to', to)}.`)),
     ...gaps.map(describeGap),

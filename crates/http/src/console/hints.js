@@ -54,7 +54,7 @@ function addMember(status, leaderId) {
     hasSecret && 'The file `secret` must hold the cluster secret.',
     !hasSecret && usesTls && 'Add the `--tls-*` and `--peer-tls-*` flags for its certificates.',
     !hasSecret && usesTls && remoteUrl && 'Run `raftkv member add` with its peer URL first.',
-    'In a clone, type `cargo run --` instead of `raftkv`.',
+    'In a source checkout, type `cargo run --` instead of `raftkv`.',
   ];
   return card(
     'Add a member',

@@ -83,7 +83,7 @@ function diff(before, after) {
       { tabindex: 0, role: 'group', 'aria-label': 'Difference' },
       lines.map(([sign, line]) => h(LINE_TAGS[sign], {}, `${sign} ${line}`)),
     ),
-    isCut && h('p.muted', {}, `This compares the first ${size(COMPARED_BYTES_MAX)}.`),
+    isCut && h('p.muted', {}, `The comparison covers only the first ${size(COMPARED_BYTES_MAX)}.`),
   ];
 }
 

@@ -188,7 +188,7 @@ function recordFindings(before, now) {
     if (known.includes(JSON.stringify(finding))) continue;
     const text = describeFinding(finding, now.members);
     if (finding.is_open) record('error', text);
-    else record('warning', `${text} This finding from ${dateTime(finding.unix_millis)} is repaired.`);
+    else record('warning', `${text} This was detected at ${dateTime(finding.unix_millis)}, and is repaired.`);
   }
 }
 

@@ -26,7 +26,7 @@ export function settings({ status, members }) {
     'section.card.settings',
     {},
     h('h2', {}, 'Shared settings'),
-    outdated && notice('warning', `The upgrade waits for ${list(outdated)}. Until then, these are this member's values.`),
+    outdated && notice('warning', `The upgrade is waiting for ${list(outdated)}. Until then, these are this member's values.`),
     table('table.wraps', ['Flag', 'In effect', 'Notes'], (status.settings ?? []).map(row)),
   );
 }

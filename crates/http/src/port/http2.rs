@@ -191,7 +191,7 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
     let _charge = connection.account.charge(CONNECTION_BYTES);
     let served = pin!(builder(&api.limits).serve_connection(connection.socket.io(), service));
     if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, connection.drive(served)).await {
-        debug!(%error, "rejected client connection failed");
+        debug!(%error, "cannot send the error response to a rejected client");
     }
 }
 

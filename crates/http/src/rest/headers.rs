@@ -106,7 +106,7 @@ impl Headers {
             return Ok(Some(id.as_bytes().to_vec()));
         }
         Err(ApiError::bad_request(format!(
-            "not applied: an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
+            "not applied: an Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
         )))
     }
 

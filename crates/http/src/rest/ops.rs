@@ -29,11 +29,11 @@ pub async fn respond(
     let result = match (request.method, service) {
         (&Method::PUT, _) => Err(ApiError::new(
             StatusCode::CONFLICT,
-            format!("not applied: reserved for services: {RESERVED}; choose another key"),
+            format!("not applied: these paths are reserved: {RESERVED}; choose another key"),
         )),
         (&Method::GET | &Method::HEAD, Some(service)) => content(request, kv, service).await,
         (&Method::GET | &Method::HEAD, None) => {
-            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved for future services"))
+            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved for future use"))
         }
         _ => Err(ApiError::method(ALLOW)),
     };
@@ -128,9 +128,11 @@ async fn unhealthy_reason(api: &Api, query: &str) -> &'static str {
 async fn ready(api: &Api) -> Result<(), ApiError> {
     let why = match timeout(api.limits.probe_timeout, api.is_ready()).await {
         Ok(Ok(true)) => return Ok(()),
-        Ok(Ok(false)) => "this member is a learner, and waits for its promotion".to_owned(),
+        Ok(Ok(false)) => "this member is a learner, and has not been promoted yet".to_owned(),
         Ok(Err(error)) => ApiError::read_failed(error).reason.into(),
-        Err(_) => format!("no leader, or this member has not caught up, within {:?}", api.limits.probe_timeout),
+        Err(_) => {
+            format!("this member could not reach a leader and catch up with it within {:?}", api.limits.probe_timeout)
+        }
     };
     Err(unavailable(format!("not ready: {why}")))
 }

@@ -112,7 +112,7 @@ impl<'a> Parameters<'a> {
     pub fn reject_unused(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.rest.first() else { return Ok(()) };
         let advice = match self.accepted.as_deref().unwrap_or_default() {
-            [] => "this request has none, and a question mark in a key is %3F".to_owned(),
+            [] => "this request takes no parameters; write a question mark in a key as %3F".to_owned(),
             accepted => format!("this request accepts {}", accepted.join(", ")),
         };
         Err(ApiError::bad_request(format!("unknown parameter {}; {advice}", quoted(name))))

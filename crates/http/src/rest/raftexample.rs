@@ -172,7 +172,8 @@ async fn reject_if_key(kv: Session<'_>, id: &[u8]) -> Result<(), ApiError> {
     }
     let id = String::from_utf8_lossy(id);
     let reason = format!(
-        "not applied: there is or was a key {id}; use /v1/kv/{id} for the key, or /v1/members/{id} for the member"
+        "not applied: /{id} could mean a key or a member; use /v1/kv/{id} for the key, or /v1/members/{id} for the \
+         member"
     );
     Err(ApiError::new(StatusCode::CONFLICT, reason))
 }

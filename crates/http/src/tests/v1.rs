@@ -260,7 +260,7 @@ async fn txn_runs_one_branch() {
         (r#"{"then": [{"get": {"all": true}}]}"#, "get does not accept all"),
         (r#"{"then": [{"get": {"key": "a", "prefix": "a"}}]}"#, "either key, or prefix"),
         (r#"{"then": [{"put": {"key": "a", "value": "", "ttl": "soon"}}]}"#, "ttl must be a duration"),
-        (r#"{"then": [{"put": {"key": "a", "value": "", "ttl": "5s", "keep_ttl": true}}]}"#, "either keep_ttl"),
+        (r#"{"then": [{"put": {"key": "a", "value": "", "ttl": "5s", "keep_ttl": true}}]}"#, "keep_ttl cannot"),
         (r#"{"then": [{"delete": {"prefix": "job/", "limit": 1}}]}"#, "delete does not accept limit"),
     ] {
         let response = client.json("POST", "txn", wrong).await;
@@ -504,7 +504,7 @@ async fn members_have_a_path_of_their_own() {
         ("PUT", "members/5", "http://a:1+http://b:1", 204, ""),
         ("PUT", "members/5", "a:1", 400, "looks like http://"),
         ("PUT", "members/5?vote", "http://a:1", 400, "unknown parameter 'vote'"),
-        ("PUT", "members/5", &"x".repeat(9000), 413, "up to 8192 bytes"),
+        ("PUT", "members/5", &"x".repeat(9000), 413, "not exceed 8192 bytes"),
         ("PUT", "members/4", "http://a:1", 409, "the last voter"),
         ("DELETE", "members/4", "", 409, "the last voter"),
         ("DELETE", "members/5", "", 204, ""),

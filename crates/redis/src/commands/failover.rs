@@ -158,7 +158,7 @@ fn no_such_master() -> Frame {
 
 fn unsupported() -> Frame {
     Frame::unsupported(
-        "SENTINEL supports only MASTERS and MYID, and with a master name GET-MASTER-ADDR-BY-NAME, MASTER, SENTINELS, \
-         REPLICAS and SLAVES",
+        "SENTINEL supports only MASTERS, MYID, and these subcommands with a master name: GET-MASTER-ADDR-BY-NAME, \
+         MASTER, SENTINELS, REPLICAS and SLAVES",
     )
 }

@@ -243,9 +243,14 @@ pub const COMMANDS: &[Command] = &[
     other("SCAN", -2, Run::Scan, "Iterates over the keys").counts_as(Operation::List),
     other("SCRIPT", -2, Run::Script(Optimistic::Script), "Manages the script cache of this member"),
     other("SELECT", 2, Run::Client(connection::select), "Selects a database, 0 to 15").with(&[Selects, Pipelined]),
-    other("SENTINEL", -2, Run::Standalone(Standalone::Sentinel), "Names the leader and the other members")
-        .counts_as(Operation::Status)
-        .with(&[WithoutLeader]),
+    other(
+        "SENTINEL",
+        -2,
+        Run::Standalone(Standalone::Sentinel),
+        "Returns the addresses of the leader and the other members",
+    )
+    .counts_as(Operation::Status)
+    .with(&[WithoutLeader]),
     write("SET", -3, KeySpec::FIRST, strings::set, "Sets a key"),
     write("SETEX", 4, KeySpec::FIRST, |args| strings::setex(args, TimeUnit::SECONDS), "Sets a key with a TTL"),
     write("SETNX", 3, KeySpec::FIRST, strings::setnx, "Sets a key if it does not exist"),
@@ -253,11 +258,11 @@ pub const COMMANDS: &[Command] = &[
     other("SUBSCRIBE", -2, Run::Client(failover::subscribe), "Subscribes to Sentinel's channels").with(&[Subscriber]),
     other("TIME", 1, Run::Keys(keys::time), "Returns the Unix time of the cluster").with(&[ShowsTime]),
     read("TTL", 2, KeySpec::FIRST, |args| keys::ttl(args, 1000), "Returns a key's TTL, in seconds"),
-    read("TYPE", 2, KeySpec::FIRST, keys::kind, "Returns string, the only type, or none"),
+    read("TYPE", 2, KeySpec::FIRST, keys::kind, "Returns a key's type: string, or none if it does not exist"),
     write("UNLINK", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete).with(&[DeletesKeys]),
     other("UNSUBSCRIBE", -1, Run::Client(failover::unsubscribe), "Unsubscribes from channels").with(&[Subscriber]),
     other("UNWATCH", 1, Run::Client(connection::unwatch), "Forgets the watched keys").with(&[Pipelined]),
-    other("WAIT", 3, Run::Wait, "Returns how many other members have the last write, at least"),
+    other("WAIT", 3, Run::Wait, "Returns the number of other members known to have the last write"),
     other("WATCH", -2, Run::Standalone(Standalone::Watch), "Aborts the next EXEC if one of these keys changes")
         .with_keys(KeySpec::ALL)
         .with(&[Unqueued]),

@@ -28,7 +28,7 @@ pub fn run(flags: &Bench) -> Result<()> {
     // A failed run has written nothing, unless it has failed during the preload.
     let has_written = settings.preload || (report.is_ok() && settings.reads_percent < 100);
     let outcome = if settings.interrupted.load(Ordering::Relaxed) {
-        Err(CommandError::failed("the load was interrupted"))
+        Err(CommandError::failed("the benchmark was interrupted"))
     } else {
         report.map_err(CommandError::failed).and_then(|report| print(flags, &report))
     };
@@ -36,7 +36,7 @@ pub fn run(flags: &Bench) -> Result<()> {
     if has_written && !flags.keep_keys {
         let deleted = block_on(delete_keys(client, settings.protocol));
         if let Err(error) = deleted {
-            warn(format_args!("cannot delete the keys of the load: {error}. Run: raftkv del {KEY_PREFIX} --prefix"));
+            warn(format_args!("cannot delete the benchmark's keys: {error}. Run: raftkv del {KEY_PREFIX} --prefix"));
         }
     }
     outcome
@@ -113,7 +113,9 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
     thread::spawn(|| match block_on(listen) {
         // Shells report a process that a signal has killed with this exit code.
         Ok(signal) => process::exit(128 + signal),
-        Err(error) => warn(format_args!("a signal will leave the keys of the load behind: {error}")),
+        Err(error) => {
+            warn(format_args!("cannot handle signals, so Ctrl-C will not delete the benchmark's keys: {error}"))
+        }
     });
 }
 

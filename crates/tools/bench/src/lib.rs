@@ -89,7 +89,7 @@ pub enum Error {
     Unreachable { endpoint: String, why: String },
     #[error("--preload: {written} of {} written; {failures}", counted(keys, "key"))]
     Preload { written: u64, keys: u64, failures: String },
-    #[error("start a thread: {0}")]
+    #[error("cannot start a thread: {0}")]
     Start(#[from] io::Error),
 }
 
@@ -130,7 +130,7 @@ fn preload(settings: &Settings) -> Result<(), Error> {
 }
 
 fn check_reachable(endpoint: &str) -> io::Result<()> {
-    let mut last = io::Error::other("the name has no address");
+    let mut last = io::Error::other("the host name does not resolve to an address");
     for address in endpoint.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, Duration::from_secs(5)) {
             Ok(_) => return Ok(()),

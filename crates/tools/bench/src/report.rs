@@ -267,7 +267,7 @@ impl fmt::Display for Report {
                  that it would have sent, one per mean interval"
             )?;
         } else {
-            writeln!(f, "open loop: latencies count from when a request was due")?;
+            writeln!(f, "open loop: latency is measured from each request's scheduled send time")?;
         }
         if self.generator.busy {
             writeln!(

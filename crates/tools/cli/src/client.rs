@@ -70,9 +70,9 @@ pub struct Connection {
     /// Comma-separated client URLs of members. RAFTKV_ENDPOINTS sets them for all commands except
     /// bench
     ///
-    /// If an endpoint fails, the client tries the next. A URL without a scheme means https:// if
-    /// there is a secret or a certificate, or a password or a token for another machine. Otherwise
-    /// it means http://.
+    /// If an endpoint fails, the client tries the next. The default scheme is http://. It is
+    /// https:// if you use a secret or a certificate, or send a password or a token to another
+    /// machine.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
     #[arg(default_value = DEFAULT_ENDPOINT)]
     endpoints: String,
@@ -174,7 +174,7 @@ pub fn lease_id(text: &str) -> Result<u64, String> {
         None => text.parse(),
     };
     match parsed {
-        Ok(0) => Err("no lease has the ID 0".to_owned()),
+        Ok(0) => Err("0 is not a valid lease ID".to_owned()),
         Ok(id) => Ok(id),
         Err(_) => Err(format!("use a decimal ID, or write an ID from etcdctl as 0x{text}")),
     }
@@ -185,11 +185,13 @@ pub fn content(argument: &OsStr) -> Result<Vec<u8>> {
     if argument == "-" {
         let mut content = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut content);
-        read.map_err(|error| CommandError::Usage(format!("read stdin: {error}")))?;
+        read.map_err(|error| CommandError::Usage(format!("cannot read stdin: {error}")))?;
         return Ok(content);
     }
     match argument.as_bytes().strip_prefix(b"@").map(OsStr::from_bytes) {
-        Some(path) => fs::read(path).map_err(|error| CommandError::Usage(format!("read {}: {error}", path.display()))),
+        Some(path) => {
+            fs::read(path).map_err(|error| CommandError::Usage(format!("cannot read {}: {error}", path.display())))
+        }
         None => Ok(argument.as_bytes().to_vec()),
     }
 }

@@ -31,7 +31,7 @@ impl Confirmation {
         match read_answer(action) {
             Ok(answer) if answer.trim() == "yes" => Ok(()),
             Ok(_) => Err(CommandError::failed("nothing was changed")),
-            Err(error) => Err(CommandError::File(format!("ask for confirmation: {error}"))),
+            Err(error) => Err(CommandError::File(format!("cannot ask for confirmation: {error}"))),
         }
     }
 }

@@ -47,7 +47,7 @@ pub enum CommandError {
     /// A file or an S3 object cannot be accessed. Nothing was changed in the cluster.
     #[error("{0}")]
     File(String),
-    #[error("write to stdout: {0}")]
+    #[error("cannot write to stdout: {0}")]
     Output(#[from] io::Error),
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
@@ -70,7 +70,7 @@ impl CommandError {
     pub fn suggest_backups(error: impl Into<Self>) -> Self {
         let error = error.into();
         let CommandError::Client(Error::Compacted(why)) = error else { return error };
-        Error::Compacted(format!("{why}. For earlier moments, add --from with the URL of the backups")).into()
+        Error::Compacted(format!("{why}. For older revisions, add --from with the URL of the backups")).into()
     }
 
     pub fn exit_code(&self) -> u8 {
@@ -112,7 +112,7 @@ fn hint(error: &Error) -> &'static str {
         Error::Handshake(HandshakeFailure::TlsRequired, _) => {
             "; add --secret-file or --cacert, and change any http:// to https://"
         }
-        Error::Unauthenticated(_) => "; check --user and its password, or use --secret-file, --cert or RAFTKV_TOKEN",
+        Error::Unauthenticated(_) => "; check your credentials (--user, --secret-file, --cert or RAFTKV_TOKEN)",
         Error::Handshake(HandshakeFailure::Other, _)
         | Error::InvalidEndpoint(_)
         | Error::InvalidTls(_)

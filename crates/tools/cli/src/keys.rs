@@ -47,7 +47,7 @@ impl KeySelection {
         let mut names = Vec::from_iter(self.names.iter().map(|name| name.clone().into_bytes()));
         // An unset variable in a script must not select the whole store.
         if names.iter().any(Vec::is_empty) {
-            return Err(CommandError::usage("a key or a prefix is empty; check the variables in the command"));
+            return Err(CommandError::usage("a key or a prefix is empty; check for an unset shell variable"));
         }
         if names.is_empty() {
             return Ok(vec![Range::Prefix(Vec::new())]);

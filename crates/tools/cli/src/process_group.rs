@@ -54,7 +54,9 @@ impl ProcessGroup {
             // prompt.
             let stopped_by = status.stopping_signal();
             if stopped_by == Some(Signal::TTIN.as_raw()) || stopped_by == Some(Signal::TTOU.as_raw()) {
-                warn(format_args!("killing the command, because it cannot use the terminal"));
+                warn(format_args!(
+                    "killing the command, because it tried to use the terminal, which `raftkv lock` does not support"
+                ));
                 self.signal(Signal::KILL);
             }
         }

@@ -20,7 +20,7 @@ const PASSWORD_VARIABLE: &str = "RAFTKV_PASSWORD";
 // The flags for a cluster. A doc comment would replace the help of the command.
 #[derive(Debug, Args)]
 pub struct Security {
-    /// Verify the servers and act as root with the cluster secret, or set RAFTKV_SECRET [env:
+    /// Cluster secret file, to verify the servers and log in as root. Or set RAFTKV_SECRET [env:
     /// RAFTKV_SECRET_FILE]
     #[arg(long, global = true, protective(), value_name = "FILE", env = "RAFTKV_SECRET_FILE")]
     secret_file: Option<PathBuf>,
@@ -29,7 +29,7 @@ pub struct Security {
     #[arg(long, global = true, protective(), value_name = "FILE", env = "RAFTKV_CACERT")]
     cacert: Option<PathBuf>,
 
-    /// Identify as the user in this certificate [env: RAFTKV_CERT]
+    /// Authenticate with this client certificate [env: RAFTKV_CERT]
     #[arg(long, global = true, protective(), value_name = "FILE", env = "RAFTKV_CERT")]
     cert: Option<PathBuf>,
 
@@ -38,14 +38,14 @@ pub struct Security {
     #[arg(long = "key", global = true, protective(), value_name = "FILE", env = "RAFTKV_KEY")]
     private_key: Option<PathBuf>,
 
-    /// Identify as this user with a password, instead of a certificate or RAFTKV_TOKEN [env:
+    /// Log in as this user with a password, instead of a certificate or RAFTKV_TOKEN [env:
     /// RAFTKV_USER]
     // The field must differ from the argument USER of `raftkv user`.
     #[arg(long = "user", global = true, protective(), value_name = "NAME", env = "RAFTKV_USER")]
     login: Option<String>,
 
-    /// Read the password from the first line, instead of RAFTKV_PASSWORD or a prompt [env:
-    /// RAFTKV_PASSWORD_FILE]
+    /// Read the password from the first line of this file, instead of RAFTKV_PASSWORD or a prompt
+    /// [env: RAFTKV_PASSWORD_FILE]
     #[arg(long, global = true, protective(), value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
     password_file: Option<PathBuf>,
 }

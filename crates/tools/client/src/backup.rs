@@ -51,7 +51,9 @@ impl Client {
                 biased;
                 opened = self.open(endpoint, &request, connect_by) => opened.map_err(Error::from),
                 error = self.probe_until_failure(endpoint) => Err(error),
-                () = sleep(LONG_TIMEOUT) => Err(request.not_sent("the backup did not begin within an hour; look for a slow download from the same member")),
+                () = sleep(LONG_TIMEOUT) => Err(request.not_sent("the backup did not begin within an hour; check \
+                                                                  whether another client is still downloading a backup \
+                                                                  from this member")),
             };
             match opened {
                 Ok((headers, body)) => {

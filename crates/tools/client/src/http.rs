@@ -285,7 +285,7 @@ impl Client {
         let code = error_code(&head.headers);
         if code == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
-            let why = format!("{endpoint} does not know this request; upgrade it");
+            let why = format!("{endpoint} does not support this request; upgrade it");
             return Err(Failure::Unsupported(request.not_sent(&why)));
         }
         Err(Failure::Rejection(to_error(request, head.status, code, &body)))
@@ -360,7 +360,8 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 
 fn random_idempotency_key() -> Result<HeaderValue, Error> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| Error::NotApplied(format!("no random numbers: {error}")))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::NotApplied(format!("cannot generate random numbers: {error}")))?;
     let text = hex(&bytes);
     Ok(HeaderValue::from_str(&text).expect("digits are a header value"))
 }

@@ -198,7 +198,7 @@ impl Client {
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let response = self.send(Request::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
         let text = std::str::from_utf8(&response.body).ok();
-        text.and_then(|text| text.parse().ok()).ok_or_else(|| Error::unexpected("no number"))
+        text.and_then(|text| text.parse().ok()).ok_or_else(|| Error::unexpected("the value is not a number"))
     }
 
     /// Returns a page of up to `limit` keys, at most 10,000, with their values unless `keys_only`

@@ -153,8 +153,8 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
         StatusCode::FORBIDDEN => Error::Forbidden(why),
         StatusCode::NOT_FOUND if code == Some("not_found") => Error::NotFound(why),
         StatusCode::NOT_FOUND => Error::Rejected(
-            "this is not a client port of raftkv: it does not know the path. Check that the endpoint is not a peer URL \
-             from --cluster, or a proxy without a route"
+            "this is not a client port of raftkv (unknown path); check that the endpoint is a client URL, not a peer \
+             URL from --cluster"
                 .to_owned(),
         ),
         StatusCode::CONFLICT if code == Some("locked") => Error::Condition(why),

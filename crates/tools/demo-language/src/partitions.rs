@@ -49,7 +49,7 @@ impl Partitions {
             NetworkChange::Reconnect(id) => {
                 let is_own = |&(from, to): &(u64, u64)| from == id || to == id;
                 if !self.isolated.contains(&id) && !self.links.iter().any(is_own) {
-                    return Err(format!("no partition names member {id}; `reconnect` ends all partitions"));
+                    return Err(format!("member {id} is not cut off; `reconnect` ends all partitions"));
                 }
                 self.isolated.remove(&id);
                 self.links.retain(|link| !is_own(link));

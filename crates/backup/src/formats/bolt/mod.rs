@@ -63,7 +63,7 @@ impl Database {
         let transaction_id = |meta: &Meta| number(meta, 48, 8).ok();
         let root = match [first, second].into_iter().filter(is_valid).max_by_key(transaction_id) {
             Some(newest) if page_bytes >= 512 => number(&newest, 16, 8)?,
-            _ => return Err(corrupt("it has no valid meta page")),
+            _ => return Err(corrupt("it has no valid bbolt meta page")),
         };
         Ok(Database { file, page_bytes, root, pages_left: Cell::new(0) })
     }
@@ -126,7 +126,7 @@ impl Database {
                     let value = slice(page, key_start + key_len, value_len)?;
                     visit(key, value)?;
                 }
-                _ => return Err(corrupt("a page of its tree is invalid")),
+                _ => return Err(corrupt("it has an invalid bbolt page")),
             }
         }
         Ok(())
@@ -139,7 +139,7 @@ impl Database {
         self.file.read_exact_at(&mut header, offset).map_err(|_| corrupt("it is truncated"))?;
         let pages = 1 + number(&header, 12, 4)?;
         if number(&header, 0, 8)? != id || pages > self.pages_left.get() {
-            return Err(corrupt("a page of its tree is misplaced"));
+            return Err(corrupt("it has a bbolt page at the wrong offset"));
         }
         self.pages_left.set(self.pages_left.get() - pages);
         let mut page = vec![0; (pages * self.page_bytes) as usize];
@@ -170,7 +170,7 @@ fn is_valid(meta: &Meta) -> bool {
 }
 
 fn slice(bytes: &[u8], start: usize, len: usize) -> io::Result<&[u8]> {
-    bytes.get(start..start + len).ok_or_else(|| corrupt("an element exceeds its page"))
+    bytes.get(start..start + len).ok_or_else(|| corrupt("it has an entry that extends beyond its bbolt page"))
 }
 
 /// Reads a number of `len` bytes, at most 8. The callers take `start` and `len` from the layout at

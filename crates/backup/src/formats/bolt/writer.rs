@@ -39,7 +39,7 @@ pub fn write(out: &mut dyn Write, fill: impl Fn(&mut Writer<'_>) -> io::Result<(
     let layout = Writer::new(&mut io::sink()).write_buckets(&fill)?;
     let mut writer = Writer::new(out);
     writer.write_start(layout)?;
-    assert_eq!(writer.write_buckets(&fill)?, layout, "the content has changed between the passes");
+    assert_eq!(writer.write_buckets(&fill)?, layout, "the data changed while the etcd snapshot was being written");
     Ok(layout.pages * PAGE_BYTES as u64)
 }
 

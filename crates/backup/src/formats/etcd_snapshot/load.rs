@@ -80,18 +80,24 @@ fn check_wal(path: &Path, snapshot: &Snapshot, state: &State, is_full: bool) -> 
     let path = path.canonicalize()?;
     let dir = path.with_file_name("../wal");
     if !path.ends_with("snap/db") || !dir.try_exists()? {
-        return Ok(Some(format!("found no WAL to check this file against; if its member was killed, {ADVICE}")));
+        return Ok(Some(format!(
+            "found no WAL beside this etcd database, so it may lack the latest writes; if etcd did not shut down \
+             cleanly, {ADVICE}"
+        )));
     }
     let wal::Unapplied { committed, count } = wal::unapplied_requests(&dir, snapshot.applied_index()?)?;
     let count = count - committed.iter().filter(|request| request.concerns_only_keys()).count();
     if dry_run::changes_keys(state, is_full, committed) {
         return Err(io::Error::other(format!(
-            "it lacks committed writes that only etcd's WAL has; {ADVICE}. To give those writes up, copy the file to \
-             another directory, and restore the copy"
+            "it lacks committed writes that only etcd's WAL has; {ADVICE}. To discard those writes instead, copy the \
+             file to another directory, and restore the copy"
         )));
     }
-    Ok((count > 0)
-        .then(|| format!("etcd's WAL has requests that this file may lack ({count}); if it was killed, {ADVICE}")))
+    Ok((count > 0).then(|| {
+        format!(
+            "etcd's WAL has requests that this file may lack ({count}); if etcd did not shut down cleanly, {ADVICE}"
+        )
+    }))
 }
 
 struct Loader {
@@ -146,7 +152,7 @@ impl Loader {
 
     fn add_lease(&mut self, id: &[u8], lease: Lease) -> io::Result<()> {
         if lease.id == 0 || id != lease.id.to_be_bytes() {
-            return Err(corrupt("the ID of a lease is invalid"));
+            return Err(corrupt("a lease ID is invalid"));
         }
         self.builder.add_lease(lease.id, lease.ttl_seconds.saturating_mul(1000));
         Ok(())
@@ -180,7 +186,9 @@ impl Loader {
                 Some(Type::Write) => Access::Write,
                 Some(Type::Readwrite) => Access::ReadWrite,
                 None => {
-                    self.warnings.push(format!("role {name:?} loses its permission on {start}, which allows nothing"));
+                    self.warnings.push(format!(
+                        "role {name:?}: skipping the permission on {start}, because it grants no access"
+                    ));
                     continue;
                 }
             };
@@ -197,7 +205,8 @@ impl Loader {
         match hash.bcrypt_cost() {
             None => self.problems.push(format!("user {name:?}: the password hash is invalid; set a password")),
             Some(cost) if cost > QUICK_COST_MAX => self.warnings.push(format!(
-                "the password of user {name:?} has the bcrypt cost {cost}, so its logins delay all others; set it again"
+                "the password of user {name:?} has the high bcrypt cost {cost}, which slows down other logins; set the \
+                 password again"
             )),
             Some(_) => {}
         }

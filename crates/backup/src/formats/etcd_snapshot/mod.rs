@@ -186,7 +186,7 @@ impl Snapshot {
             visit(revision, change.key.clone(), exists.then_some(change));
             Ok(())
         })?;
-        if has_keys { Ok(()) } else { Err(corrupt("it is not a database of etcd")) }
+        if has_keys { Ok(()) } else { Err(corrupt("it is not an etcd database")) }
     }
 }
 

@@ -356,7 +356,7 @@ fn permissions_on_the_same_keys_add_up() {
     etcd.add_role(&[(0, "", "\0"), (1, "\0", "\0"), (0, "a", ""), (0, "a", "a\0"), (2, "z", "b")]);
     let state = etcd.state();
     assert!(state.auth().role("app").unwrap().permissions().values().eq(&[Access::ReadWrite, Access::Read]));
-    assert!(etcd.report().unwrap().contains("loses its permission on \"z\""));
+    assert!(etcd.report().unwrap().contains("skipping the permission on \"z\""));
 }
 
 #[test]

@@ -51,7 +51,8 @@ pub fn write(state: &State, root_password: Option<&PasswordHash>, mut file: &Fil
     let mut warnings = warn_of_leases(state);
     for name in state.auth().users_without_bcrypt().filter(|name| name != ROOT || root_password.is_none()) {
         warnings.push(format!(
-            "etcd cannot verify the password hash of user {name:?}; set its password with `etcdctl user passwd`"
+            "etcd cannot verify the password hash of user {name:?}; after the restore, set the password with `etcdctl \
+             user passwd`"
         ));
     }
     warnings.extend(warn_of_large_values(state, "etcd's --max-request-bytes"));
@@ -177,14 +178,18 @@ fn warn_of_leases(state: &State) -> Vec<String> {
     }
     if of_keys > 0 {
         let keys = counted(of_keys, "key");
-        warnings.push(format!("etcd has no TTLs of keys, so {keys} will get a separate lease for the remaining time"));
+        warnings.push(format!("etcd has no per-key TTLs, so {keys} will get a separate lease for the remaining time"));
     }
     if rounded > 0 {
-        warnings.push(format!("etcd counts whole seconds, so the TTL of {} is rounded up", counted(rounded, "lease")));
+        warnings.push(format!(
+            "etcd supports only whole seconds, so the TTL of {} is rounded up",
+            counted(rounded, "lease")
+        ));
     }
     if negative > 0 {
         let leases = counted(negative, "lease");
-        warnings.push(format!("etcd 3.4 would drop {leases} with a negative ID; use a current version"));
+        warnings
+            .push(format!("etcd 3.4 would drop {leases} with a negative ID; restore into a current version of etcd"));
     }
     warnings
 }

@@ -148,7 +148,8 @@ impl Fetch<'_> {
         // In the other cases, the error of the fetch lists them.
         if selected.len() == 1 && !others.is_empty() {
             (self.notify)(format!(
-                "using the running cluster's history, {}. If it lacks your data, add one of these flags:{}\n",
+                "using the backups of the running cluster, timeline {}. If they lack your data, add one of these \
+                 flags:{}\n",
                 selected[0].id(),
                 histories::describe(&others)
             ));
@@ -171,7 +172,7 @@ impl Fetch<'_> {
                     Err(error) => self.avoid_damage(catalog, error).await?,
                 },
                 Ok(None) if catalog.is_complete() => {
-                    let moment = self.until.map_or_else(|| "any moment".to_owned(), moment::describe);
+                    let moment = self.until.map_or_else(|| "any point in time".to_owned(), moment::describe);
                     let why = self.explain(catalog).await?;
                     return Err(Error::NotCovered { url: catalog.scan.target.url(""), moment, why });
                 }
@@ -214,7 +215,7 @@ impl Fetch<'_> {
     fn report_base(&self, catalog: &Catalog<'_>, base: Name) {
         let Catalog { scan, listing, .. } = catalog;
         let end = listing.end(&base);
-        (self.notify)(format!("starting from {}; the last covered moment is {end}", scan.target.url_of(base)));
+        (self.notify)(format!("starting from {}; the latest restore point is {end}", scan.target.url_of(base)));
         let incomplete = listing.unfinished.iter().chain(&listing.absent).map(|run| run.last.name);
         if let Some(later) = incomplete.filter(|name| name.revision > end.revision).max_by_key(|name| name.revision)
             && self.until.is_none()
@@ -229,8 +230,8 @@ impl Fetch<'_> {
         }
         if let Some(other) = listing.later_branch() {
             (self.notify)(format!(
-                "warning: {} has a later time, but does not lead to the newest state. Check the restored data: a file \
-                 is missing, a clock was wrong, or two clusters have written one history",
+                "warning: ignoring {}, which has a later timestamp but does not lead to the newest revision. Check the \
+                 restored data: a file may be missing, a clock wrong, or a cloned cluster writing here too",
                 scan.target.url_of(other)
             ));
         }
@@ -298,7 +299,7 @@ impl Fetch<'_> {
             Some(damage) => format!("{url} {damage}"),
             None => {
                 let missing = self.find_predecessor(catalog, next).await?;
-                let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
+                let missing = missing.unwrap_or_else(|| "the preceding full backup".to_owned());
                 format!("{missing} is missing, so {url} cannot be applied")
             }
         };
@@ -322,7 +323,7 @@ impl Fetch<'_> {
                 }
             }
             return Ok(match later.first() {
-                Some(oldest) => format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision),
+                Some(oldest) => format!("its oldest restore point is {}, at revision {}", oldest.time, oldest.revision),
                 None => "it has no usable full backup".to_owned(),
             });
         };
@@ -330,10 +331,10 @@ impl Fetch<'_> {
         let why = match later.iter().find(|name| name.kind != Kind::Manual) {
             _ if listing.is_flat() => explain_flat_target(),
             Some(&next) => self.explain_gap(catalog, next).await?,
-            None if !later.is_empty() => "a manual backup covers only its own moment".to_owned(),
-            None => "no later change is archived, so omit the moment for the newest state".to_owned(),
+            None if !later.is_empty() => "a manual backup restores only the time at which it was taken".to_owned(),
+            None => "the backups have no later change; omit the revision or time to get the newest state".to_owned(),
         };
-        Ok(format!("{why}. The last covered moment before it is {}", listing.end(&base)))
+        Ok(format!("{why}. The closest earlier restore point is {}", listing.end(&base)))
     }
 
     /// Explains why no archive file leads to a backup.
@@ -343,7 +344,7 @@ impl Fetch<'_> {
         {
             return Ok(format!("{missing} is missing"));
         }
-        Ok(format!("the archive has a gap or lacks a file before {}", catalog.scan.target.url_of(backup)))
+        Ok(format!("the backups have a gap or a missing file before {}", catalog.scan.target.url_of(backup)))
     }
 
     /// Returns the URL of the archive file before a run, or `None` if the run began its

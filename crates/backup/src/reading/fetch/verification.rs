@@ -109,9 +109,11 @@ async fn inspect_backup(
         let files = backup.archive_files();
         match replay(state).await {
             Ok(()) if files == 0 => {}
-            Ok(()) => {
-                findings.lines.push(format!("intact after {}: {}", counted(files, "archive file"), summarize(state)))
-            }
+            Ok(()) => findings.lines.push(format!(
+                "intact after replaying {}: {}",
+                counted(files, "archive file"),
+                summarize(state)
+            )),
             // Another chain may do without the file.
             Err(error @ Error::Damaged { .. }) => return Err(error),
             Err(error) => {

@@ -49,8 +49,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// How many times a member that stops repeats a failed upload.
 const STOP_RETRIES: usize = 4;
 
-const DISK_SHORT: &str = "the target failed, and the disk of the log had no room for the unarchived changes";
-const TOO_LARGE: &str = "the target failed, and the unarchived changes exceeded the limit of the history";
+const DISK_SHORT: &str = "the backup storage was unavailable, and the data disk had no space to queue more changes";
+const TOO_LARGE: &str = "the backup storage was unavailable, and the queued changes exceeded --history-bytes";
 
 pub struct Archiver<'a> {
     leader: &'a Leader<'a>,
@@ -85,7 +85,7 @@ impl<'a> Archiver<'a> {
                     backoff.reset();
                 }
                 Err(error) => {
-                    warn!(%error, "cannot archive the latest changes; retrying");
+                    warn!(%error, "cannot back up the latest changes; retrying");
                     let failure = self.leader.failure(&error);
                     *self.leader.archive_error.lock() = Some(failure);
                     sleep(backoff.next_delay()).await;
@@ -103,7 +103,7 @@ impl<'a> Archiver<'a> {
             if self.uploads.try_lock().is_err()
                 && let Err(error) = claim.await
             {
-                debug!(%error, "cannot repeat the claim; the next upload reports why");
+                debug!(%error, "cannot update the .timelines file in the backup storage");
             }
         }
     }
@@ -179,8 +179,8 @@ impl<'a> Archiver<'a> {
             };
             self.leader.open_gap(reason);
             match self.leader.replicate(JOURNAL_OFF).await {
-                Ok(()) => warn!("discarded the unarchived changes: {reason}"),
-                Err(error) => debug!(%error, "cannot discard the journal; retrying"),
+                Ok(()) => warn!("dropped changes from the backup queue: {reason}"),
+                Err(error) => debug!(%error, "cannot clear the backup queue; retrying"),
             }
         }
     }
@@ -194,7 +194,7 @@ impl<'a> Archiver<'a> {
             let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, &record, copy).await?;
             let checksum = file.put(leader.scheduler, target).await?;
             let success = leader.success(target, file.name, checksum);
-            debug!(success.url, success.size_bytes, "archived the latest changes");
+            debug!(success.url, success.size_bytes, "backed up the latest changes");
             leader.record.lock().archive = Some(success);
             leader.update_newest();
             leader.replicate(JournalChange::Release(journal.end())).await?;
@@ -219,7 +219,7 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     let file = ArchiveFile::new(scheduler, target, cluster_id, &record, copy).await?;
     let attempt = || async {
         if lacks_predecessor(target, &record, journal).await? {
-            warn!("cannot archive the last writes: {FILES_MISSING}");
+            warn!("cannot back up the last writes before shutdown: {FILES_MISSING}");
         } else if target.size(file.name).await?.is_none() {
             scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
             extend_claim_to(target, file.name).await?;
@@ -230,7 +230,7 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
 
     for _ in 0..STOP_RETRIES {
         let Err(error) = attempt().await else { return Ok(()) };
-        debug!(%error, "cannot archive the last writes; retrying");
+        debug!(%error, "cannot back up the last writes before shutdown; retrying");
         // Members that write the same object can make each other fail, so their delays differ.
         sleep(Duration::from_millis(100 * (1 + scheduler.source.member() % 7))).await;
     }

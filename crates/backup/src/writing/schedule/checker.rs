@@ -185,7 +185,7 @@ impl Checker<'_> {
         // inspect` would report the deleted files as lost.
         leader.replicate(JournalChange::None).await?;
         if let Err(error) = self.writer.claim(target).await {
-            warn!(%error, "cannot write to the target; deleting old backups anyway, because it may be full");
+            warn!(%error, "cannot write to the backup storage; deleting expired backups in case it is full");
         }
         let timelines = self.writer.examine(target).await?;
         leader.confirm().await?;
@@ -198,7 +198,7 @@ impl Checker<'_> {
             return Ok(());
         }
         let files = count_files(&runs);
-        info!(files, before = %first_kept.time, "deleting the backups that have left the retention");
+        info!(files, before = %first_kept.time, "deleting backups older than --backup-retention");
         delete(leader.scan(target), &runs).await
     }
 }

@@ -21,7 +21,7 @@ use crate::{Checksum, Error, LeaderError, RestorePoint, Scan, TimelineId};
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-pub const FILES_MISSING: &str = "the target lacks the last backup, or an archive file after it";
+pub const FILES_MISSING: &str = "the last full backup, or an incremental backup after it, is missing";
 
 pub struct Leader<'a> {
     pub scheduler: &'a Scheduler,
@@ -100,7 +100,7 @@ impl<'a> Leader<'a> {
         loop {
             poller.until(|| self.scheduler.read_record() != self.public_record()).await;
             if let Err(error) = self.replicate(JournalChange::None).await {
-                debug!(%error, "cannot replicate the backup record; retrying");
+                debug!(%error, "cannot replicate the backup status; retrying");
             }
         }
     }
@@ -142,7 +142,10 @@ impl<'a> Leader<'a> {
         let now = self.now();
         let mut record = self.record.lock();
         if record.open_gap(after, reason) {
-            warn!(after = after.map(|point| point.to_string()), reason, "the archive has a gap; a full backup follows");
+            warn!(
+                after = after.map(|point| point.to_string()),
+                reason, "some changes are missing from the backups; taking a full backup"
+            );
             record.last_loss = Some(now);
             self.scheduler.needs_check.set();
         }

@@ -141,8 +141,12 @@ impl Schedule {
         stop.run_until_cancelled(scheduler.run()).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => warn!(%error, "cannot archive the last writes; keep the data directory"),
-            Err(_) => warn!("cannot archive the last writes within {STOP_TIMEOUT:?}; keep the data directory"),
+            Ok(Err(error)) => {
+                warn!(%error, "cannot back up the last writes before shutdown; do not delete the data directory")
+            }
+            Err(_) => warn!(
+                "cannot back up the last writes within {STOP_TIMEOUT:?} of shutdown; do not delete the data directory"
+            ),
         }
     }
 
@@ -179,7 +183,7 @@ pub async fn run_without_schedule(source: BackupSource) {
 async fn lead_without_schedule(source: &BackupSource, term: u64) {
     loop {
         if let Err(error) = report_missing_target(source, term).await {
-            debug!(%error, "cannot record that this member takes no backups; retrying");
+            debug!(%error, "cannot report to the cluster that this leader has no --backup-to; retrying");
         }
         sleep(JOURNAL_CHECK_INTERVAL).await;
 
@@ -193,14 +197,14 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
         let reason = if source.read_settings(|settings| settings.agreed(BACKUP_TO)) == Some(0) {
             "no voter has --backup-to"
         } else if source.is_journal_too_large() {
-            "the unarchived changes exceed the limit of the history"
+            "the backup queue exceeds --history-bytes"
         } else {
-            warn!("this member leads without --backup-to; it keeps the changes for a leader that has the flag");
+            warn!("backups are paused, because this member is the leader and has no --backup-to; set that flag");
             continue;
         };
         match source.replicate(term, &source.record(), JOURNAL_OFF).await {
-            Ok(()) => info!("{reason}: stopped recording changes for the archive"),
-            Err(error) => debug!(%error, "cannot turn the journal off; retrying"),
+            Ok(()) => info!("stopped queuing changes for backups, because {reason}"),
+            Err(error) => debug!(%error, "cannot stop queuing changes for backups; retrying"),
         }
     }
 }
@@ -212,7 +216,7 @@ async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), S
         return Ok(());
     }
     let member = source.member();
-    let message = format!("member {member} leads, and has no --backup-to; set it there, or transfer leadership");
+    let message = format!("member {member} is the leader, but has no --backup-to; set that flag on it");
     let mut record = Record::parse(&source.record());
     if record.error.as_ref().is_some_and(|error| error.message == message) {
         return Ok(());
@@ -287,11 +291,10 @@ impl Scheduler {
                     self.log_lacks_space.set();
                     warn!(
                         directory = %path.display(),
-                        "the log is short of space, and backups share its disk; free some space, or move the backups \
-                         to another disk"
+                        "the data disk is almost full, and backups share it; move the backups to another disk"
                     );
                 }
-                Err(error) => debug!(%error, "cannot check the space for the log; the next backup reports why"),
+                Err(error) => debug!(%error, "cannot check the free space on the data disk"),
             }
         }
     }

@@ -74,13 +74,13 @@ impl<'a> Probe<'a> {
                 source.caught_up().await.ok()?;
                 newest.name().filter(|name| name.is_retained(self.scheduler.read_record().oldest_backup()))?;
                 let own = &schedule.location;
-                let cause = format!("member {id} does not find the newest backups of member {writer} in {own}");
-                (cause, "compare --backup-to and the mounts of both; all voters need one shared target")
+                let cause = format!("member {id} cannot find the newest backups of member {writer} in {own}");
+                (cause, "check that --backup-to points to the same shared storage on both members")
             }
             Err(_) if self.consecutive_errors < ERRORS_MIN => return None,
             Err(error) => {
-                let cause = format!("member {id} could not take over the backups from member {writer}: {error}");
-                (cause, "compare --backup-to, the mounts and the credentials of both")
+                let cause = format!("member {id} cannot access the backups that member {writer} writes: {error}");
+                (cause, "check that both members have the same --backup-to, mounts and credentials")
             }
         };
         Some(ProblemKind::BackupMisconfigured.problem(Some(id), cause, action))

@@ -34,7 +34,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The previous writer of a timeline notices a new token within this time, if it still runs.
 pub const TAKEOVER_DELAY: Duration = Duration::from_secs(12);
 
-const DIVERGED: &str = "the cluster was rolled back or cloned, and the target has other changes";
+const DIVERGED: &str = "the cluster was rolled back or cloned, so its data has diverged from the existing backups";
 
 pub struct Writer<'a> {
     leader: &'a Leader<'a>,
@@ -184,7 +184,7 @@ impl<'a> Writer<'a> {
         // The ID 0 belongs to the first timeline.
         let id = TimelineId(self.nonce().max(1));
         let [old, new] = [head.id, id].map(|timeline| HistoryId::new(leader.cluster_id, timeline));
-        warn!(%old, %new, "{DIVERGED}: the backups continue as a new history");
+        warn!(%old, %new, "{DIVERGED}: the backups continue as a new timeline");
         let timeline = leader.record.lock().timeline.branch(head, id);
         leader.record.lock().timeline = timeline;
         leader.record.lock().has_diverged = true;

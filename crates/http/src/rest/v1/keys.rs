@@ -112,8 +112,8 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
 }
 
-const IRREVERSIBLE: &str = "not applied: this deletion could not be undone, because the keys do not fit into the \
-                            history, and the cluster has no working scheduled backups";
+const IRREVERSIBLE: &str = "not applied: this deletion could not be undone, because the deleted data exceeds the \
+                            history limit (--history-bytes), and the cluster has no working scheduled backups";
 
 /// `DELETE /v1/kv?prefix=`
 async fn delete_range(mut request: Request<'_>) -> HandlerResult {
@@ -150,7 +150,7 @@ pub fn keys_to_delete(range: Option<KeyRange<'static>>, all: bool) -> Result<Key
         (None, true) => Ok(KeyRange::ALL),
         (Some(range), false) if !range.start().is_empty() => Ok(range),
         _ => Err(ApiError::bad_request(
-            "not applied: specify a key, a prefix or a start that is not empty; all=true deletes every key",
+            "not applied: specify a non-empty key, prefix or start; all=true deletes every key",
         )),
     }
 }

@@ -47,7 +47,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     if request.headers.accepts("ndjson") {
         if cursor.is_some() || order.descending {
             return Err(ApiError::bad_request(
-                "an NDJSON list does not accept a cursor or reverse=; ask for JSON pages",
+                "an NDJSON list does not accept a cursor or reverse=; request JSON instead",
             ));
         }
         let query = Query { count: false, ..query(limit.unwrap_or(u64::MAX)) };

@@ -50,8 +50,11 @@ async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
     let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_store::Error::Unknown))?;
     let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
 
-    let advice =
-        if wait.is_zero() { "" } else { "; this lease stays in the queue, so repeat the request or send DELETE" };
+    let advice = if wait.is_zero() {
+        ""
+    } else {
+        "; your lease stays in the lock's queue, so repeat the request to keep waiting, or send DELETE to leave"
+    };
     let locked = || ApiError::new(StatusCode::CONFLICT, format!("another client holds the lock{advice}"));
     let held = value.ok_or_else(|| locked().with_code("locked").header(header))?;
     Ok(Success::json(header, &describe(&held, &description)))

@@ -170,7 +170,7 @@ pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
 
 /// Reads a body with the peer URLs of a member.
 pub async fn read_urls(client: &Client, body: &mut RequestBody) -> Result<Vec<PeerUrl>, ApiError> {
-    let too_large = || ApiError::too_large(&format!("the URLs of a member have up to {URLS_BYTES_MAX} bytes"));
+    let too_large = || ApiError::too_large(&format!("a member's URLs must not exceed {URLS_BYTES_MAX} bytes"));
     addresses(&body::read(client, body, URLS_BYTES_MAX, too_large).await?.bytes)
 }
 
@@ -185,10 +185,10 @@ pub fn addresses(body: &[u8]) -> Result<Vec<PeerUrl>, ApiError> {
     for url in text.split('+') {
         let url = PeerUrl::parse(url).map_err(|error| ApiError::bad_request(format!("not applied: {error}")))?;
         if urls.contains(&url) {
-            return Err(ApiError::bad_request(format!("not applied: {url} is named twice")));
+            return Err(ApiError::bad_request(format!("not applied: {url} is listed twice")));
         }
         if urls.len() == URLS_MAX {
-            return Err(ApiError::bad_request(format!("not applied: a member has at most {URLS_MAX} URLs")));
+            return Err(ApiError::bad_request(format!("not applied: a member can have at most {URLS_MAX} URLs")));
         }
         urls.push(url);
     }

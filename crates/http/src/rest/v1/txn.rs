@@ -97,7 +97,7 @@ fn convert_compare(compare: Compare) -> Result<store::Compare<'static>, ApiError
     ];
     if let Some(exists) = compare.exists {
         if compare.is != Relation::Equal {
-            return Err(ApiError::bad_request("exists supports only the relation ="));
+            return Err(ApiError::bad_request("an exists condition supports only the relation ="));
         }
         // A missing key has version 0.
         relation = if exists { store::Relation::NotEqual } else { store::Relation::Equal };
@@ -107,7 +107,7 @@ fn convert_compare(compare: Compare) -> Result<store::Compare<'static>, ApiError
     let mut operands = operands.into_iter().flatten();
     let (Some(operand), None) = (operands.next(), operands.next()) else {
         return Err(ApiError::bad_request(
-            "a compare has exactly one of value, exists, create_revision, mod_revision, version and lease",
+            "a condition must have exactly one of value, exists, create_revision, mod_revision, version and lease",
         ));
     };
     let Compare { key, key_base64, prefix, start, end, .. } = compare;
@@ -147,7 +147,7 @@ fn convert_put(put: OpPut) -> Result<store::Op<'static>, ApiError> {
     let mut lease = lease_option(ttl_millis, put.lease)?;
     if put.keep_ttl {
         if lease != LeaseOption::None {
-            return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease"));
+            return Err(ApiError::bad_request("keep_ttl cannot be combined with ttl or lease"));
         }
         lease = LeaseOption::Keep { must_exist: false };
     }

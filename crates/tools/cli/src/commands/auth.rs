@@ -22,9 +22,9 @@ Examples:
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub enum Command {
-    /// Check the user and the permissions of each request. The user root must have the role root
+    /// Enable authentication and permission checks. The user root must have the role root
     Enable,
-    /// Permit everything to every client that can connect, and end all tokens
+    /// Disable authentication and revoke all tokens. Every client then has full access
     Disable,
     /// Print whether authentication is enabled
     Status,
@@ -49,7 +49,7 @@ impl Request for Group<Command> {
             Command::Status => client.is_auth_enabled().await?,
             Command::Token => {
                 let Some(Credentials::Password { user, password }) = client.current_credentials() else {
-                    return Err(CommandError::usage("a token needs a login: add --user NAME"));
+                    return Err(CommandError::usage("cannot get a token without logging in: add --user NAME"));
                 };
                 let token = client.login(user, password).await?;
                 return out.result(&json!({ "token": token }), &token);

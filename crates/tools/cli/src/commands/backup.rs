@@ -27,7 +27,7 @@ use crate::source::own_history;
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
 existing file is replaced only after the new one is complete and verified. In a directory or under a prefix, the backup
-gets a name of its own. S3 settings come from the AWS_* variables, and an upload needs a temporary file in TMPDIR.
+is named automatically. S3 settings come from the AWS_* variables, and an upload needs a temporary file in TMPDIR.
 
 Examples:
   raftkv backup monday.raftkv
@@ -86,7 +86,7 @@ impl Request for Backup {
 impl Backup {
     /// Writes the backup to the path that the user has `typed`, or into it if it is a directory.
     async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved> {
-        let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", typed.display()));
+        let failed = |error: io::Error| CommandError::File(format!("cannot write {}: {error}", typed.display()));
         // Replace the target of a symlink, not the symlink itself.
         let mut resolved = fs::canonicalize(&typed).or_else(|_| path::absolute(&typed)).map_err(failed)?;
         let mut shown = typed.clone();
@@ -162,7 +162,9 @@ async fn warn_of_plaintext(target: &Target, recipients: &Recipients) {
         Ok(false) => {}
         Ok(true) => warn(format_args!("{url} has encrypted backups, but this one is plaintext; add --recipients")),
         // Writing one file needs no permission to list the others.
-        Err(error) => warn(format_args!("this backup is plaintext, and {url} may have encrypted ones: {error}")),
+        Err(error) => warn(format_args!(
+            "this backup is plaintext; cannot check whether the others in {url} are encrypted: {error}"
+        )),
     }
 }
 
@@ -180,7 +182,7 @@ async fn has_encrypted_backups(target: &Target) -> Result<bool> {
 /// Uploads a file as a new object, and deletes that if it reads back wrong.
 async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
     let content =
-        file.reopen().map_err(|error| CommandError::File(format!("read {}: {error}", file.path().display())))?;
+        file.reopen().map_err(|error| CommandError::File(format!("cannot read {}: {error}", file.path().display())))?;
     let progress = progress("uploading", file.size_bytes());
     let parts = read_parts(progress.wrap_read(content));
     if let Err(error) = bucket.put(key, file.size_bytes(), parts).await {
@@ -205,7 +207,7 @@ pub(super) async fn download(
 ) -> Result<(PartialFile, BackupHeader)> {
     let shown = |directory: Option<&Path>| directory.map_or_else(env::temp_dir, Path::to_owned).display().to_string();
     let failed =
-        |directory: Option<&Path>, error| CommandError::File(format!("write to {}: {error}", shown(directory)));
+        |directory: Option<&Path>, error| CommandError::File(format!("cannot write to {}: {error}", shown(directory)));
     // The plaintext must not reach the target of an encrypted backup.
     let plain_directory = if recipients.is_empty() { directory } else { None };
     let mut plain = PartialFile::create_random(plain_directory).map_err(|error| failed(plain_directory, error))?;
@@ -278,7 +280,7 @@ async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display
     let progress = progress("receiving", backup.estimated_bytes.unwrap_or(0));
     while let Some(chunk) = backup.next().await? {
         out.write_all(&chunk)
-            .map_err(|error| CommandError::File(format!("write the backup to {destination}: {error}")))?;
+            .map_err(|error| CommandError::File(format!("cannot write the backup to {destination}: {error}")))?;
         progress.inc(chunk.len() as u64);
     }
     Ok(())

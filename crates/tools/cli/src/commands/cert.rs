@@ -75,7 +75,7 @@ impl Cert {
 
 fn user_name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.contains('/') {
-        return Err("use a name without a slash, because it names the files".to_owned());
+        return Err("the user name is used as a file name, so it cannot contain a slash".to_owned());
     }
     Ok(text.to_owned())
 }

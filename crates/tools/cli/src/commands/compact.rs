@@ -8,7 +8,7 @@ use super::{Printer, Request, Result};
 use crate::source::MomentArg;
 
 const EXAMPLES: &str = "\
-This frees the space of replaced and deleted values. Earlier moments can then be read or reverted only from backups.
+This frees the space of replaced and deleted values. Older revisions can then be read or reverted only from backups.
 
 Examples:
   Discard the history before a revision:
@@ -16,7 +16,7 @@ Examples:
   Discard the whole history:
     raftkv compact 0s";
 
-/// Discard the history before a moment
+/// Discard the history before a revision or a time
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Compact {

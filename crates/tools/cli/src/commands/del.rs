@@ -12,7 +12,8 @@ use crate::keys;
 
 /// Delete a key, or all keys with a prefix
 ///
-/// It asks first if neither the history nor the scheduled backups could bring the keys back.
+/// Asks for confirmation if the deletion is too large to undo and there are no working scheduled
+/// backups.
 #[derive(Debug, Args)]
 #[command(aliases = ["delete", "rm"])]
 pub struct Del {

@@ -13,11 +13,11 @@ use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, succeed, warn};
 
 const EXAMPLES: &str = "\
-It shows the history, asks, and deletes its scheduled and manual backups. The files from before a clone or a rollback
-stay for as long as the other history needs them. If the command fails, run it again.
+A timeline is the series of backups from one cluster. This command asks for confirmation, and then deletes all its
+scheduled and manual backups, except for files that another timeline needs. If it fails, run it again.
 
-It refuses if it sees a running cluster write the history. It cannot see one that has no leader or no connection, so
-compare the ID with the one in `raftkv status`.
+It refuses to delete the timeline of a running cluster. It cannot detect a cluster that has no leader or cannot reach
+the backups, so first check that `raftkv status` shows a different timeline.
 
 Examples:
   raftkv list-backups s3://backups/prod
@@ -30,7 +30,7 @@ pub struct DeleteBackups {
     /// A directory or s3://BUCKET/PREFIX
     url: OsString,
 
-    /// The history to delete, as `raftkv list-backups` shows it
+    /// The backup timeline to delete, from the first column of `raftkv list-backups`
     #[arg(long, value_name = "ID")]
     history: HistoryId,
 
@@ -59,7 +59,7 @@ impl DeleteBackups {
         let Deleted { files, size_bytes, shared_files } =
             delete_history(&history, warn).await.map_err(CommandError::failed)?;
         if shared_files > 0 {
-            warn(format_args!("kept {} that another history needs", counted(shared_files, "file")));
+            warn(format_args!("kept {} that another timeline needs", counted(shared_files, "file")));
         }
         succeed(format_args!("deleted {}, {}", counted(files, "file"), ByteSize(size_bytes)))
     }

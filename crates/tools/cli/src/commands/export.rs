@@ -67,9 +67,9 @@ impl Request for Export {
             Format::Etcd if matches!(&ranges[..], [Range::Prefix(prefix)] if prefix.is_empty()) => {
                 self.etcd.run(client, &self.source, self.at.as_ref(), out).await
             }
-            Format::Etcd => {
-                Err(CommandError::usage("a snapshot has all keys; omit KEY, and name the file with --file"))
-            }
+            Format::Etcd => Err(CommandError::usage(
+                "an etcd snapshot always has all keys; omit KEY, and name the file with --file",
+            )),
         }
     }
 }

@@ -51,7 +51,9 @@ impl EtcdExport {
             Some(file) if file.exists() => {
                 return Err(CommandError::File(format!("{} exists; choose another file", file.display())));
             }
-            None if out.is_terminal() => return Err(CommandError::usage("a snapshot is binary; add --file FILE")),
+            None if out.is_terminal() => {
+                return Err(CommandError::usage("cannot print a binary snapshot to the terminal; add --file FILE"));
+            }
             _ => {}
         }
         let state = match (&source.from, at) {
@@ -64,7 +66,9 @@ impl EtcdExport {
                 restore::read_backup(backup.path()).map_err(|error| CommandError::File(error.to_string()))?
             }
             (None, Some(_)) => {
-                return Err(CommandError::usage("the history has no past leases or users; add --from with backups"));
+                return Err(CommandError::usage(
+                    "an etcd snapshot of an earlier revision can only be made from backups; add --from with their URL",
+                ));
             }
         };
         let root_password = self.root_password(&state)?;
@@ -89,7 +93,10 @@ impl EtcdExport {
             if self.no_password || !etcd_snapshot::needs_root_password(state) {
                 return Ok(None);
             }
-            warn("authentication stays on, so root needs a new password for etcd, or a certificate and --no-password");
+            warn(
+                "authentication is enabled, and etcd cannot use root's password hash; set a new password, or add \
+                 --no-password if root uses a certificate",
+            );
         }
         let source = PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" };
         etcd_snapshot::hash_password(&source.read_new("root")?).map(Some).map_err(CommandError::Usage)
@@ -131,7 +138,10 @@ impl EtcdExport {
 /// Fails if a member has locked this directory. etcd would reuse the revisions of its later writes.
 fn check_stopped(path: &Path) -> Result<()> {
     if raftkv_log::offline::is_in_use(&find_store(path).map_err(CommandError::File)?) {
-        return Err(CommandError::File(format!("a member still runs in {}; stop it, or omit --from", path.display())));
+        return Err(CommandError::File(format!(
+            "a member is still running in {}; stop it, or omit --from",
+            path.display()
+        )));
     }
     Ok(())
 }

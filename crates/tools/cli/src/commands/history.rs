@@ -48,7 +48,7 @@ pub struct History {
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
 
-    /// Read the changes from the directory or the s3://BUCKET/PREFIX of --backup-to
+    /// Read the changes from the backups in this directory or s3://BUCKET/PREFIX
     #[arg(long, value_name = "URL", help_heading = "Backups")]
     from: Option<OsString>,
 

@@ -29,7 +29,7 @@ Examples:
 pub struct Import {
     /// A file, backups as for `raftkv restore`, or - for stdin
     ///
-    /// A file is the output of `raftkv export`, a backup, or a snapshot of etcd.
+    /// A file is the output of `raftkv export`, a backup, or an etcd snapshot.
     source: OsString,
 
     /// Copy only keys with this prefix
@@ -68,14 +68,13 @@ impl Request for Import {
             warn("warning: no key matches in the source, so --delete applies to all selected keys");
         }
         warn(
-            "an import copies only names and values. It does not carry over versions, revisions, the order of \
-             creation, leases and their keys, users or roles. For an exact copy, use `raftkv restore`",
+            "an import copies only keys and values, without versions, revisions, creation order, leases, leased keys, \
+             users or roles. For an exact copy, use `raftkv restore`",
         );
         if source.is_etcd {
             warn(
-                "warning: etcd's clients must list their keys again, so restart them. The revisions that they \
-                 remember mean something else in this cluster, and their watches would miss changes without an \
-                 error. With `raftkv restore`, clients need no restart",
+                "warning: restart etcd's clients, so that they list their keys again. The import changes the \
+                 revisions, so resumed watches would silently miss changes",
             );
         }
 

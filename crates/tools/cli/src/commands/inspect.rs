@@ -26,7 +26,7 @@ Examples:
     raftkv inspect /var/lib/raftkv
   Verify a backup:
     raftkv inspect monday.raftkv
-  Read all backups under a prefix, and show which moments they can restore:
+  Read all backups under a prefix, and show which time spans they can restore:
     raftkv inspect s3://backups/raftkv
   Print the keys and values before the corruption:
     raftkv inspect --keys corrupt.raftkv
@@ -88,14 +88,16 @@ impl Inspect {
         let Coverage { spans, gaps, damaged } = coverage;
         let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0 || undecryptable_files > 0;
         let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
-        lines.extend(expired_spans.iter().map(|span| format!("expired, but still {span}")));
+        lines.extend(expired_spans.iter().map(|span| format!("past the retention period, but still {span}")));
         lines.extend(spans.iter().map(ToString::to_string));
         lines.extend(gaps.iter().map(ToString::to_string));
         lines.extend(damaged.iter().map(ToString::to_string));
         lines.extend(absent.iter().map(|name| format!("ignored: {name} was never completed, or was deleted")));
         if undecryptable_files > 0 {
             let files = counted(undecryptable_files, "file");
-            lines.push(format!("--identity lacks the key for {files}; add it, or some moments cannot be restored"));
+            lines.push(format!(
+                "--identity lacks the key for {files}; add it, or some points in time cannot be restored"
+            ));
         }
         if unverified_files > 0 {
             lines
@@ -107,7 +109,7 @@ impl Inspect {
         let without_state = |line: String, is_corrupt| Findings { lines: vec![line], state: None, is_corrupt };
         let newest = match newest {
             Some(Ok(findings)) => findings,
-            Some(Err(error)) => without_state(format!("the newest moment: {error}"), true),
+            Some(Err(error)) => without_state(format!("cannot restore the newest state: {error}"), true),
             None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
         };
         lines.extend(newest.lines);

@@ -14,7 +14,7 @@ pub enum Command {
     /// The leader refuses a transfer that would be undone at once, for example to a member with a
     /// full disk or with --last-resort.
     Transfer {
-        /// The next leader [default: the fit follower with the smallest lag]
+        /// The new leader's ID [default: the healthy follower with the smallest lag]
         id: Option<u64>,
     },
 }
@@ -39,7 +39,7 @@ async fn transfer_to_any(client: &Client) -> Result<u64, Error> {
     followers.retain(|member| member.votes && !member.leads && member.up == Some(true));
     followers.sort_by_key(|member| member.behind);
 
-    let mut refusal = Error::NotApplied("not applied: no other voter is up".to_owned());
+    let mut refusal = Error::NotApplied("not applied: no other voter is reachable".to_owned());
     for follower in followers {
         match client.transfer_leadership(follower.id).await {
             Ok(()) => return Ok(follower.id),

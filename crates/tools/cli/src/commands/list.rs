@@ -29,8 +29,7 @@ pub struct List {
     #[arg(long)]
     keys_only: bool,
 
-    /// Print the names of one level, like the entries of a directory: keys with a further / appear
-    /// as their prefix
+    /// List only one level, like a directory: group the keys by their prefix up to the next /
     #[arg(long, conflicts_with_all = ["count", "limit", "at"])]
     shallow: bool,
 

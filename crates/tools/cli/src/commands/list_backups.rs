@@ -12,8 +12,8 @@ use crate::client::{Local, block_on};
 use crate::error::warn;
 
 const EXAMPLES: &str = "\
-Each line has a backup's history, the first and the last moment that can be restored from it and the archive, its size
-and its URL. Listing needs no key. It reads only the names and sizes of the files; `raftkv inspect` verifies their content.
+Each line shows a full backup: its timeline (the ID for --history), the time span that it can restore, its size and its
+URL. The command reads only file names and sizes, so it needs no private key. `raftkv inspect` verifies the contents.
 
 Examples:
   raftkv list-backups s3://backups/prod
@@ -49,7 +49,10 @@ async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     }
     if histories.len() > 1 {
         out.flush()?;
-        warn(format_args!("these backups are from several histories:{}", histories::describe(&histories)));
+        warn(format_args!(
+            "these backups are from several timelines (different, restored or cloned clusters):{}",
+            histories::describe(&histories)
+        ));
     }
     if histories.iter().any(|history| !history.listing.backups.is_empty()) {
         Ok(())

@@ -62,11 +62,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Lock {
-    /// The name of the lock. Its queue is the keys under NAME/
+    /// The lock name. The holder and each waiting client have a key under NAME/
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
 
-    /// How long the lock outlives a holder that has crashed
+    /// Release the lock after this time if its holder crashes
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = duration(TTL_MIN..=TTL_MAX))]
     ttl: Duration,
 

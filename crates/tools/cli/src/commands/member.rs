@@ -34,7 +34,7 @@ pub enum Command {
     ///
     /// A member that has lost its disk does not need this: it replaces itself when it restarts.
     ///
-    /// The command asks first if the cluster would tolerate fewer failures afterwards.
+    /// The command asks for confirmation if the cluster would tolerate fewer failures afterwards.
     Remove {
         #[command(flatten)]
         member: Id,
@@ -104,7 +104,7 @@ async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) 
         return Ok(());
     }
     let before = counted(before, "failure");
-    warn(format_args!("the cluster tolerates {before} now, but {after} without member {id}"));
+    warn(format_args!("the cluster tolerates {before} now, but would tolerate {after} without member {id}"));
     confirmation.ask("the removal")
 }
 

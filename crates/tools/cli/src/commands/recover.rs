@@ -36,8 +36,8 @@ No flags need to change:
 pub struct Recover {
     /// The data directory of a stopped member
     ///
-    /// It may be marked as unsafe. If the member has set its files aside and has not rejoined, the
-    /// recovery uses those.
+    /// This works even if the member refuses to start with it. If the member has moved its data to
+    /// set-aside/ and has not rejoined, the recovery uses that data.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
@@ -99,7 +99,8 @@ impl Recover {
         let tls = self.security.load()?;
         let survivor = Survivor::open(&store).map_err(CommandError::failed)?;
         survivor.check_quorum_is_lost(&tls).map_err(CommandError::failed)?;
-        explain(&survivor).map_err(|error| CommandError::Failed(format!("print what may be lost: {error}")))?;
+        explain(&survivor)
+            .map_err(|error| CommandError::Failed(format!("cannot print the data loss warning: {error}")))?;
         self.confirmation.ask("recovery")?;
         let (summary, old) = survivor.recover(self.new_cluster.first_revision()).map_err(CommandError::failed)?;
         succeed(format_args!("{summary} recovered; {NEXT_STEPS}\nThe old files are in {}.", old.display()))

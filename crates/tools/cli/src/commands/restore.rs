@@ -52,27 +52,27 @@ pub const NEXT_STEPS: &str = "start this member with its usual flags. Once it is
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Restore {
-    /// The directory or the s3://BUCKET/PREFIX of --backup-to, or one backup
+    /// A backup directory, s3://BUCKET/PREFIX, or a single backup
     ///
-    /// One backup is a file or s3://BUCKET/KEY from --backup-to, `raftkv backup`, or `etcdctl
-    /// snapshot save` against raftkv or etcd. It may also be member/snap/db of a stopped etcd. S3
-    /// settings come from the AWS_* variables.
+    /// A single backup is a file or s3://BUCKET/KEY that --backup-to, `raftkv backup` or `etcdctl
+    /// snapshot save` has written. It may also be member/snap/db of a stopped etcd. S3 settings
+    /// come from the AWS_* variables.
     url: OsString,
 
     /// The data directory to create
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default: the last covered
-    /// moment]
+    /// Restore to a revision, an RFC 3339 time, or a duration ago such as 10m [default: the newest
+    /// state]
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
     to: Option<MomentArg>,
 
     /// Continue at the snapshot's revision, so that watchers resume. Stop all writers first
     ///
-    /// A client that has seen a later revision would silently miss changes. A snapshot of etcd
-    /// keeps its recent history. A backup of raftkv has none, so it continues one revision later,
-    /// and only watchers that are up to date resume.
+    /// A client that has seen a later revision would silently miss changes. An etcd snapshot keeps
+    /// its recent history. A raftkv backup has none, so it continues one revision later, and only
+    /// watchers that are up to date resume.
     #[arg(long, conflicts_with_all = ["bump_revision", "to"])]
     keep_revision: bool,
 
@@ -162,7 +162,10 @@ impl Restore {
     fn target(&self) -> Result<PathBuf> {
         member_directory::check_is_outside(&self.data_dir).map_err(CommandError::Usage)?;
         if raftkv_log::offline::is_in_use(&member_directory::nested_store(&self.data_dir)) {
-            return Err(CommandError::Failed(format!("a member still runs in {}; stop it", self.data_dir.display())));
+            return Err(CommandError::Failed(format!(
+                "a member is still running in {}; stop it",
+                self.data_dir.display()
+            )));
         }
         if etcd_directory::has_data(&self.data_dir.join(MEMBER)) {
             return Ok(self.data_dir.clone());
@@ -269,7 +272,7 @@ fn reject_etcd_directory(source: &Path) -> Result<()> {
     let Some(member) = etcd_directory::find(source) else { return Ok(()) };
     if member == source || member.parent() == Some(source) {
         return Err(CommandError::Usage(format!(
-            "{} is a directory of etcd; restore a snapshot, or {}",
+            "{} is an etcd data directory; restore a snapshot, or {}",
             source.display(),
             etcd_directory::database(&member).display()
         )));

@@ -10,8 +10,8 @@ use crate::reconcile::{Options, Reconcile};
 use crate::source::{Completeness, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
-It shows the differences, asks, and then writes only the keys that differ. It also deletes the keys that were created
-since. These are ordinary writes: watchers see them, and another revert undoes them.
+Shows the differences, asks for confirmation, and writes only the keys that differ. It also deletes the keys that were
+created since. These are ordinary writes: watchers see them, and another revert undoes them.
 
 Up to 128 keys and 4 MB change atomically. If a larger revert is interrupted, run it again with the revision that it has
 printed. Keys that another client changes meanwhile are reported and not overwritten, and the exit code is then 1.
@@ -22,7 +22,7 @@ Examples:
   raftkv revert config/ users/ --prefix --to 2026-03-06T17:00:00Z --from s3://backups/prod --yes
   raftkv revert config/ --prefix --from config.jsonl";
 
-/// Set keys back to their values at an earlier moment
+/// Revert keys to their values at an earlier revision or time
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[command(group(ArgGroup::new("selection").args(["names", "all"]).required(true)))]
@@ -34,8 +34,8 @@ pub struct Revert {
     #[arg(long)]
     all: bool,
 
-    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default with --from: the last
-    /// one]
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default with --from: the newest
+    /// state]
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse, required_unless_present = "from")]
     to: Option<MomentArg>,
 

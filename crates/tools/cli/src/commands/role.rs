@@ -29,7 +29,7 @@ Examples:
 pub enum Command {
     /// Add a role without permissions
     Add(Name),
-    /// Delete a role, and take it from its users
+    /// Delete a role, and revoke it from its users
     Delete(Name),
     /// Print all roles with their permissions
     List,
@@ -45,7 +45,7 @@ pub enum Command {
         #[command(flatten)]
         selection: Selection,
     },
-    /// Take a permission from a role. Name exactly the keys that were granted
+    /// Revoke a permission from a role. Specify the same key, prefix or range as in the grant
     Revoke {
         #[command(flatten)]
         role: Name,
@@ -74,7 +74,7 @@ pub struct Selection {
     /// All keys from KEY up to, but excluding, END
     #[arg(long, group = "range")]
     end: Option<String>,
-    /// All keys from KEY on
+    /// All keys greater than or equal to KEY
     #[arg(long, group = "range")]
     no_end: bool,
 }

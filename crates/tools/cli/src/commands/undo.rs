@@ -10,8 +10,8 @@ use crate::source::SourceArgs;
 use crate::source::revision::Revision;
 
 const EXAMPLES: &str = "\
-It checks the whole revision, shows the differences, asks, and then writes. If a key has changed again since, even back
-to its old value, or if its lease or its TTL cannot be restored, it writes nothing until --exclude leaves that key out.
+Shows the differences, asks for confirmation, and then writes. It writes nothing if a key has changed again since (even
+back to its old value), or if a key's lease or TTL cannot be restored. Use --exclude to skip such keys.
 
 Up to 128 keys and 4 MB change atomically. If a larger undo is interrupted, run it again with --resume.
 

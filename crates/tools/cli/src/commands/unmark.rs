@@ -45,12 +45,12 @@ impl Unmark {
                 return Err(CommandError::failed(marked));
             }
             Some(marked) => marked,
-            None if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} has no mark")),
+            None if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} is not marked as unsafe")),
             None => return Err(CommandError::Failed(format!("{data_dir} does not exist"))),
         };
         warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."));
-        self.confirmation.ask("clearing the mark")?;
+        self.confirmation.ask("clearing the unsafe mark")?;
         offline::clear_marks(&store).map_err(CommandError::failed)?;
-        succeed(format_args!("cleared the mark of {data_dir}"))
+        succeed(format_args!("cleared the unsafe mark from {data_dir}"))
     }
 }

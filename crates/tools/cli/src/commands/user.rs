@@ -31,21 +31,21 @@ pub enum Command {
     Add {
         #[command(flatten)]
         login: Login,
-        /// Let only a client certificate identify the user
+        /// Create the user without a password, for login with a client certificate
         #[arg(long, conflicts_with = "new_password_file")]
         no_password: bool,
     },
-    /// Delete a user, and end its tokens and watches
+    /// Delete a user, revoke its tokens and cancel its watches
     Delete(Name),
     /// Print all users with their roles
     List,
     /// Print a user with its roles
     Get(Name),
-    /// Change the password of a user, and end its tokens
+    /// Change a user's password, and revoke its tokens
     Passwd(Login),
-    /// Give a role to a user
+    /// Grant a role to a user
     Grant(Assignment),
-    /// Take a role from a user
+    /// Revoke a role from a user
     Revoke(Assignment),
 }
 

@@ -10,14 +10,14 @@ use crate::error::warn;
 /// Check the memory and the files of all members for corruption, and compare the members
 ///
 /// Members run the same check every 30 minutes, and repair what they can. It takes as long as
-/// reading all files, regardless of --timeout. Exits with 1 if a member is unreachable or has a
-/// finding. Run it again to confirm a repair.
+/// reading all files, regardless of --timeout. Exits with 1 if a member is unreachable or fails the
+/// check. Run it again to confirm a repair.
 #[derive(Debug, Args)]
 pub struct Verify {}
 
 impl Request for Verify {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        warn("verifying all members; this takes as long as reading their files");
+        warn("verifying all members; this reads all their data files, and may take some time");
         let verification = client.verify().await?;
         let Verification { verified, unreachable, findings } = &verification;
         let plain = format!("members verified: {}, findings: {}", verified.len(), findings.len());

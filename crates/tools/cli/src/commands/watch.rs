@@ -32,7 +32,7 @@ pub struct Watch {
     #[arg(long, value_name = "REVISION")]
     revision: Option<u64>,
 
-    /// Start with a put for each current key, and miss no change after it
+    /// First report each existing key as a put, and then all later changes
     ///
     /// If the watch falls behind a compaction, it starts over with a put for each current key, and
     /// a delete for each key that is gone.

@@ -103,7 +103,9 @@ fn describe_command(command: &Command<'_>) -> Content {
         Command::Grant { ttl_millis, .. } => Content::new(format!("grant a lease for {ttl_millis} ms")),
         Command::Revoke { lease } => Content::new(format!("revoke lease {lease}")),
         Command::Renew { leases } => Content::new(format!("renew {}", counted(leases.len(), "lease"))),
-        Command::Settings { .. } => Content::new("limit of the history").with_note("the cluster's own bookkeeping"),
+        Command::Settings { .. } => {
+            Content::new("set the history size limit").with_note("the cluster's own bookkeeping")
+        }
         Command::Alarm { member: Some(_) } => Content::new("raise the NOSPACE alarm"),
         Command::Alarm { member: None } => Content::new("clear the NOSPACE alarm"),
         Command::Auth(_) => Content::new("change users or roles"),

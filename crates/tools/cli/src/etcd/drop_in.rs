@@ -44,8 +44,8 @@ fn token_ttl(values: &Values, notices: &mut Vec<Notice>) -> Result<TokenTtl, Str
         Some(value) => {
             let ttl = jwt_ttl(value)?;
             notices.push(Notice::Warning(format!(
-                "{} asks for JWTs, but raftkv's tokens are opaque, and it accepts no token from elsewhere. They work \
-                 at all members, and expire {ttl:?} after the login",
+                "{} asks for JWTs, but raftkv issues opaque tokens and rejects externally signed ones. Its tokens work \
+                 on all members, and expire {ttl:?} after login",
                 value.place
             )));
             ttl
@@ -68,8 +68,8 @@ fn jwt_ttl(value: &Value) -> Result<Duration, String> {
     let options = options.ok_or_else(|| value.invalid("write each option as NAME=VALUE"))?;
     if options.contains_key("pub-key") && !options.contains_key("priv-key") {
         return Err(value.invalid(
-            "without priv-key, etcd accepts only tokens from elsewhere, and raftkv accepts none of those; let clients \
-             log in with passwords or certificates, and remove this setting",
+            "raftkv does not accept externally signed JWTs (jwt without priv-key); remove this setting, and let \
+             clients log in with passwords or certificates",
         ));
     }
     match options.get("ttl") {

@@ -130,8 +130,8 @@ fn read_flags(flags: &[String]) -> Result<Request, String> {
     while let Some(word) = words.next() {
         let Some(flag) = word.strip_prefix("--").or(word.strip_prefix('-')) else {
             return Err(format!(
-                "{word:?} is not a flag; write a boolean as --flag=false. There are no commands such as grpc-proxy, \
-                 and raftkv's own commands need the program name raftkv"
+                "{word:?} is not a flag; write a boolean as --flag=false. Subcommands such as grpc-proxy are not \
+                 supported"
             ));
         };
         let (name, attached) = match flag.split_once('=') {

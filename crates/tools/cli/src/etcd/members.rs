@@ -36,10 +36,11 @@ impl Membership {
         };
         let members = initial_cluster(values)?;
         if !may_bootstrap && members.len() < 2 && !has_store() {
-            return Err("--initial-cluster-state is existing, but the data directory has no store, and \
-                        --initial-cluster names no other member; check --data-dir, list the other members, or run \
-                        `raftkv restore`"
-                .to_owned());
+            return Err(
+                "--initial-cluster-state is existing, but the data directory has no data, and --initial-cluster names \
+                 no other member to join; check --data-dir"
+                    .to_owned(),
+            );
         }
         let mut advertised =
             Vec::from_iter(Url::list(values, "initial-advertise-peer-urls")?.into_iter().map(Url::dialed));
@@ -50,7 +51,7 @@ impl Membership {
                 let [listed, advertised] = [listed, &advertised].map(|urls| join(urls, ","));
                 return Err(format!(
                     "--initial-cluster lists {name:?} at {listed}, but --initial-advertise-peer-urls is {advertised}; \
-                     correct one of them, or --name"
+                     make them match"
                 ));
             }
             None if !members.is_empty() && !has_store() => {

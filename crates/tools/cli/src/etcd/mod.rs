@@ -35,8 +35,9 @@ const VERSION: &str = "3.7.4";
 
 /// Start a server with etcd's flags, ETCD_* variables or configuration file
 ///
-/// The program does the same if its file is named etcd. RAFTKV_* variables add what etcd lacks,
-/// such as backups. This command does not convert etcd's data: see `raftkv restore --help`.
+/// Running the binary under the name etcd does the same. RAFTKV_* variables configure features that
+/// etcd lacks, such as backups. This command does not convert etcd's data: see `raftkv restore
+/// --help`.
 #[derive(Debug, Args)]
 #[command(after_help = describe_settings(), disable_help_flag = true)]
 pub struct Etcd {
@@ -113,7 +114,7 @@ fn parse_native(flags: &[String], variables: &Variables) -> Result<Config, Strin
     let mut config = parsed.map_err(|error| {
         let text = error.to_string();
         let reason = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default().trim_end();
-        format!("{reason}\n`raftkv etcd --help` shows which of etcd's settings each flag comes from")
+        format!("{reason}\n`raftkv etcd --help` shows how etcd's flags map to raftkv's")
     })?;
     config.tls.reads_secret_variable = true;
     Ok(config)
@@ -140,8 +141,8 @@ fn describe_settings() -> String {
         *section += &format!("  --{name:<38}{text}\n");
     }
     format!(
-        "Translated:\n{translated}\nIgnored, with a line in the log:\n{ignored}\nRejected, unless the value is \
-         the default:\n{rejected}\nA flag means the same with the prefix experimental-."
+        "Translated:\n{translated}\nIgnored, with a line in the log:\n{ignored}\nRejected, unless the value is the \
+         default:\n{rejected}\nEach flag is also accepted with the prefix experimental-."
     )
 }
 
@@ -165,7 +166,7 @@ pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error
         && flag.starts_with('-')
         && Setting::find(flag.trim_start_matches('-').split('=').next().unwrap_or_default()).is_some()
     {
-        let tip = "this is a flag of etcd; to start with etcd's flags, use 'raftkv etcd'";
+        let tip = "this is an etcd flag; to start with etcd's flags, use 'raftkv etcd'";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
         error.remove(ContextKind::Usage);
     }

@@ -9,11 +9,11 @@ pub const SETTINGS: &[Setting] = &[
     translate("name", "to --name"),
     translate("data-dir", "to --data-dir"),
     translate("initial-cluster", "to --cluster"),
-    translate("initial-cluster-state", "to --join, if it is existing"),
+    translate("initial-cluster-state", "to --join, if the value is `existing`"),
     translate("initial-advertise-peer-urls", "to --advertise-peer"),
     ignore("initial-cluster-token", "each cluster gets a random ID"),
     ignore("strict-reconfig-check", "the leader always rejects a change that would lose the quorum").boolean(),
-    ignore("max-learners", "learners have no limit of their own"),
+    ignore("max-learners", "raftkv has no separate limit on learners"),
     reject("force-new-cluster", "remove it, and run `raftkv recover` once").boolean(),
     reject("discovery", DISCOVERY),
     reject("discovery-srv", DISCOVERY),
@@ -62,10 +62,10 @@ pub const SETTINGS: &[Setting] = &[
     reject("tls-max-version", "TLS 1.3 cannot be turned off; remove it").default("TLS1.3").security(),
     reject("auto-tls", AUTO_TLS).boolean().security(),
     reject("peer-auto-tls", AUTO_TLS).boolean().security(),
-    ignore("self-signed-cert-validity", "there are no self-signed certificates"),
-    reject("client-crl-file", "there are no revocation lists; replace the CA").security(),
-    reject("peer-crl-file", "there are no revocation lists; replace the CA").security(),
-    reject("client-cert-allowed-hostname", "give these clients their own CA, or use users").security(),
+    ignore("self-signed-cert-validity", "raftkv does not support auto TLS"),
+    reject("client-crl-file", "raftkv has no revocation lists; replace the CA").security(),
+    reject("peer-crl-file", "raftkv has no revocation lists; replace the CA").security(),
+    reject("client-cert-allowed-hostname", "use a separate CA for the allowed clients").security(),
     reject("peer-cert-allowed-cn", PEER_NAMES).security(),
     reject("peer-cert-allowed-hostname", PEER_NAMES).security(),
     translate("peer-skip-client-san-verification", "turns off the check of a peer's address").boolean(),
@@ -75,28 +75,28 @@ pub const SETTINGS: &[Setting] = &[
     reject("peer-client-key-file", ONE_PEER_CERTIFICATE).security(),
     warn("ca-file", "etcd has removed it, too; use --trusted-ca-file").security(),
     warn("peer-ca-file", "etcd has removed it, too; use --peer-trusted-ca-file").security(),
-    reject("host-whitelist", "remove it, and use TLS against DNS rebinding").default("*").security(),
+    reject("host-whitelist", "remove it, and use TLS to prevent DNS rebinding").default("*").security(),
     translate("auth-token", "tokens are opaque; jwt only sets their TTL").default("simple").security(),
     translate("auth-token-ttl", "as in etcd, up to an hour").default("300").security(),
     translate("bcrypt-cost", "as in etcd").default("10").security(),
     reject("enable-grpc-gateway", "the JSON gateway is always on; remove it").boolean().default("true").security(),
     // etcd lacks this setting, but popular container images enable authentication with it.
-    warn("root-password", "only the start script of an image reads it; check `etcdctl auth status`"),
+    warn("root-password", "only a container's start script reads it; check `etcdctl auth status`"),
     // Timing and limits.
     translate("heartbeat-interval", "to --tick"),
     translate("election-timeout", "to --election-ticks and --request-timeout"),
     translate("watch-progress-notify-interval", "to --etcd-progress-interval"),
-    translate("quota-backend-bytes", "to --quota-bytes, up to what the memory holds"),
+    translate("quota-backend-bytes", "to --quota-bytes, limited by the available memory"),
     translate("max-request-bytes", "to --max-value-bytes, up to 4 MiB"),
     translate("max-txn-ops", "to --max-txn-ops, up to 10000"),
-    ignore("max-concurrent-streams", "the client memory budget limits the streams"),
+    ignore("max-concurrent-streams", "raftkv limits client memory instead of streams"),
     ignore("pre-vote", "pre-vote is always on").boolean(),
     ignore("initial-election-tick-advance", OWN_TIMEOUTS).boolean(),
     ignore("enable-lease-checkpoint", "an election never resets a lease").boolean(),
     ignore("enable-lease-checkpoint-persist", "an election never resets a lease").boolean(),
     // Storage.
     translate("snapshot-count", "to --snapshot-count"),
-    ignore("wal-dir", "the log is in the data directory"),
+    ignore("wal-dir", "the WAL is always in the data directory"),
     ignore("max-snapshots", OWN_RETENTION),
     ignore("max-wals", OWN_RETENTION),
     ignore("snapshot-catchup-entries", OWN_RETENTION),
@@ -117,7 +117,7 @@ pub const SETTINGS: &[Setting] = &[
     ignore("compact-hash-check-enabled", INTEGRITY).boolean(),
     ignore("compact-hash-check-time", INTEGRITY),
     ignore("corrupt-check-time", INTEGRITY),
-    ignore("downgrade-check-time", "it concerns etcd's internals"),
+    ignore("downgrade-check-time", "it applies only to etcd's internals"),
     // Monitoring.
     translate("log-level", "to --log-level"),
     translate("log-format", "to --log-format"),
@@ -153,11 +153,11 @@ const DISCOVERY: &str = "remove it, and list the members in --initial-cluster";
 const NO_DISCOVERY: &str = "there is no discovery service";
 const OWN_TIMEOUTS: &str = "raftkv has its own timeouts";
 const AUTO_TLS: &str = "remove it, and use certificate files or RAFTKV_SECRET_FILE";
-const PEER_NAMES: &str = "remove it; a peer must name a member's host, or match RAFTKV_PEER_TLS_NAME";
+const PEER_NAMES: &str = "remove it, and list the allowed peer host names in RAFTKV_PEER_TLS_NAME";
 const ONE_PEER_CERTIFICATE: &str = "use one --peer-cert-file for both server and client authentication";
-const OWN_RETENTION: &str = "raftkv keeps as much of the log and the snapshots as it needs";
-const HISTORY: &str = "the history is compacted by its size; see RAFTKV_HISTORY_BYTES";
-const NO_BBOLT: &str = "there is no bbolt database";
+const OWN_RETENTION: &str = "raftkv deletes old WAL and snapshot files automatically";
+const HISTORY: &str = "raftkv compacts automatically, by size; see RAFTKV_HISTORY_BYTES";
+const NO_BBOLT: &str = "raftkv does not use bbolt";
 const INTEGRITY: &str = "members always check for corruption";
 const STDERR: &str = "the log goes to stderr";
 const NO_TRACING: &str = "there is no distributed tracing";

@@ -72,7 +72,7 @@ fn settings_become_the_flags_of_a_server() {
         ("ETCD_ENABLE_V2=true", "Warning(\"ignoring ETCD_ENABLE_V2"),
         ("--cert-file=c --key-file=k --peer-auto-tls", "Warning(\"ignoring --cert-file"),
         (&format!("{HTTPS} --auto-tls"), "--cert-file takes precedence"),
-        ("--auth-token=jwt,priv-key=k", "opaque, and it accepts no token from elsewhere"),
+        ("--auth-token=jwt,priv-key=k", "opaque tokens and rejects externally signed ones"),
         ("ETCD_SERVICE_HOST=10.0.0.1", "ignoring ETCD_SERVICE_HOST"),
     ] {
         let (_, notices) = start(line).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -93,7 +93,7 @@ fn unusable_setting_is_rejected_with_advice() {
             "--force-new-cluster --listen-client-urls=https://a:1 ETCD_AUTO_TLS=1",
             "RAFTKV_SECRET_FILE\n--force-new-cluster is not supported",
         ),
-        ("--auth-token=jwt,pub-key=k,sign-method=RS256", "raftkv accepts none of those"),
+        ("--auth-token=jwt,pub-key=k,sign-method=RS256", "does not accept externally signed JWTs"),
         ("--auth-token=jwt,ttl=600", "a ttl like 10m"),
         ("--auth-token=JWT", "use simple or jwt"),
         ("--ca-file=ca", "use --trusted-ca-file"),
@@ -102,7 +102,7 @@ fn unusable_setting_is_rejected_with_advice() {
         ("--listen-client-urls=https://10.0.0.1:1", "add --cert-file"),
         ("--listen-peer-urls=https://10.0.0.1:1", "add --peer-cert-file"),
         ("--listen-metrics-urls=https://10.0.0.1:1", "has no TLS"),
-        ("--listen-client-urls=unix://a:1", "no Unix sockets"),
+        ("--listen-client-urls=unix://a:1", "does not support Unix sockets"),
         (&format!("{HTTPS} --client-cert-auth --trusted-ca-file="), "needs --trusted-ca-file"),
         ("--listen-peer-urls=https://a:1 --peer-client-cert-auth", "needs --peer-trusted-ca-file"),
         ("--initial-cluster=a=http://a:1", "--name is \"default\""),
@@ -141,7 +141,7 @@ fn existing_cluster_is_never_bootstrapped() {
     assert_eq!((new.join, new.id), (Join::No, None));
     let (existing, _) = start(&format!("{list} --initial-cluster-state=existing RAFTKV_JOIN=false")).unwrap();
     assert!(matches!(existing.join, Join::Through(urls) if urls.len() == 2));
-    assert!(start("--initial-cluster-state=existing").unwrap_err().contains("has no store"));
+    assert!(start("--initial-cluster-state=existing").unwrap_err().contains("has no data"));
 }
 
 #[test]

@@ -77,8 +77,8 @@ impl Translation<'_> {
             && !*has_store
         {
             return Err(wal.invalid(format!(
-                "it has etcd's WAL, but {} has no store; mount that directory, or run `raftkv restore`. If another \
-                 member is restored, move the WAL aside",
+                "it has etcd's WAL, but {} has no data; mount that directory, or migrate with `raftkv restore`. If you \
+                 have already restored another member, move the WAL aside",
                 data_dir.display()
             )));
         }
@@ -110,7 +110,9 @@ impl Translation<'_> {
         if let Some(url) =
             plain.iter().find(|url| secure.iter().any(|other| other.listen_address() == url.listen_address()))
         {
-            return Err(format!("--listen-client-urls has {url} also with https://; give them different ports"));
+            return Err(format!(
+                "--listen-client-urls lists {url} with both http:// and https://; give them different ports"
+            ));
         }
         if secure.is_empty() {
             self.set("listen", addresses(&plain));
@@ -134,7 +136,7 @@ impl Translation<'_> {
 
         let origins = values.text("cors").unwrap_or_default().split(',').map(str::trim);
         if origins.clone().any(|origin| origin == "*") {
-            let text = "--cors allows all origins, but raftkv serves only the web pages whose origins it lists";
+            let text = "ignoring * in --cors: raftkv does not allow all origins; list each allowed origin";
             self.notices.push(Notice::Warning(text.to_owned()));
         }
         self.set("allow-origin", join(origins.filter(|origin| *origin != "*"), ","));
@@ -180,7 +182,7 @@ impl Translation<'_> {
                     names.map(|name| if name.ends_with("POLY1305") { format!("{name}_SHA256") } else { name.into() });
                 let mut supported = join(names.filter(|name| name.parse::<Tls12Suite>().is_ok()), ",");
                 if supported.is_empty() {
-                    let advice = "raftkv has none of these suites for TLS 1.2, so clients need TLS 1.3";
+                    let advice = "raftkv supports none of these cipher suites for TLS 1.2, so clients need TLS 1.3";
                     self.notices.push(Notice::Warning(list.invalid(advice)));
                     supported += "none";
                 }

@@ -21,7 +21,7 @@ impl Url {
         let is_https = match scheme.to_ascii_lowercase().as_str() {
             "http" => false,
             "https" => true,
-            "unix" | "unixs" => return Err("raftkv has no Unix sockets; use a port on 127.0.0.1"),
+            "unix" | "unixs" => return Err("raftkv does not support Unix sockets; use a port on 127.0.0.1"),
             _ => return Err(INVALID),
         };
         host_port(address).map_err(|_| INVALID)?;

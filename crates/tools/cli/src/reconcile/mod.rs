@@ -33,10 +33,10 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 
 // The reasons for which a key is skipped.
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
-const NEEDS_DELETE: &str = "the source lacks it; add --delete";
-const UNPROVEN: &str = "the source lacks it, but is incomplete or has only other prefixes";
+const NEEDS_DELETE: &str = "it is not in the source; add --delete";
+const UNPROVEN: &str = "it is not in the source, but the source is incomplete or covers other prefixes";
 const CHANGED: &str = "another client has changed it meanwhile";
-const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
+const TOO_LARGE: &str = "the key or the value exceeds the size limit; see --max-value-bytes";
 const FORBIDDEN: &str = "the user lacks the permission to write it";
 const ABORTED: &str = "another key of the same transaction has changed";
 
@@ -46,14 +46,15 @@ pub struct Options {
     #[arg(long)]
     dry_run: bool,
 
-    /// Also change keys that have a lease or a TTL on either side. This can break locks
+    /// Also change keys that have a lease or a TTL in the source or the cluster. This can break
+    /// locks
     ///
     /// With `revert` and `import`, a key from the source keeps the lease that it has in the
     /// cluster. Without one, it never expires. `undo` attaches a key to its earlier lease.
     #[arg(long)]
     include_leased: bool,
 
-    /// Leave out this key, written as the preview shows it. Can be repeated
+    /// Skip this key, spelled as in the --dry-run output. Can be repeated
     #[arg(long, value_name = "KEY")]
     exclude: Vec<String>,
 
@@ -72,7 +73,7 @@ impl Options {
             let is_key = keys.clone().any(|key| escape_line(key) == *name);
             let is_prefix = keys.clone().any(|key| escape_line(key).starts_with(name.trim_end_matches('*')));
             if is_prefix && !is_key {
-                return Err(CommandError::Usage(format!("--exclude {name} takes no prefix; name each key")));
+                return Err(CommandError::Usage(format!("--exclude {name} cannot be a prefix; list each key")));
             }
         }
         Ok(())
@@ -165,7 +166,7 @@ impl<'a> Reconcile<'a> {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
             summarize(out, "dry run: ", Counts::of(&plan.writes), plan.leased.len(), plan.revision)?;
             plan.check_proven()?;
-            check_equal(plan.oversized.len(), "they cannot be written")?;
+            check_equal(plan.oversized.len(), "they are too large to write")?;
             return Ok(None);
         }
         Ok(Some(plan))
@@ -290,7 +291,8 @@ impl Plan<'_> {
 
     /// Fails if the source is not complete for a key that the command should delete.
     fn check_proven(&self) -> Result<()> {
-        let advice = "only a complete export of a range deletes keys in it. Select fewer keys, or use `raftkv del`";
+        let advice = "they were not deleted, because the source is not a complete export of their range. Use `raftkv \
+                      del` to delete them";
         check_equal(self.unproven.len(), advice)
     }
 }
@@ -365,8 +367,9 @@ fn warn_if_source_may_be_compacted(source_revision: Option<u64>, writes: &[Diffe
         && added_bytes > limits.room_bytes
     {
         warn(format_args!(
-            "warning: these writes may push revision {revision} out of the history, so an interrupted run could \
-             not continue. First save it with `raftkv export --at {revision} > FILE`, for `revert --from FILE`"
+            "warning: these writes may cause revision {revision} to be compacted, so an interrupted revert could not \
+             be resumed. First save it with `raftkv export --at {revision} > FILE`, which `revert --from FILE` can \
+             read"
         ));
     }
 }

@@ -28,13 +28,14 @@ use crate::source::revision::{ChangedKey, Revision};
 // The reasons for which a key cannot be undone.
 const CHANGED_AGAIN: &str = "it has changed again since that revision";
 const RESTORED: &str = "it has changed again, to its earlier state; if an interrupted undo did that, add --resume";
-const UNKNOWN: &str = "it may have changed again in revisions that the archive lacks; see `raftkv revert`";
+const UNKNOWN: &str = "it may have changed again during a gap in the backups; see `raftkv revert`";
 const HAS_LEASE: &str = "it has a lease or a TTL; add --include-leased or --exclude-leased";
-const LEASE_ENDED: &str = "its earlier lease or TTL has ended; see --exclude-leased, and `revert --include-leased`";
+const LEASE_ENDED: &str =
+    "its earlier lease or TTL has ended; skip it with --exclude-leased, or restore it with `revert --include-leased`";
 
 #[derive(Debug, Args)]
 pub struct UndoOptions {
-    /// Continue an interrupted undo of several transactions, and skip the keys that it has restored
+    /// Resume an interrupted undo, and skip the keys that it has already restored
     #[arg(long)]
     resume: bool,
 
@@ -171,7 +172,7 @@ impl<'r> Plan<'r> {
         if self.blocked.is_empty() {
             return Ok(());
         }
-        let mut why = "nothing was written; --exclude the keys that cannot be undone".to_owned();
+        let mut why = "nothing was written; use --exclude to skip the keys that cannot be undone".to_owned();
         for (reason, differences) in &self.blocked {
             why += &format!("\n  {}: {reason}", counted(differences.len(), "key"));
         }

@@ -22,7 +22,7 @@ use super::{Contents, Scope};
 use crate::printer::describe;
 
 const FORMATS_HINT: &str =
-    "; it must be the output of `raftkv export`, or a regular file with a backup or a snapshot of etcd";
+    "; it must be the output of `raftkv export`, or a regular file with a backup or an etcd snapshot";
 
 /// The field `export_end`.
 #[derive(Serialize, Deserialize)]
@@ -58,7 +58,7 @@ impl KeyDigest {
         match marker {
             None => Scope::Incomplete("its last entry has no end marker with a count and a checksum".to_owned()),
             Some(EndMarker { count, .. }) if count != self.count => {
-                Scope::Incomplete(format!("the number of its keys is {}, but its end marker says {count}", self.count))
+                Scope::Incomplete(format!("its key count is {}, but its end marker says {count}", self.count))
             }
             Some(EndMarker { checksum, .. }) if checksum != self.checksum() => {
                 Scope::Incomplete("its keys do not match the checksum in its end marker".to_owned())
@@ -204,8 +204,8 @@ mod tests {
             (a.concat() + &b[0], "no end marker"),
             (String::from_iter(a.iter().rev().cloned()), "no end marker"),
             (a.concat().replace("\"count\":3,", ""), "no end marker"),
-            (a[1..].concat(), "keys is 2, but its end marker says 3"),
-            (a.concat() + &b.concat(), "keys is 6, but its end marker says 3"),
+            (a[1..].concat(), "key count is 2, but its end marker says 3"),
+            (a.concat() + &b.concat(), "key count is 6, but its end marker says 3"),
             (a[..2].concat() + &b[2], "checksum"),
             (a.concat().replace("\"ax\"", "\"ay\""), "checksum"),
         ] {

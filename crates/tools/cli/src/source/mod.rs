@@ -114,8 +114,8 @@ impl MomentArg {
 // The flag of the commands that write the keys of a source.
 #[derive(Debug, Args)]
 pub struct Completeness {
-    /// Accept JSON lines that are not a complete export, such as a filtered one. They delete no
-    /// keys
+    /// Accept JSON lines that are not a complete export, such as a filtered one. No keys are
+    /// deleted in that case
     #[arg(long)]
     allow_incomplete: bool,
 }
@@ -144,10 +144,11 @@ pub struct BackupAccess {
     #[arg(long)]
     allow_plaintext: bool,
 
-    /// Use this history, if a new cluster, a clone or a rollback has left several in the target
+    /// The backup timeline to read, from the first column of `raftkv list-backups`
     ///
-    /// Without this flag, the command lists them and fails. `revert` and `undo` use that of the
-    /// running cluster. A cluster ID is enough if the cluster has only one.
+    /// Each new, restored, cloned or rolled-back cluster starts its own timeline. If the backups
+    /// have several, this flag is required, except that `revert` and `undo` default to the running
+    /// cluster's. A cluster ID is enough if that cluster has only one timeline.
     #[arg(long, value_name = "ID")]
     history: Option<HistoryId>,
 
@@ -185,7 +186,7 @@ impl BackupAccess {
             match archived {
                 Archived::Change(change) => visit(change)?,
                 Archived::Gap { first, last } => {
-                    warn(format_args!("the archive lacks revisions {first} to {last}; see `raftkv list-backups`"));
+                    warn(format_args!("the backups lack revisions {first} to {last}; see `raftkv list-backups`"));
                 }
             }
         }
@@ -279,7 +280,9 @@ fn into_state(fetched: Fetched) -> Result<State> {
 fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
     let name = path.display();
     if at.is_some() {
-        return Err(CommandError::Usage(format!("{name} is a data directory; omit the moment for its last state")));
+        return Err(CommandError::Usage(format!(
+            "{name} is a data directory, so only its latest state can be read; omit the revision or time"
+        )));
     }
     let salvaged = offline::salvage::<Store>(path).map_err(|error| CommandError::File(error.to_string()))?;
     // A revert to a partial state would delete the keys that are missing from it.
@@ -295,9 +298,9 @@ fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
 pub struct SourceArgs {
     /// Read from backups or a data directory instead of the cluster's history
     ///
-    /// This is the directory or the s3://BUCKET/PREFIX of --backup-to, or one file: a backup, a
-    /// snapshot of etcd, or the output of `raftkv export`. A stopped member's data directory
-    /// yields all writes in its log, committed or not, and stays unchanged.
+    /// Pass a backup directory, s3://BUCKET/PREFIX, or one file: a backup, an etcd snapshot, or the
+    /// output of `raftkv export`. A stopped member's data directory yields all writes in its log,
+    /// committed or not, and stays unchanged.
     #[arg(long, value_name = "URL")]
     pub from: Option<OsString>,
 
@@ -344,7 +347,7 @@ impl SourceArgs {
                 Range::Prefix(_) | Range::Between { .. } => return Ok(()),
             }
         }
-        if empty.len() == selected { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
+        if empty.len() == selected { Err(CommandError::failed("no keys are selected")) } else { Ok(()) }
     }
 }
 
@@ -352,7 +355,7 @@ impl SourceArgs {
 pub fn backup_status(status: &Status) -> Result<Option<BackupStatus>> {
     status.backup.as_ref().map(BackupStatus::deserialize).transpose().map_err(|error| {
         CommandError::File(format!(
-            "cannot read the status of the backups: {error}; use the cluster's version of raftkv"
+            "cannot read the status of the backups: {error}; use the same raftkv version as the cluster"
         ))
     })
 }
@@ -363,8 +366,9 @@ pub async fn own_history(client: &Client) -> Result<HistoryId> {
         return Ok(history);
     }
     let id = client.cluster_id().await?;
-    id.parse()
-        .map_err(|_| CommandError::File(format!("the cluster's history {id:?} is invalid; use its version of raftkv")))
+    id.parse().map_err(|_| {
+        CommandError::File(format!("cannot parse the cluster ID {id:?}; use the same raftkv version as the cluster"))
+    })
 }
 
 /// Like [`list`], but returns all keys at once.

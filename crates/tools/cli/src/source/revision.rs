@@ -209,7 +209,7 @@ async fn compare_states(access: &BackupAccess, url: &OsStr, range: &Range, numbe
     });
     if unchanged.next().is_some() {
         return Err(CommandError::File(format!(
-            "the backups of revision {number} do not continue those of the revision before it; use `raftkv revert`"
+            "the backups of revision {number} do not match those of the previous revision; use `raftkv revert`"
         )));
     }
     keys.extend(written.into_values().map(|created| ChangedKey { after: Some(created), ..ChangedKey::default() }));

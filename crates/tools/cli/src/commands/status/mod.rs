@@ -25,16 +25,16 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 
 /// Check the cluster's health, and list its problems and members
 ///
-/// The verdict says whether the cluster accepts writes, and how many more failures it tolerates.
-/// Each problem comes with its cause and the next step.
-/// One endpoint is enough, and it needs no quorum.
+/// The output says whether the cluster accepts writes, and how many more failures it tolerates.
+/// Each problem comes with its cause and the next step. One endpoint is enough, and it needs no
+/// quorum.
 ///
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters.
 ///
 /// On stderr, it reports each endpoint's memory breakdown, what the backups can restore, and the
-/// shared settings in effect. It also names the repaired findings of the last day, files that were
-/// set aside, and the members that an upgrade waits for.
+/// cluster-wide settings. It also lists corruption that was repaired in the last day, leftover data
+/// files, and members that are not upgraded yet.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -65,7 +65,10 @@ impl Request for ShowStatus {
         let cluster_ids = BTreeSet::from_iter(statuses.iter().filter_map(|status| status.node.cluster_id.as_deref()));
         if cluster_ids.len() > 1 {
             let ids = Vec::from_iter(cluster_ids).join(" and ");
-            errors.push(format!("the endpoints belong to different clusters, with the IDs {ids}; ask each one alone"));
+            errors.push(format!(
+                "the endpoints belong to different clusters, with the IDs {ids}; run `raftkv status` for each endpoint \
+                 separately"
+            ));
         } else if let Some(response) = response_to_show(&responses) {
             if out.output() != Output::Json {
                 print_verdict(response, out)?;

@@ -45,8 +45,8 @@ fn settings(status: &Status) -> Vec<String> {
     notes.extend(settings.iter().filter_map(SettingStatus::describe_disagreement));
     for id in BTreeSet::from_iter(settings.iter().flat_map(|setting| &setting.waits_for)) {
         notes.push(format!(
-            "the settings of member {id} are unknown; until it starts, the leader expires no backup, and lowers no \
-             history limit"
+            "the settings of member {id} are unknown until it starts; meanwhile, old backups are not deleted and \
+             --history-bytes cannot be lowered"
         ));
     }
     notes
@@ -55,7 +55,7 @@ fn settings(status: &Status) -> Vec<String> {
 /// Names the members that keep the cluster from using the newest formats.
 fn upgrade(status: &Status) -> Option<String> {
     let outdated = Vec::from_iter(status.node.upgrade_waits_for.iter().map(|id| format!("member {id}")));
-    (!outdated.is_empty()).then(|| format!("the upgrade waits for {}", outdated.join(" and ")))
+    (!outdated.is_empty()).then(|| format!("the upgrade is waiting for {}", outdated.join(" and ")))
 }
 
 /// Returns a breakdown of a member's memory use. Embedded members do not report it.
@@ -78,7 +78,8 @@ fn repaired_findings(statuses: &[&Status]) -> Vec<String> {
     let mut distinct = BTreeMap::new();
     for finding in statuses.iter().flat_map(|status| &status.node.findings) {
         if let Finding { member, kind, detail, unix_millis, is_open: false } = finding {
-            let note = format!("member {member} had a finding at {}, now repaired: {detail}", Time(*unix_millis));
+            let note =
+                format!("member {member} failed an integrity check at {}, now repaired: {detail}", Time(*unix_millis));
             distinct.insert((member, kind), note);
         }
     }
@@ -89,7 +90,9 @@ fn repaired_findings(statuses: &[&Status]) -> Vec<String> {
 fn set_aside(status: &Status) -> impl Iterator<Item = String> {
     let id = status.node.id;
     let dirs = status.node.set_aside.iter();
-    dirs.map(move |dir| format!("member {id} has set files aside in {dir}; delete it once you no longer need them"))
+    dirs.map(move |dir| {
+        format!("member {id} has moved its previous data to {dir}; delete that directory once you no longer need it")
+    })
 }
 
 /// Names the target of the last backup, or this member's target before the first one.
@@ -100,7 +103,7 @@ fn backup_target(backup: &BackupStatus) -> Option<String> {
         None => (backup.to.as_str(), backup.encrypted),
     };
     let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
-    Some(format!("backups go to {target}, {encryption}, as history {}", backup.history?))
+    Some(format!("backups go to {target}, {encryption}, as timeline {}", backup.history?))
 }
 
 /// Describes what the backups can restore.
@@ -110,11 +113,12 @@ fn backups(record: &Record) -> Vec<String> {
     notes.extend(record.damaged.iter().map(ToString::to_string));
     if record.damaged_files > record.damaged.iter().map(|damaged| damaged.files).sum() {
         let files = counted(record.damaged_files, "damaged file");
-        notes.push(format!("the backups have {files}; `raftkv inspect` lists all"));
+        notes.push(format!("the backups have {files}; `raftkv inspect` lists them"));
     }
     if let Some(checked) = record.checked {
-        let verified = record.verified.map(|time| format!(", and their contents by {time}")).unwrap_or_default();
-        notes.push(format!("the backups' files and sizes were last checked at {checked}{verified}"));
+        let verified =
+            record.verified.map(|time| format!("; their contents were verified as of {time}")).unwrap_or_default();
+        notes.push(format!("the backup files and their sizes were last checked at {checked}{verified}"));
     }
     if record.unverifiable_files > 0 {
         let files = record.unverifiable_files;

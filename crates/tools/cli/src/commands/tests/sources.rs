@@ -126,7 +126,7 @@ fn revert_in_batches_skips_only_the_changed_key() {
         let revert = format!("--all --yes --to {}", fill(&member, "old"));
         fill(&member, "new");
         let changed = NAMES[seed as usize % NAMES.len()];
-        member.run::<Revert>(&format!("{revert} --exclude b/")).expect(2, "takes no prefix");
+        member.run::<Revert>(&format!("{revert} --exclude b/")).expect(2, "cannot be a prefix");
         member.run::<Revert>(&format!("{revert} --exclude a/ --dry-run")).expect(0, "6 updated");
         member.run_disturbed::<Revert>(&revert, vec![put(changed, "theirs")]).expect(1, "another client");
         let others = if NAMES.len() > TXN_KEYS_MAX.get() { "old" } else { "new" };

@@ -160,7 +160,7 @@ fn undo_of_a_revoked_lease_writes_nothing() {
     member.runtime.block_on(member.client.revoke(lease)).unwrap();
     let undo = format!("{} --yes --include-leased", written + 1);
     member.run::<Undo>(&undo).expect(1, "has ended");
-    member.run::<Undo>(&format!("{undo} --exclude locks/*")).expect(2, "takes no prefix");
+    member.run::<Undo>(&format!("{undo} --exclude locks/*")).expect(2, "cannot be a prefix");
     member.run::<Undo>(&format!("{undo} --prefix other/")).expect(1, "no key matches");
 }
 
