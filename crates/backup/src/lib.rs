@@ -8,7 +8,7 @@
 //! - A *moment* is a revision or a time to restore. A *gap* is a period that no chain covers.
 //! - The [`Record`] is the replicated status of the scheduled backups.
 //! - A cluster starts a new *timeline* after a clone or a rollback. The files of one cluster and
-//!   timeline are a *history*.
+//!   timeline are a *timeline*.
 //!
 //! The crate sees the store only through [`raftkv_store::backup`]. The schedule reads only the
 //! log's [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`],
@@ -49,8 +49,8 @@ use raftkv_log::offline::Trailer;
 pub use self::error::s3::S3Error;
 pub use self::error::{Error, LeaderError};
 pub use self::files::checksum::Checksum;
+pub use self::files::cluster_timeline::ClusterTimeline;
 pub use self::files::file::{Damage, ListedFile};
-pub use self::files::history_id::HistoryId;
 pub use self::files::name::{Kind, Name, is_hour_directory};
 pub use self::files::timeline_id::TimelineId;
 pub use self::formats::encryption::{Identities, Recipients};
@@ -61,13 +61,13 @@ pub use self::listing::restore_point::RestorePoint;
 pub use self::listing::scan::Scan;
 pub use self::reading::catalog::Catalog;
 pub use self::reading::local::{LocalBackup, LocalChain};
-pub use self::reading::{fetch, histories, inspect, restore};
+pub use self::reading::{fetch, inspect, restore, timelines};
 pub use self::storage::bucket::Bucket;
 pub use self::storage::location::{Location, S3Url};
 pub use self::storage::partial_file::PartialFile;
 pub use self::storage::retry::Retries;
 pub use self::storage::target::Target;
-pub use self::writing::deletion::{Deleted, delete_history};
+pub use self::writing::deletion::{Deleted, delete_timeline};
 pub use self::writing::metrics::Metrics;
 pub use self::writing::policy::Policy;
 pub use self::writing::schedule::{Schedule, VerifyInterval, run_without_schedule};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::{files, history, text, wait_archived, wait_last_gap, wait_status};
+use super::{files, text, timeline, wait_archived, wait_last_gap, wait_status};
 use crate::harness::{Cluster, Node, binary, command, copy_dir, stdout_of, wait_for};
 use crate::requirements::require_program;
 use crate::shell::{PASSWORD, Shell};
@@ -138,12 +138,12 @@ fn vanished_file_or_rollback_starts_a_new_chain() {
     node.start();
     put_archived(node, "k", "lost");
     let moment = shell.must_run("history k").split('\t').nth(1).unwrap().to_owned();
-    let abandoned = history(node);
+    let abandoned = timeline(node);
     node.wipe();
     copy_dir(&earlier, &node.dir);
     node.start();
     wait_gap(node, "rolled back");
-    assert_eq!(shell.must_run(&format!("get k --from backups --history {}", history(node))), "old");
+    assert_eq!(shell.must_run(&format!("get k --from backups --history {}", timeline(node))), "old");
     assert_eq!(shell.must_run(&format!("get k --from backups --history {abandoned} --at {moment}")), "lost");
 }
 

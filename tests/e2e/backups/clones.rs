@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::archive::{put_archived, schedule};
 use super::checks::wait_check;
-use super::{files, history, metric, text, wait_backup, wait_status};
+use super::{files, metric, text, timeline, wait_backup, wait_status};
 use crate::harness::{Cluster, Node, copy_dir, wait_for};
 use crate::shell::Shell;
 
@@ -30,11 +30,11 @@ fn start_clone(node: &mut Node, target: &Path, retention: &str) {
     node.wait_ready();
 }
 
-/// Waits until a member reports a second writer, and returns the member's own history.
+/// Waits until a member reports a second writer, and returns the member's own timeline.
 fn wait_second_writer(node: &Node) -> String {
     wait_status(node, "other_histories", |others| others[0]["is_live"] == true);
     assert_eq!(metric(node, "other_writers"), 1);
-    history(node)
+    timeline(node)
 }
 
 #[test]
@@ -48,10 +48,10 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
         }
         let before = files(&target);
         start_clone(clone, &target, "1s");
-        let histories = [original, clone].map(wait_second_writer);
-        assert_eq!(histories[0].ends_with("-00000000"), is_original_ahead);
+        let timelines = [original, clone].map(wait_second_writer);
+        assert_eq!(timelines[0].ends_with("-00000000"), is_original_ahead);
         assert_eq!(original.wait_reported("BackupTargetShared: a clone of this cluster"), Some(1));
-        original.wait_reported(&histories[0]);
+        original.wait_reported(&timelines[0]);
 
         clone.must_put("owner", "clone");
         let first = PathBuf::from(wait_backup(clone)["url"].as_str().unwrap());
@@ -61,7 +61,7 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
         assert!(files(&target).is_superset(&before));
 
         put_archived(original, "owner", "original");
-        let flags = histories.map(|id| format!("--history {id}"));
+        let flags = timelines.map(|id| format!("--history {id}"));
         shell.must_fail("restore backups --data-dir new", 1, &["2 timelines", &flags[0], &flags[1]]);
         for (flag, owner) in flags.iter().zip(["original", "clone"]) {
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag}")), owner);
@@ -81,7 +81,7 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     let (mut cluster, target, mut copy) = clone_machine();
     let shell = Shell::new(&cluster);
     cluster.nodes[0].must_put("order", "abandoned");
-    let abandoned = history(&cluster.nodes[0]);
+    let abandoned = timeline(&cluster.nodes[0]);
     cluster.nodes[0].stop();
     let old_files = files(&target);
 
@@ -91,14 +91,14 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     node.must_put("owner", "current");
     wait_backup(node);
     wait_check(node);
-    let facts = [&abandoned, &history(node), "(127.0.0.1:", "keys        2", "keys        1", "(revision 3)"];
+    let facts = [&abandoned, &timeline(node), "(127.0.0.1:", "keys        2", "keys        1", "(revision 3)"];
     shell.must_fail("restore backups --data-dir new", 1, &facts);
     assert_eq!(shell.must_run(&format!("get order --from backups --history {abandoned}")), "abandoned");
     assert_eq!(node.wait_reported(&format!("another timeline, {abandoned}")), Some(0));
     let (_, _, warnings) = shell.run("list-backups backups");
     assert!(warnings.contains("from several timelines"), "{warnings}");
 
-    // With the default retention, the new history still needs the shared past.
+    // With the default retention, the new timeline still needs the shared past.
     let delete = format!("delete-backups backups --history {abandoned}");
     shell.must_fail(&delete, 2, &["keys        2", "add --yes"]);
     assert!(files(&target).is_superset(&old_files));
@@ -119,7 +119,7 @@ fn empty_cluster_mentions_the_lost_one() {
     cluster.nodes[0].must_put("k", "precious");
     schedule(&mut cluster, &[]);
     let (shell, node) = (Shell::new(&cluster), &mut cluster.nodes[0]);
-    let lost = history(node);
+    let lost = timeline(node);
     node.wipe();
     node.start();
     node.wait_reported(&format!("another timeline, {}", &lost[..16]));

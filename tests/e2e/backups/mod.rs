@@ -72,8 +72,8 @@ pub fn wait_status(node: &Node, field: &str, condition: impl Fn(&Value) -> bool)
     )
 }
 
-/// Returns the ID of the history that a member's cluster writes.
-fn history(node: &Node) -> String {
+/// Returns the ID of the timeline that a member's cluster writes.
+fn timeline(node: &Node) -> String {
     wait_status(node, "history", Value::is_string).as_str().unwrap().to_owned()
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A seed always gives the same run. So two threads run it, and are exact copies until one of them
 //! restarts its members. From then on, they take turns and pass the files of the target back and
-//! forth. Each cluster has its own model, against which it checks the restores of its history.
+//! forth. Each cluster has its own model, against which it checks the restores of its timeline.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::{mem, thread};
@@ -17,7 +17,7 @@ use crate::run::RunResult;
 use crate::world::faults::{Parameters, pick};
 use crate::world::{Millis, lock};
 
-/// Once both clusters reach the target, each has a history of its own within this time.
+/// Once both clusters reach the target, each has a timeline of its own within this time.
 const SEPARATION_MILLIS: Millis = 12_000;
 
 const OTHER_HAS_ENDED: &str = "the other cluster has ended";
@@ -97,11 +97,11 @@ impl Side {
             status = newest_status(scenario).or(status);
             let status = status.as_ref().expect("the members have run");
             scenario.check_spans(status, scenario.oldest_retained())?;
-            scenario.check_question(status.history, scenario.revision())?;
+            scenario.check_question(status.timeline, scenario.revision())?;
         }
 
         let record = status.expect("the members have run").record;
-        if !record.is_working() || record.other_histories.iter().any(|other| other.is_live) == plan.is_rollback {
+        if !record.is_working() || record.other_timelines.iter().any(|other| other.is_live) == plan.is_rollback {
             return Err(format!("the status is wrong at the end of {plan:?}: {record:?}"));
         }
         self.send_files(scenario)

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{fs, thread};
 
 use raftkv_backup::fetch::Fetch;
-use raftkv_backup::{BackupStatus, HistoryId, Identities, Location};
+use raftkv_backup::{BackupStatus, ClusterTimeline, Identities, Location};
 use raftkv_store::Moment;
 use raftkv_store::state::State;
 use tempfile::TempDir;
@@ -51,15 +51,15 @@ impl Scenario {
         }
         if !self.foreign.is_empty() {
             let has_backup = self.files().iter().any(|name| !name.is_archive());
-            self.check_question(self.history().filter(|_| has_backup), newest)?;
+            self.check_question(self.timeline().filter(|_| has_backup), newest)?;
         }
         self.check_replica(first..=newest)
     }
 
-    /// Checks that a restore does not choose a history, and offers the `expected` one.
-    pub(super) fn check_question(&self, expected: Option<HistoryId>, revision: u64) -> Checked {
+    /// Checks that a restore does not choose a timeline, and offers the `expected` one.
+    pub(super) fn check_question(&self, expected: Option<ClusterTimeline>, revision: u64) -> Checked {
         let error = restore(self.copy_target().path(), None, Some(Moment::Revision(revision))).err();
-        let error = error.ok_or("a restore has chosen among several histories")?;
+        let error = error.ok_or("a restore has chosen among several timelines")?;
         match expected {
             Some(id) if !error.contains(&format!("--history {id}")) => Err(format!("a restore lacks {id}: {error}")),
             Some(_) | None => Ok(()),
@@ -73,7 +73,7 @@ impl Scenario {
         let copy = copy_to_disk(&replica);
         for revision in [*revisions.end(), self.rng.u64(revisions)] {
             if self.lost.is_empty() || coverage.has(&(revision..=revision)) {
-                let restored = restore(copy.path(), self.history(), Some(Moment::Revision(revision)));
+                let restored = restore(copy.path(), self.timeline(), Some(Moment::Revision(revision)));
                 let compared = restored.and_then(|restored| self.compare(&restored, revision));
                 compared.map_err(|why| format!("a replica cannot restore revision {revision}: {why}"))?;
             }
@@ -96,7 +96,7 @@ impl Scenario {
                 moments.push((Moment::UnixMillis(millis), timeline::revision_at_unix(millis)));
             }
             for (moment, revision) in moments {
-                let restored = restore(copy.path(), status.history, Some(moment));
+                let restored = restore(copy.path(), status.timeline, Some(moment));
                 let compared = restored.and_then(|restored| self.compare(&restored, revision));
                 compared.map_err(|why| format!("the status says {span}, but {moment:?} fails: {why}"))?;
             }
@@ -106,7 +106,7 @@ impl Scenario {
 
     /// Checks that a restore without a moment includes this revision.
     pub(super) fn check_newest(&self, revision: u64) -> Checked {
-        let restored = restore(self.copy_target().path(), self.history(), None)?;
+        let restored = restore(self.copy_target().path(), self.timeline(), None)?;
         let compared = self.compare(&restored, revision.max(restored.state.revision()));
         compared.map_err(|why| format!("the restore after a clean stop is wrong: {why}"))
     }
@@ -117,7 +117,7 @@ impl Scenario {
             Moment::Revision(_) => revision..=revision,
             Moment::UnixMillis(_) => revision - 1..=revision + 1,
         };
-        let checked = match restore(directory, self.history(), Some(moment)) {
+        let checked = match restore(directory, self.timeline(), Some(moment)) {
             Ok(restored) => self.compare(&restored, revision),
             // `check_spans` checks that the status reports it.
             Err(_) if !self.lost.is_empty() && !Coverage::of(&self.files()).has(&needed) => {
@@ -148,8 +148,8 @@ impl Scenario {
         timeline::check_leases(state)
     }
 
-    fn history(&self) -> Option<HistoryId> {
-        lock(&self.world).oracle.cluster_id.map(HistoryId::of_cluster)
+    fn timeline(&self) -> Option<ClusterTimeline> {
+        lock(&self.world).oracle.cluster_id.map(ClusterTimeline::of_cluster)
     }
 
     fn copy_target(&self) -> TempDir {
@@ -168,10 +168,10 @@ fn copy_to_disk(files: &Files) -> TempDir {
 }
 
 /// Restores a moment on another thread, with real files and real time. The simulation stands still.
-fn restore(directory: &Path, history: Option<HistoryId>, until: Option<Moment>) -> Result<Restored, String> {
+fn restore(directory: &Path, timeline: Option<ClusterTimeline>, until: Option<Moment>) -> Result<Restored, String> {
     let run = || -> Result<Restored, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("build a runtime");
-        let fetch = Fetch { until, history, identities: Identities::default(), directory, notify: drop };
+        let fetch = Fetch { until, timeline, identities: Identities::default(), directory, notify: drop };
         let location = Location::Path(directory.to_owned());
         let chain = runtime.block_on(fetch.run(&location)).map_err(|error| error.to_string())?;
         let state = chain.load().map_err(|error| error.to_string())?;

@@ -49,7 +49,7 @@ impl Scenario {
         }
         for status in self.schedules.statuses() {
             let record = &status.record;
-            if record.other_histories.iter().any(|other| other.id.timeline.is_some())
+            if record.other_timelines.iter().any(|other| other.id.timeline.is_some())
                 || record.timeline != Default::default()
             {
                 return Err(format!("the cluster takes itself for a clone: {status:?}"));

@@ -11,7 +11,7 @@ use raftkv_store::backup::ServiceError;
 use rustix::io::Errno;
 
 use self::s3::S3Error;
-use super::{Damage, HistoryId, Name};
+use super::{ClusterTimeline, Damage, Name};
 
 /// Why backups cannot be written, found or read. The message never contains credentials.
 #[derive(Debug, thiserror::Error)]
@@ -79,14 +79,14 @@ pub enum Error {
         "{url} has backups of {count} timelines (from different, restored or cloned clusters), and the latest one may \
          lack your data. Run the command again with one of these flags:{list}"
     )]
-    SeveralHistories { url: String, count: usize, list: String },
+    SeveralTimelines { url: String, count: usize, list: String },
     #[error("{url} has no backups of timeline {id}; check the URL, or use one of these flags:{list}")]
-    NoHistory { url: String, id: HistoryId, list: String },
+    NoTimeline { url: String, id: ClusterTimeline, list: String },
     #[error(
         "nothing was deleted: a running cluster still backs up to timeline {0}; check the ID, or stop that cluster \
          first"
     )]
-    HistoryInUse(HistoryId),
+    TimelineInUse(ClusterTimeline),
     #[error(
         "the cluster was rolled back after {earlier}, which has writes that the newer {later} lacks; pass the file \
          that you want to use"

@@ -53,7 +53,7 @@ pub enum Kind {
     Archive { previous: Hash, hash: Hash },
 }
 
-/// Identifies the whole history that leads to the end of a file.
+/// Identifies the whole log that leads to the end of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hash(u64);
 

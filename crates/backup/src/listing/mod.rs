@@ -242,7 +242,7 @@ impl Listing {
     /// store is at `revision`, and its last backup has `backup_index`.
     ///
     /// The cluster itself may have uploaded one file after `journal_start`. But it advances the
-    /// journal before it uploads the next. So a second file proves that another history wrote it.
+    /// journal before it uploads the next. So a second file proves that another cluster wrote it.
     pub(super) fn is_ahead_of(&self, journal_start: Hash, revision: u64, backup_index: u64) -> bool {
         let mut unreleased = self.archives.iter().filter(|run| run.previous() == Some(journal_start));
         let is_continued = |run: &FileRun| self.chain(&run.last.name).next().is_some() || run.files > 1;

@@ -1,4 +1,4 @@
-//! Tells apart the histories of one cluster ID, as timelines do in PostgreSQL.
+//! Tells apart the backups of clusters that share an ID, as timelines do in PostgreSQL.
 //!
 //! A cloned or rolled back cluster has the ID of the original, but makes other changes. So each
 //! file belongs to a timeline, and each timeline has one writer. The file `raftkv-ID.timelines` has
@@ -10,8 +10,8 @@
 //! timeline 5e1f09c2          ▲───── b-x      y ◀── y-z   a clone from the time of b
 //! ```
 //!
-//! Each letter is the hash of a point in the history. `a` and `y` are full backups, and `a-b` is
-//! the archive file with the changes from `a` to `b`.
+//! Each letter is the hash of the log up to some entry. `a` and `y` are full backups, and `a-b`
+//! is the archive file with the changes from `a` to `b`.
 
 use futures_util::TryStreamExt;
 use raftkv_log::ClusterId;
@@ -30,7 +30,7 @@ const ANCESTORS_MAX: usize = 8;
 /// A larger file is not a list of timelines.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// One history of a cluster.
+/// The series of backups that one cluster writes, and the timelines that it has branched from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
     pub id: TimelineId,
@@ -55,7 +55,7 @@ impl Head {
 }
 
 impl Timeline {
-    /// Whether a file is part of this history.
+    /// Whether a file is part of this timeline.
     pub(crate) fn includes(&self, name: &Name) -> bool {
         name.timeline == self.id || self.inherits(name)
     }
@@ -120,14 +120,14 @@ pub struct TimelineClaim {
     /// The name of the newest file has this time or a later one, even if the clock has stepped
     /// back.
     pub newest_since: Time,
-    /// The members, by which an operator recognizes the history.
+    /// The members, by which an operator recognizes the timeline.
     #[serde(default)]
     pub machines: Vec<String>,
     /// The last write before this claim. The archive files of an idle cluster may have expired.
     #[serde(default)]
     pub last_write: Option<RestorePoint>,
-    /// Whether an operator has deleted the history. Only files that others have inherited are left,
-    /// and those may let them expire. The claim stays in case the files come back.
+    /// Whether an operator has deleted the timeline. Only files that others have inherited are
+    /// left, and those may let them expire. The claim stays in case the files come back.
     #[serde(default)]
     pub is_deleted: bool,
 }

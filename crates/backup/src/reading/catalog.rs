@@ -16,7 +16,7 @@ use raftkv_store::moment::Time;
 use crate::files::file::{Condition, Damage, ListedFile};
 use crate::listing::scan::Scan;
 use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
-use crate::{Coverage, Error, HistoryId, Listing, Name, RestorePoint, Span, Target, TimelineId};
+use crate::{ClusterTimeline, Coverage, Error, Listing, Name, RestorePoint, Span, Target, TimelineId};
 
 /// The first listing starts this long before the newest file. Each further one goes back
 /// [`GROWTH`] times as far.
@@ -45,9 +45,9 @@ impl<'a> Catalog<'a> {
         Catalog::list_recent(Scan::all(target, cluster_id), timelines, None).await
     }
 
-    /// Returns a catalog for each history that `wanted` includes, with the past that it shares with
-    /// others.
-    pub(crate) async fn open_histories(target: &'a Target, wanted: HistoryId) -> Result<Vec<Self>, Error> {
+    /// Returns a catalog for each timeline that `wanted` includes, with the past that it shares
+    /// with others.
+    pub(crate) async fn open_timelines(target: &'a Target, wanted: ClusterTimeline) -> Result<Vec<Self>, Error> {
         let all = Catalog::open(target, wanted.cluster_id).await?;
         let ids = match wanted.timeline {
             Some(id) => BTreeSet::from([id]),
@@ -58,20 +58,20 @@ impl<'a> Catalog<'a> {
             None => Some(Timeline { id, ..Timeline::default() }),
         };
 
-        let mut histories = Vec::new();
+        let mut catalogs = Vec::new();
         if let [&id] = Vec::from_iter(&ids)[..]
             && all.timelines.claims.len() <= 1
             && all.listing.names().all(|name| name.timeline == id)
         {
             // The usual case needs no second listing.
-            histories.push(Catalog { selection: selection(id), ..all });
+            catalogs.push(Catalog { selection: selection(id), ..all });
         } else {
             for id in ids {
-                histories.push(Catalog::list_recent(all.scan, all.timelines.clone(), selection(id)).await?);
+                catalogs.push(Catalog::list_recent(all.scan, all.timelines.clone(), selection(id)).await?);
             }
         }
-        histories.retain(Catalog::exists);
-        Ok(histories)
+        catalogs.retain(Catalog::exists);
+        Ok(catalogs)
     }
 
     /// Returns the timelines that may have files.
@@ -92,7 +92,7 @@ impl<'a> Catalog<'a> {
         Ok(ids)
     }
 
-    /// Whether the history has files, apart from those that its deletion has left to others.
+    /// Whether the timeline has files, apart from those that its deletion has left to others.
     fn exists(&self) -> bool {
         let id = self.timeline().id;
         let mut heirs = Vec::from_iter(&self.timelines.claims);
@@ -101,12 +101,15 @@ impl<'a> Catalog<'a> {
         self.listing.names().any(|name| !self.timelines.is_deleted(id) || is_own(&name))
     }
 
-    pub fn id(&self) -> HistoryId {
-        HistoryId { cluster_id: self.scan.cluster_id, timeline: self.selection.as_ref().map(|timeline| timeline.id) }
+    pub fn id(&self) -> ClusterTimeline {
+        ClusterTimeline {
+            cluster_id: self.scan.cluster_id,
+            timeline: self.selection.as_ref().map(|timeline| timeline.id),
+        }
     }
 
     pub(crate) fn timeline(&self) -> &Timeline {
-        self.selection.as_ref().expect("the catalog is that of one history")
+        self.selection.as_ref().expect("the catalog is that of one timeline")
     }
 
     /// Returns the claim of the selected timeline, or else the most recent one.

@@ -1,14 +1,14 @@
 //! Finds, checks and restores backups.
 //!
-//! `histories` chooses a cluster and a timeline, and `catalog` lists its files. `fetch` finds those
+//! `timelines` chooses a cluster and a timeline, and `catalog` lists its files. `fetch` finds those
 //! for a moment, and `local` replays them. `restore` creates a data directory from the result, or
 //! recovers one after a disaster. `verify` checks the content of a file, and `inspect` a backup or
 //! a data directory.
 
 pub mod catalog;
 pub mod fetch;
-pub mod histories;
 pub mod inspect;
 pub mod local;
 pub mod restore;
+pub mod timelines;
 pub mod verify;

@@ -23,7 +23,7 @@ use crate::files::name::Hash;
 use crate::formats::archive;
 use crate::reading::fetch::Fetch;
 use crate::storage::directory::Directory;
-use crate::{Checksum, HistoryId, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId};
+use crate::{Checksum, ClusterTimeline, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId};
 
 const MINUTE: u64 = 60_000;
 
@@ -134,7 +134,7 @@ impl Files {
 
     fn fetch(&self, until: Option<Moment>) -> Fetch<'_> {
         let directory = self.directory.path();
-        Fetch { until, history: None, identities: Identities::default(), directory, notify: drop }
+        Fetch { until, timeline: None, identities: Identities::default(), directory, notify: drop }
     }
 
     /// Returns the revisions of the backup and of the archive files that a restore uses.

@@ -60,7 +60,8 @@ async fn recent_history_lists_no_old_files() {
     files.archives(9000..=9002);
     announce_newest(&files, 9002).await;
     forbid_listing(&files, 10).await;
-    let fetch = Fetch { history: Some(HistoryId::new(cluster_id(), TimelineId::default())), ..files.fetch(None) };
+    let fetch =
+        Fetch { timeline: Some(ClusterTimeline::new(cluster_id(), TimelineId::default())), ..files.fetch(None) };
     let location = files.location();
     let mut changes = pin!(fetch.changes(&location, Some(Moment::Revision(9000)), usize::MAX, &|_| true));
     // The history gets as far as loading the backup, which has no real content.

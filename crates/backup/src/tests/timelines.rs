@@ -1,8 +1,8 @@
-//! Targets with two histories of one cluster.
+//! Targets with two timelines of one cluster.
 
 use super::*;
 use crate::listing::timeline::{Head, Timeline, TimelineClaim, Timelines, WriterTokens};
-use crate::{delete_history, histories};
+use crate::{delete_timeline, timelines};
 
 const FIRST: TimelineId = TimelineId(0);
 const SECOND: TimelineId = TimelineId(7);
@@ -40,12 +40,12 @@ async fn with_copy(first_renewed: u64) -> (Files, Vec<Name>) {
     (files, names)
 }
 
-fn id(timeline: TimelineId) -> HistoryId {
-    HistoryId::new(cluster_id(), timeline)
+fn id(timeline: TimelineId) -> ClusterTimeline {
+    ClusterTimeline::new(cluster_id(), timeline)
 }
 
 #[tokio::test]
-async fn several_histories_always_need_the_flag() {
+async fn several_timelines_always_need_the_flag() {
     let (files, _) = with_copy(4).await;
     let list = "
 
@@ -62,8 +62,8 @@ async fn several_histories_always_need_the_flag() {
       last write  1970-01-01T00:21:00.000Z (revision 12)";
     assert_fails(files.plan_newest().await, list);
     assert_fails(files.plan_before(13).await, list);
-    let plan = async |id, until| files.plan(Fetch { history: Some(id), ..files.fetch(until) }).await;
-    assert_fails(plan(HistoryId { timeline: None, ..id(FIRST) }, None).await, list);
+    let plan = async |id, until| files.plan(Fetch { timeline: Some(id), ..files.fetch(until) }).await;
+    assert_fails(plan(ClusterTimeline { timeline: None, ..id(FIRST) }, None).await, list);
     assert_fails(plan(id(TimelineId(8)), None).await, list);
 
     files.manual(30);
@@ -84,11 +84,11 @@ async fn rollback_between_manual_backups_is_no_guess() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deletion_keeps_only_what_another_history_needs() {
+async fn deletion_keeps_only_what_another_timeline_needs() {
     let (files, _) = with_copy(4).await;
     let delete = async |timeline| {
-        let history = histories::choose(&files.target, Some(id(timeline))).await.unwrap();
-        delete_history(&history, drop).await.map(|deleted| (deleted.files, deleted.shared_files)).unwrap()
+        let timeline = timelines::choose(&files.target, Some(id(timeline))).await.unwrap();
+        delete_timeline(&timeline, drop).await.map(|deleted| (deleted.files, deleted.shared_files)).unwrap()
     };
     assert_eq!(delete(FIRST).await, (5, 3));
     assert_eq!(files.plan_revision(11).await.unwrap(), [10, 11]);
@@ -102,7 +102,7 @@ async fn deletion_keeps_only_what_another_history_needs() {
 }
 
 #[tokio::test]
-async fn old_history_is_found_without_a_live_claim() {
+async fn old_timeline_is_found_without_a_live_claim() {
     let (files, _) = with_copy(4).await;
     files.backup(9000);
     let stored = Timelines::read(&files.target, cluster_id()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Deletes a history that an operator no longer wants.
+//! Deletes a timeline that an operator no longer wants.
 
 use std::future::ready;
 
@@ -10,7 +10,7 @@ use super::schedule::TAKEOVER_DELAY;
 use crate::files::file::subject_of;
 use crate::listing::timeline::{TimelineClaim, Timelines};
 use crate::reading::fetch::progress;
-use crate::{Catalog, Error, HistoryId, Target, TimelineId};
+use crate::{Catalog, ClusterTimeline, Error, Target, TimelineId};
 
 const CONCURRENT_DELETIONS: usize = 16;
 
@@ -19,16 +19,16 @@ const CONCURRENT_DELETIONS: usize = 16;
 pub struct Deleted {
     pub files: u64,
     pub size_bytes: u64,
-    /// The files that stay because another history began with them.
+    /// The files that stay because another timeline began with them.
     pub shared_files: u64,
 }
 
-/// Deletes the scheduled and the manual backups of a history. If it is interrupted, it can be
-/// repeated. Fails with [`Error::HistoryInUse`] if a running cluster writes the history.
-pub async fn delete_history(history: &Catalog<'_>, notify: fn(String)) -> Result<Deleted, Error> {
-    let target = history.scan.target;
-    let cluster_id = history.scan.cluster_id;
-    let timeline = history.timeline();
+/// Deletes the scheduled and the manual backups of a timeline. If it is interrupted, it can be
+/// repeated. Fails with [`Error::TimelineInUse`] if a running cluster writes the timeline.
+pub async fn delete_timeline(catalog: &Catalog<'_>, notify: fn(String)) -> Result<Deleted, Error> {
+    let target = catalog.scan.target;
+    let cluster_id = catalog.scan.cluster_id;
+    let timeline = catalog.timeline();
     let timelines = end_claim(target, cluster_id, timeline.id, notify).await?;
 
     let mut deleted = Deleted::default();
@@ -79,7 +79,7 @@ async fn end_claim(
     sleep(TAKEOVER_DELAY).await;
     let timelines = Timelines::read(target, cluster_id).await?;
     if timelines.get(id).is_some_and(|claim| !claim.is_deleted) {
-        return Err(Error::HistoryInUse(HistoryId::new(cluster_id, id)));
+        return Err(Error::TimelineInUse(ClusterTimeline::new(cluster_id, id)));
     }
     Ok(timelines)
 }

@@ -87,7 +87,7 @@ impl Metrics {
         self.damaged.set(status.record.damaged_files.cast_signed());
         self.last_loss.set(timestamp(status.record.last_loss));
         self.last_check.set(timestamp(status.record.checked));
-        self.other_writers.set(status.record.other_histories.iter().filter(|other| other.is_live).count() as i64);
+        self.other_writers.set(status.record.other_timelines.iter().filter(|other| other.is_live).count() as i64);
         self.gap.set(status.record.has_open_gap().into());
         self.unarchived.set(status.unarchived_bytes.cast_signed());
         self.failing.set(error.is_some().into());

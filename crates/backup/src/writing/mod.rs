@@ -2,7 +2,7 @@
 //!
 //! `schedule` is what the leader does, with the `policy` that all voters share. `retention` selects
 //! the files that have expired. Every member has the outcome in its `status` and its `metrics`.
-//! `backlog` notices when the leader falls behind. `deletion` removes a whole history at the
+//! `backlog` notices when the leader falls behind. `deletion` removes a whole timeline at the
 //! request of an operator.
 
 pub mod backlog;

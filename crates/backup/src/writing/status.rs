@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;
 use crate::listing::timeline::{Timeline, WriterTokens};
-use crate::{Checksum, Coverage, DamagedFiles, Gap, HistoryId, Name, RestorePoint, Span};
+use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
 
 /// The record names at most this many damaged files, other timelines and other clusters.
 const NAMED_MAX: usize = 8;
@@ -52,7 +52,8 @@ pub struct Record {
     /// When the leader last found a new gap or a new damaged file.
     pub last_loss: Option<Time>,
     pub timeline: Timeline,
-    pub other_histories: Vec<OtherHistory>,
+    #[serde(rename = "other_histories")]
+    pub other_timelines: Vec<OtherTimeline>,
 
     // The status omits the following fields.
     /// The proofs of this cluster's backups, from old to new. The retention needs them.
@@ -63,7 +64,8 @@ pub struct Record {
     pub(crate) tokens: WriterTokens,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) round: Option<Round>,
-    /// Whether another history continues the chain, so that the next backup must start a new one.
+    /// Whether a clone or a rollback continues the chain, so that the next backup must start a new
+    /// one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_diverged: bool,
 }
@@ -78,13 +80,13 @@ pub(crate) struct Round {
 
 /// Another timeline of this cluster in the target, or another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OtherHistory {
-    pub id: HistoryId,
+pub struct OtherTimeline {
+    pub id: ClusterTimeline,
     /// Whether a clone has written it within the last minute.
     pub is_live: bool,
 }
 
-impl fmt::Display for OtherHistory {
+impl fmt::Display for OtherTimeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id;
         if self.is_live {
@@ -229,17 +231,17 @@ impl Record {
         losses
     }
 
-    pub(crate) fn set_other_timelines(&mut self, mut others: Vec<OtherHistory>) {
+    pub(crate) fn set_other_timelines(&mut self, mut others: Vec<OtherTimeline>) {
         others.sort_by_key(|other| (!other.is_live, other.id.timeline));
         others.truncate(NAMED_MAX);
-        others.extend(self.other_histories.iter().filter(|other| other.id.timeline.is_none()));
-        self.other_histories = others;
+        others.extend(self.other_timelines.iter().filter(|other| other.id.timeline.is_none()));
+        self.other_timelines = others;
     }
 
     pub(crate) fn set_other_clusters(&mut self, clusters: impl Iterator<Item = ClusterId>) {
-        self.other_histories.retain(|other| other.id.timeline.is_some());
+        self.other_timelines.retain(|other| other.id.timeline.is_some());
         for cluster_id in clusters.take(NAMED_MAX) {
-            self.other_histories.push(OtherHistory { id: HistoryId::of_cluster(cluster_id), is_live: false });
+            self.other_timelines.push(OtherTimeline { id: ClusterTimeline::of_cluster(cluster_id), is_live: false });
         }
     }
 
@@ -276,7 +278,8 @@ impl Record {
 pub struct BackupStatus {
     pub to: String,
     /// The value of `--history` for these backups.
-    pub history: Option<HistoryId>,
+    #[serde(rename = "history")]
+    pub timeline: Option<ClusterTimeline>,
     pub interval_seconds: u64,
     pub retention_seconds: u64,
     pub encrypted: bool,
@@ -293,7 +296,7 @@ pub struct BackupStatus {
 impl BackupStatus {
     /// Returns the problems for the verdict. `id` is the member that has this status.
     pub(crate) fn problems(&self, id: u64) -> Vec<Problem> {
-        let Record { error, verify_error, gaps, other_histories, .. } = &self.record;
+        let Record { error, verify_error, gaps, other_timelines, .. } = &self.record;
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
@@ -310,7 +313,7 @@ impl BackupStatus {
             let action = "take a backup now with `raftkv backup FILE`; the leader's next full backup will end the gap";
             problems.push(ProblemKind::BackupDamaged.problem(None, format!("the backups have a {gap}"), action));
         }
-        if let Some(other) = other_histories.iter().find(|other| other.is_live) {
+        if let Some(other) = other_timelines.iter().find(|other| other.is_live) {
             let cause = format!("a clone of this cluster backs up to the same location (timeline {})", other.id);
             problems.push(ProblemKind::BackupTargetShared.problem(None, cause, STOP_THE_CLONE));
         }
@@ -332,7 +335,7 @@ mod tests {
         let failure = FailedAttempt { time: Time(0), member: 2, message: "access denied".to_owned() };
         let status = BackupStatus {
             to: "/backups".to_owned(),
-            history: None,
+            timeline: None,
             interval_seconds: 1,
             retention_seconds: 1,
             encrypted: false,

@@ -16,7 +16,7 @@ use super::{Catalog, Fetch, Plan, take_through};
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
 use crate::listing::file_run::FileRun;
-use crate::reading::histories;
+use crate::reading::timelines;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
 use crate::{Error, Retries};
@@ -51,7 +51,7 @@ impl Fetch<'_> {
     ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
             let target = Target::open(location, Retries::Long(self.notify)).await?;
-            let mut catalog = histories::choose(&target, self.history).await?;
+            let mut catalog = timelines::choose(&target, self.timeline).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             let listing = &catalog.listing;
             let newest = listing.archives_in_order().pop();
@@ -134,7 +134,7 @@ impl Fetch<'_> {
         mut visit: impl FnMut(&[u8], u64),
     ) -> Result<u64, Error> {
         let target = Target::open(location, Retries::Long(self.notify)).await?;
-        let mut catalog = histories::choose(&target, self.history).await?;
+        let mut catalog = timelines::choose(&target, self.timeline).await?;
         self.list_since(&mut catalog, Moment::Revision(after)).await?;
         loop {
             match self.visit_chain(&catalog, after, &mut visit).await {

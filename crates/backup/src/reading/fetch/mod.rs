@@ -22,8 +22,8 @@ pub use self::download::progress;
 pub use self::history::Archived;
 pub use self::verification::Verification;
 use super::catalog::Catalog;
-use super::histories;
 use super::local::{LocalBackup, LocalChain, LocalFile};
+use super::timelines;
 use crate::files::name::{Kind, Name};
 use crate::formats::archive;
 use crate::formats::encryption::Identities;
@@ -32,14 +32,14 @@ use crate::listing::file_run::FileRun;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, HistoryId, ListedFile, Retries, explain_flat_target};
+use crate::{ClusterTimeline, Error, ListedFile, Retries, explain_flat_target};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
     /// The moment to restore, or `None` for the last one.
     pub until: Option<Moment>,
-    /// Without it, a target must have only one history.
-    pub history: Option<HistoryId>,
+    /// Without it, a target must have only one timeline.
+    pub timeline: Option<ClusterTimeline>,
     pub identities: Identities,
     /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
     pub directory: &'a Path,
@@ -101,7 +101,7 @@ impl Fetch<'_> {
             backup.warn_of_ignored_archive()?;
             Ok(Fetched::State(Box::new(state)))
         };
-        self.read_chain(&mut histories::choose(target, self.history).await?, load).await
+        self.read_chain(&mut timelines::choose(target, self.timeline).await?, load).await
     }
 
     /// Downloads the archive files of a backup, and applies them to its state. Visits the changes
@@ -129,7 +129,7 @@ impl Fetch<'_> {
                     let archives = self.download(&target, &backup.archives).await?;
                     Ok(LocalChain { backup, archives })
                 };
-                self.read_chain(&mut histories::choose(&target, self.history).await?, download).await
+                self.read_chain(&mut timelines::choose(&target, self.timeline).await?, download).await
             }
             Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             Source::Object(bucket, key) => {
@@ -139,19 +139,19 @@ impl Fetch<'_> {
         }
     }
 
-    /// Tells the operator if a target has other histories besides the selected one.
-    pub async fn mention_other_histories(&self, location: &Location) -> Result<(), Error> {
+    /// Tells the operator if a target has other timelines besides the selected one.
+    pub async fn mention_other_timelines(&self, location: &Location) -> Result<(), Error> {
         let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(()) };
-        let is_selected = |history: &Catalog<'_>| self.history.is_some_and(|id| id.includes(history.id()));
+        let is_selected = |timeline: &Catalog<'_>| self.timeline.is_some_and(|id| id.includes(timeline.id()));
         let (selected, others): (Vec<_>, Vec<_>) =
-            histories::find(target, None).await?.into_iter().partition(is_selected);
+            timelines::find(target, None).await?.into_iter().partition(is_selected);
         // In the other cases, the error of the fetch lists them.
         if selected.len() == 1 && !others.is_empty() {
             (self.notify)(format!(
                 "using the backups of the running cluster, timeline {}. If they lack your data, add one of these \
                  flags:{}\n",
                 selected[0].id(),
-                histories::describe(&others)
+                timelines::describe(&others)
             ));
         }
         Ok(())
@@ -359,7 +359,7 @@ impl Fetch<'_> {
 }
 
 /// Fails if an earlier backup has a higher revision than the newest state. A cluster that takes
-/// only manual backups cannot notice a rollback, so they stay in one history.
+/// only manual backups cannot notice a rollback, so they stay in one timeline.
 fn check_no_rollback(Catalog { scan, listing, .. }: &Catalog<'_>, base: Name) -> Result<(), Error> {
     let revision = listing.end(&base).revision;
     match listing.backup_names().rfind(|old| old.index < base.index && old.revision > revision) {

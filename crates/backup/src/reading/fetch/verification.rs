@@ -10,7 +10,7 @@ use super::{Fetch, Source, progress};
 use crate::files::file::Condition;
 use crate::reading::inspect::{Findings, inspect};
 use crate::reading::restore::summarize;
-use crate::reading::{histories, verify};
+use crate::reading::{timelines, verify};
 use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, LocalChain, Location, Name, Scan, Span, Target};
 
 /// The header of an encrypted file takes at most 2 KiB for each recipient.
@@ -38,7 +38,7 @@ impl Fetch<'_> {
     /// Verifies all files of a directory or a prefix. Returns `None` if `location` is one file.
     pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
         let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(None) };
-        let mut catalog = histories::choose(target, self.history).await?;
+        let mut catalog = timelines::choose(target, self.timeline).await?;
         let mut verification = Verification::default();
 
         let progress = progress("verifying", 0);

@@ -103,7 +103,7 @@ impl Checker<'_> {
         let mut deleted = BTreeSet::from_iter(timelines.claims.iter().map(|claim| claim.timeline.id));
         deleted.retain(|id| timelines.is_deleted(*id));
         // Of all timelines that are no longer written, it removes those that have a file.
-        let idle = before.other_histories.iter().filter(|other| !other.is_live).filter_map(|other| other.id.timeline);
+        let idle = before.other_timelines.iter().filter(|other| !other.is_live).filter_map(|other| other.id.timeline);
         let mut empty_timelines = BTreeSet::from_iter(idle);
         let select = |mut file: ListedFile| {
             *files += 1;

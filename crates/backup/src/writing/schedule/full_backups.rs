@@ -238,7 +238,7 @@ impl FullBackups<'_> {
         let guard = self.archiver.lock_uploads().await;
         self.note_stopped_journal();
         let ends_gap = leader.record.lock().has_open_gap();
-        // A new chain has new hashes, so no file of another history can continue it. After a loss,
+        // A new chain has new hashes, so no file of another timeline can continue it. After a loss,
         // the chain goes on, because the operator may put the files back.
         let starts_chain = !source.journal().is_recording || leader.record.lock().has_diverged;
         if starts_chain {

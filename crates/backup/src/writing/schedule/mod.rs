@@ -53,7 +53,7 @@ use super::status::{BackupStatus, FailedAttempt, Record};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::WriterTokens;
 use crate::storage::room::Space;
-use crate::{Error, HistoryId, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
+use crate::{ClusterTimeline, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
 
 /// The limit for archiving at a clean stop. The whole stop may take 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -154,7 +154,7 @@ impl Schedule {
         let policy = source.read_settings(Policy::in_effect);
         BackupStatus {
             to: self.location.to_string(),
-            history: source.known_cluster_id().map(|cluster_id| HistoryId::new(cluster_id, record.timeline.id)),
+            timeline: source.known_cluster_id().map(|cluster_id| ClusterTimeline::new(cluster_id, record.timeline.id)),
             interval_seconds: self.interval.as_secs(),
             retention_seconds: policy.retention.as_secs(),
             encrypted: !self.recipients.is_empty(),

@@ -20,8 +20,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::leader::Leader;
 use crate::files::name::Hash;
 use crate::listing::timeline::{TimelineClaim, Timelines, WriterToken};
-use crate::writing::status::OtherHistory;
-use crate::{Error, HistoryId, RestorePoint, Scan, Target, TimelineId};
+use crate::writing::status::OtherTimeline;
+use crate::{ClusterTimeline, Error, RestorePoint, Scan, Target, TimelineId};
 
 /// A leader that archives changes replaces its token this often, because a clone of a running
 /// machine has the current token, too.
@@ -66,7 +66,7 @@ struct Comparison {
 
 impl<'a> Writer<'a> {
     pub fn new(leader: &'a Leader<'a>) -> Self {
-        let others = leader.record.lock().other_histories.clone();
+        let others = leader.record.lock().other_timelines.clone();
         let live = others.iter().filter(|other| other.is_live).filter_map(|other| other.id.timeline);
         let heard = live.map(|id| (id, Instant::now())).collect();
         Writer { leader, state: Mutex::new(State { heard, ..State::default() }) }
@@ -177,13 +177,13 @@ impl<'a> Writer<'a> {
         Ok(listing.is_ahead_of(Hash::of(source.journal().start), source.revision(), head.backup_index))
     }
 
-    /// Leaves the timeline to the other history. A full backup then starts the new one.
+    /// Leaves the timeline to the other writer. A full backup then starts the new one.
     fn diverge(&self) {
         let leader = self.leader;
         let head = leader.head();
         // The ID 0 belongs to the first timeline.
         let id = TimelineId(self.nonce().max(1));
-        let [old, new] = [head.id, id].map(|timeline| HistoryId::new(leader.cluster_id, timeline));
+        let [old, new] = [head.id, id].map(|timeline| ClusterTimeline::new(leader.cluster_id, timeline));
         warn!(%old, %new, "{DIVERGED}: the backups continue as a new timeline");
         let timeline = leader.record.lock().timeline.branch(head, id);
         leader.record.lock().timeline = timeline;
@@ -211,8 +211,8 @@ impl<'a> Writer<'a> {
                 state.heard.insert(id, Instant::now());
             }
             let is_live = state.heard.get(&id).is_some_and(|time| time.elapsed() < SILENCE_MAX);
-            let other = OtherHistory { id: HistoryId::new(self.leader.cluster_id, id), is_live };
-            if is_live && !record.other_histories.contains(&other) {
+            let other = OtherTimeline { id: ClusterTimeline::new(self.leader.cluster_id, id), is_live };
+            if is_live && !record.other_timelines.contains(&other) {
                 warn!("{other}");
             }
             others.push(other);

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{
-    Bucket, Catalog, HistoryId, Kind, Location, Name, PartialFile, Recipients, Retries, S3Url, Target, read_parts,
+    Bucket, Catalog, ClusterTimeline, Kind, Location, Name, PartialFile, Recipients, Retries, S3Url, Target, read_parts,
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
@@ -22,7 +22,7 @@ use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::error::warn;
-use crate::source::own_history;
+use crate::source::own_timeline;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
@@ -227,7 +227,7 @@ async fn download_named(
     directory: Option<&Path>,
     recipients: &Recipients,
 ) -> Result<(PartialFile, BackupHeader, String)> {
-    let HistoryId { cluster_id, timeline } = own_history(client).await?;
+    let ClusterTimeline { cluster_id, timeline } = own_timeline(client).await?;
     let earlier = Catalog::open(target, cluster_id).await?.listing;
     let (file, header) = download(client, directory, recipients).await?;
     if header.cluster_id != Some(cluster_id) {

@@ -5,7 +5,7 @@ use std::slice;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{Deleted, HistoryId, Location, Retries, Target, delete_history, histories};
+use raftkv_backup::{ClusterTimeline, Deleted, Location, Retries, Target, delete_timeline, timelines};
 use raftkv_base::counted;
 
 use crate::client::block_on;
@@ -31,8 +31,8 @@ pub struct DeleteBackups {
     url: OsString,
 
     /// The backup timeline to delete, from the first column of `raftkv list-backups`
-    #[arg(long, value_name = "ID")]
-    history: HistoryId,
+    #[arg(long = "history", value_name = "TIMELINE")]
+    timeline: ClusterTimeline,
 
     #[command(flatten)]
     confirmation: Confirmation,
@@ -46,18 +46,18 @@ impl DeleteBackups {
 
     async fn delete(&self, location: &Location) -> Result<()> {
         let target = Target::open(location, Retries::Long(warn)).await?;
-        let history = histories::choose(&target, Some(self.history)).await?;
+        let timeline = timelines::choose(&target, Some(self.timeline)).await?;
         warn(format_args!(
             "this deletes all scheduled and manual backups of:{}\n",
-            histories::describe(slice::from_ref(&history))
+            timelines::describe(slice::from_ref(&timeline))
         ));
-        if histories::find(&target, None).await?.len() == 1 {
+        if timelines::find(&target, None).await?.len() == 1 {
             warn(format_args!("warning: {location} has no other backups"));
         }
         self.confirmation.ask("the deletion")?;
 
         let Deleted { files, size_bytes, shared_files } =
-            delete_history(&history, warn).await.map_err(CommandError::failed)?;
+            delete_timeline(&timeline, warn).await.map_err(CommandError::failed)?;
         if shared_files > 0 {
             warn(format_args!("kept {} that another timeline needs", counted(shared_files, "file")));
         }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Location, Retries, Target, histories};
+use raftkv_backup::{Catalog, DamagedFiles, ListedFile, Location, Retries, Target, timelines};
 use serde_json::json;
 
 use super::{CommandError, Printer, Result};
@@ -41,29 +41,29 @@ impl ListBackups {
 
 async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     let target = Target::open(location, Retries::Long(warn)).await?;
-    let mut histories = histories::find(&target, None).await?;
-    for history in &mut histories {
-        history.list_all().await?;
-        print(&target, history, out)?;
-        warn_of_problems(&target, history);
+    let mut catalogs = timelines::find(&target, None).await?;
+    for catalog in &mut catalogs {
+        catalog.list_all().await?;
+        print(&target, catalog, out)?;
+        warn_of_problems(&target, catalog);
     }
-    if histories.len() > 1 {
+    if catalogs.len() > 1 {
         out.flush()?;
         warn(format_args!(
             "these backups are from several timelines (different, restored or cloned clusters):{}",
-            histories::describe(&histories)
+            timelines::describe(&catalogs)
         ));
     }
-    if histories.iter().any(|history| !history.listing.backups.is_empty()) {
+    if catalogs.iter().any(|catalog| !catalog.listing.backups.is_empty()) {
         Ok(())
     } else {
         Err(CommandError::File(format!("{location} has no usable backups; check the URL")))
     }
 }
 
-fn print(target: &Target, history: &Catalog<'_>, out: &mut Printer) -> Result<()> {
-    let listing = &history.listing;
-    let id = history.id();
+fn print(target: &Target, catalog: &Catalog<'_>, out: &mut Printer) -> Result<()> {
+    let listing = &catalog.listing;
+    let id = catalog.id();
     for ListedFile { name, size_bytes: bytes, .. } in &listing.backups {
         let end = listing.end(name);
         let url = target.url_of(*name);

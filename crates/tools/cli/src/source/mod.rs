@@ -18,7 +18,7 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use raftkv_backup::fetch::{Archived, Fetch, Fetched};
 use raftkv_backup::member_directory::find_store;
-use raftkv_backup::{BackupStatus, HistoryId, Identities, LocalChain, Location, etcd_snapshot, restore};
+use raftkv_backup::{BackupStatus, ClusterTimeline, Identities, LocalChain, Location, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range, Status};
 use raftkv_config::kind::Declare;
@@ -149,8 +149,8 @@ pub struct BackupAccess {
     /// Each new, restored, cloned or rolled-back cluster starts its own timeline. If the backups
     /// have several, this flag is required, except that `revert` and `undo` default to the running
     /// cluster's. A cluster ID is enough if that cluster has only one timeline.
-    #[arg(long, value_name = "ID")]
-    history: Option<HistoryId>,
+    #[arg(long = "history", value_name = "TIMELINE")]
+    timeline: Option<ClusterTimeline>,
 
     // The keys in `identity`. That file may be a pipe, which can be read only once.
     #[arg(skip)]
@@ -166,7 +166,7 @@ impl BackupAccess {
     /// Returns a fetch with these flags.
     pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
         let until = until.map(|until| until.moment);
-        Ok(Fetch { until, history: self.history, identities: self.identities()?, directory, notify: warn })
+        Ok(Fetch { until, timeline: self.timeline, identities: self.identities()?, directory, notify: warn })
     }
 
     /// Visits up to `limit` archived changes of the wanted keys after a moment, the newest first.
@@ -311,10 +311,10 @@ pub struct SourceArgs {
 impl SourceArgs {
     /// Selects the running cluster's own backups, unless `--history` names others.
     pub async fn select_own_backups(&mut self, client: &Client) -> Result<()> {
-        let (Some(url), None) = (&self.from, self.access.history) else { return Ok(()) };
-        self.access.history = Some(own_history(client).await?);
+        let (Some(url), None) = (&self.from, self.access.timeline) else { return Ok(()) };
+        self.access.timeline = Some(own_timeline(client).await?);
         let location = Location::parse(url).map_err(CommandError::Usage)?;
-        Ok(self.access.prepare(None, &std::env::temp_dir())?.mention_other_histories(&location).await?)
+        Ok(self.access.prepare(None, &std::env::temp_dir())?.mention_other_timelines(&location).await?)
     }
 
     /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
@@ -360,10 +360,10 @@ pub fn backup_status(status: &Status) -> Result<Option<BackupStatus>> {
     })
 }
 
-/// Returns the history to which the backups of the running cluster belong.
-pub async fn own_history(client: &Client) -> Result<HistoryId> {
-    if let Some(BackupStatus { history: Some(history), .. }) = backup_status(&client.status().await?)? {
-        return Ok(history);
+/// Returns the timeline to which the backups of the running cluster belong.
+pub async fn own_timeline(client: &Client) -> Result<ClusterTimeline> {
+    if let Some(BackupStatus { timeline: Some(timeline), .. }) = backup_status(&client.status().await?)? {
+        return Ok(timeline);
     }
     let id = client.cluster_id().await?;
     id.parse().map_err(|_| {

@@ -103,7 +103,7 @@ fn backup_target(backup: &BackupStatus) -> Option<String> {
         None => (backup.to.as_str(), backup.encrypted),
     };
     let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
-    Some(format!("backups go to {target}, {encryption}, as timeline {}", backup.history?))
+    Some(format!("backups go to {target}, {encryption}, as timeline {}", backup.timeline?))
 }
 
 /// Describes what the backups can restore.
@@ -126,6 +126,6 @@ fn backups(record: &Record) -> Vec<String> {
             "encrypted files without a checksum: {files}; only `raftkv inspect --identity` verifies them"
         ));
     }
-    notes.extend(record.other_histories.iter().filter(|other| !other.is_live).map(ToString::to_string));
+    notes.extend(record.other_timelines.iter().filter(|other| !other.is_live).map(ToString::to_string));
     notes
 }

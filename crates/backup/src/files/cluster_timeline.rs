@@ -11,26 +11,26 @@ use super::timeline_id::TimelineId;
 /// `CLUSTER-TIMELINE`, or only `CLUSTER` for all timelines of that cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
-pub struct HistoryId {
+pub struct ClusterTimeline {
     pub cluster_id: ClusterId,
     pub timeline: Option<TimelineId>,
 }
 
-impl HistoryId {
+impl ClusterTimeline {
     pub fn new(cluster_id: ClusterId, timeline: TimelineId) -> Self {
-        HistoryId { cluster_id, timeline: Some(timeline) }
+        ClusterTimeline { cluster_id, timeline: Some(timeline) }
     }
 
     pub fn of_cluster(cluster_id: ClusterId) -> Self {
-        HistoryId { cluster_id, timeline: None }
+        ClusterTimeline { cluster_id, timeline: None }
     }
 
-    pub fn includes(self, other: HistoryId) -> bool {
+    pub fn includes(self, other: ClusterTimeline) -> bool {
         self == other || (self.cluster_id == other.cluster_id && self.timeline.is_none())
     }
 }
 
-impl fmt::Display for HistoryId {
+impl fmt::Display for ClusterTimeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.timeline {
             Some(timeline) => write!(f, "{}-{timeline}", self.cluster_id),
@@ -39,7 +39,7 @@ impl fmt::Display for HistoryId {
     }
 }
 
-impl FromStr for HistoryId {
+impl FromStr for ClusterTimeline {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -48,17 +48,17 @@ impl FromStr for HistoryId {
             Some((cluster_id, timeline)) => (cluster_id, Some(timeline.parse().map_err(|_| INVALID)?)),
             None => (text, None),
         };
-        Ok(HistoryId { cluster_id: ClusterId::parse(cluster_id).ok_or(INVALID)?, timeline })
+        Ok(ClusterTimeline { cluster_id: ClusterId::parse(cluster_id).ok_or(INVALID)?, timeline })
     }
 }
 
-impl From<HistoryId> for String {
-    fn from(id: HistoryId) -> Self {
+impl From<ClusterTimeline> for String {
+    fn from(id: ClusterTimeline) -> Self {
         id.to_string()
     }
 }
 
-impl TryFrom<String> for HistoryId {
+impl TryFrom<String> for ClusterTimeline {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
