@@ -1,14 +1,19 @@
-//! Takes, stores and restores backups. `docs/design/backup/backups.md` has the design.
+//! Backs up a cluster continuously, and restores it to a point in time.
 //!
-//! - A *target* is the directory or the S3 prefix that holds the files.
-//! - A *full backup* is a snapshot of the store. It is *scheduled* if the leader took it, and
-//!   *manual* if an operator ran `raftkv backup`.
-//! - The *journal* is the store's queue of recent changes. Every few seconds, the leader uploads it
-//!   as an *archive file*. A backup and the archive files that continue it form a *chain*.
-//! - A *moment* is a revision or a time to restore. A *gap* is a period that no chain covers.
-//! - The [`Record`] is the replicated status of the scheduled backups.
-//! - A cluster starts a new *timeline* after a clone or a rollback. The files of one cluster and
-//!   timeline are a *timeline*.
+//! The leader uploads a full backup of the store every hour by default. In between, the store
+//! queues each change in its journal, which the leader uploads every few seconds as an incremental
+//! backup, or *archive file*. All files go to one directory or S3 prefix, the [`Target`].
+//!
+//! ```text
+//! full backup ── archive file ── archive file ── … ── full backup ── archive file ── …
+//! 09:00:00       09:00:05        09:00:10             10:00:00       10:00:05
+//! ```
+//!
+//! To restore 09:00:07, `raftkv restore` loads the backup from 09:00, and replays the chain of
+//! archive files up to that time. A lost file leaves a [`Gap`] until the next full backup.
+//!
+//! A cloned or rolled-back cluster must not mix its files with the original's, so it starts a new
+//! *timeline*, as in PostgreSQL. `docs/design/backup/backups.md` has the full design.
 //!
 //! The crate sees the store only through [`raftkv_store::backup`]. The schedule reads only the
 //! log's [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`],
