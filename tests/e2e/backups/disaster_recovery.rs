@@ -181,7 +181,8 @@ fn restore_replaces_only_a_provisional_identity() {
     node.kill();
     assert!(node.dir.join("identity").exists());
     let args = ["restore", text(&file), "--data-dir", text(&node.dir)];
-    assert!(must_run(&args).contains("with its usual flags"));
+    let advice = must_run(&args);
+    assert!(advice.contains("with its usual flags") && !advice.contains("etcd's flags"), "{advice}");
     let (code, _, why) = run(&args);
     assert!(code == Some(1) && why.contains("already holds"), "{why}");
     node.start();

@@ -13,7 +13,7 @@ use raftkv_log::Tls;
 use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources};
 use tokio::sync::watch;
 
-use super::restore::{NEXT_STEPS, NewCluster};
+use super::restore::{NewCluster, next_steps};
 use crate::confirm::Confirmation;
 use crate::error::{CommandError, Result, succeed};
 
@@ -103,7 +103,8 @@ impl Recover {
             .map_err(|error| CommandError::Failed(format!("cannot print the data loss warning: {error}")))?;
         self.confirmation.ask("recovery")?;
         let (summary, old) = survivor.recover(self.new_cluster.first_revision()).map_err(CommandError::failed)?;
-        succeed(format_args!("{summary} recovered; {NEXT_STEPS}\nThe old files are in {}.", old.display()))
+        let next_steps = next_steps(&self.data_dir);
+        succeed(format_args!("{summary} recovered; {next_steps}\nThe old files are in {}.", old.display()))
     }
 }
 

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use raftkv_backup::etcd_directory::{MEMBER, RENAMED};
+use raftkv_backup::etcd_directory::{MEMBER, OLD, RENAMED};
 use raftkv_backup::etcd_snapshot::{self, Loaded};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
@@ -20,33 +20,41 @@ use crate::source::{BackupAccess, MomentArg};
 
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
-  1. Stop all members, and move their data directories aside.
-     With etcd's flags, rename the directory member in each to member.old instead.
-     Where member is a plain file, as in 0.3, keep it and move everything else away.
+  1. Stop all members, and move their data directories aside. With etcd's flags, see below.
   2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.
 
 If a restore fails, run it again. Until it succeeds, no member starts from the directory.
 
-A snapshot of etcd is copied with its revisions, leases, users and roles. If anything in a local
-file does not fit, the restore lists it and leaves the directory unchanged. If the directory has
-etcd's own data in member, the restore renames that to member.etcd, and etcd no longer starts there.
-
 To put keys back into a running cluster, use `raftkv revert` instead.
+
+An etcd snapshot is restored with its revisions, leases, users and roles. If a local snapshot has
+data that raftkv cannot hold, the command lists it and changes nothing. etcd's own data in
+DIR/member is renamed to DIR/member.etcd, and etcd no longer starts there.
+
+With etcd's flags, an empty data directory may start a new, empty cluster. So in step 1:
+  - Rename the directory DIR/member to DIR/member.old instead.
+  - If DIR/member is a plain file, as in 0.3, keep it and move everything else out of DIR.
+  - If there is no DIR/member, empty DIR. In step 3, use --initial-cluster-state existing, and list
+    the restored member in --initial-cluster.
 
 Examples:
   raftkv restore s3://backups/prod --data-dir /var/lib/raftkv
   raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv
   raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
-/// What the operator does after a restore or a recovery. With etcd's flags, a machine may list only
-/// itself, and would bootstrap in an empty directory.
-pub const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
-    data directories.\n\
-    With etcd's flags, rename the directory DIR/member to DIR/member.old on each of the others instead. Where \
-    DIR/member is a plain file, as in 0.3, keep it and move everything else out of DIR. A machine without DIR/member \
-    needs an empty DIR, `--initial-cluster-state existing` and this member in its --initial-cluster, \
-    or it may create an empty store.";
+const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
+    data directories, and check that `raftkv status` lists them all.";
+
+/// With etcd's flags, a machine may list only itself, and would bootstrap in an empty directory.
+const ETCD_WARNING: &str = "With etcd's flags, an empty data directory may start a new, empty cluster. So on the \
+    others, rename DIR/member to DIR/member.old instead. If there is no such directory, see `raftkv restore --help`.";
+
+/// Returns what the operator does after a restore or a recovery.
+pub fn next_steps(data_dir: &Path) -> String {
+    let has_etcd_layout = [MEMBER, OLD, RENAMED].iter().any(|name| data_dir.join(name).exists());
+    if has_etcd_layout { format!("{NEXT_STEPS}\n{ETCD_WARNING}") } else { NEXT_STEPS.to_owned() }
+}
 
 /// Create the data directory of a new cluster from a backup or an etcd snapshot
 #[derive(Debug, Args)]
@@ -154,7 +162,7 @@ impl Restore {
         if self.access.identity.is_some() {
             warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
         }
-        succeed(format_args!("{summary}; {NEXT_STEPS}"))
+        succeed(format_args!("{summary}; {}", next_steps(&self.data_dir)))
     }
 
     /// Returns the directory to write the store to. etcd's `member` stays in place until the restore
