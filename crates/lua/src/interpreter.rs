@@ -13,14 +13,15 @@ use crate::reply::{self, Reply};
 use crate::script::Script;
 use crate::{json, library};
 
-/// The instructions between two checks of the deadline. Each of them can copy or compare a string
-/// as large as the memory limit.
+/// The number of Lua instructions between deadline checks. It is low, because one instruction can
+/// copy or compare a string as large as the memory limit.
 const HOOK_INSTRUCTIONS: u32 = 10;
 
 /// The garbage that a Lua state may keep between runs.
 const GARBAGE_BYTES_MAX: usize = 256 << 10;
 
-/// The Lua values that Rust holds at one time. Decoding JSON needs the most: two for each level.
+/// Maximum number of Lua values that Rust references at once. Decoding JSON needs the most: two for
+/// each level.
 const REFERENCES_MAX: usize = 2 * json::DEPTH_MAX + 32;
 
 /// Runs scripts, one at a time. No script can see what an earlier script did.
@@ -30,8 +31,8 @@ pub struct Interpreter {
 }
 
 impl Interpreter {
-    /// Runs `script` and returns its reply. `call` executes the script's commands, each of which
-    /// has at least one word.
+    /// Runs `script` and returns its reply. `call` executes the script's commands, each given as a
+    /// name followed by its arguments.
     pub fn run(
         &mut self,
         script: &Script,

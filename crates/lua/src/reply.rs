@@ -6,7 +6,8 @@ use mlua::{Error, Lua, LuaString, Result, Value};
 use crate::limits::{OutputLimit, ScriptError, check_deadline, one_line};
 use crate::number;
 
-/// The nesting of a script's reply. It also ends the conversion of a cyclic table.
+/// Maximum nesting depth of a script's reply. The limit also stops the conversion of a cyclic
+/// table.
 const DEPTH_MAX: usize = 64;
 
 /// The reply of a command to a script, or of a script to its client.

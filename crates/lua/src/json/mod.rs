@@ -9,7 +9,8 @@ mod encode;
 
 use mlua::{Lua, LuaString, Result, Value};
 
-/// The nesting of arrays and objects. It also ends the encoding of a cyclic table.
+/// Maximum nesting depth of arrays and objects. The limit also stops the encoding of a cyclic
+/// table.
 pub const DEPTH_MAX: usize = 1000;
 
 /// Returns the JSON text of a value, or `nil` and a message.

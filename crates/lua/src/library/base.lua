@@ -171,7 +171,7 @@ host.boolean_metatable.__concat = concat
 -- Metatables
 --
 -- Lua never sees the metatable of a script, only a stand-in whose metamethods are Lua functions.
--- The hook can therefore interrupt chains of `__index` or `__call`, and `__gc`, `__close`,
+-- The deadline hook can therefore interrupt chains of `__index` or `__call`, and `__gc`, `__close`,
 -- `__mode` and `__len` have no effect.
 
 local EVENTS = {

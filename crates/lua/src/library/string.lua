@@ -35,7 +35,8 @@ end
 
 -- Patterns
 
--- Returns the results of `search`: the first and the last position, then the captures.
+-- Passes on the results of `search`: the first and the last position, then the captures. Raises an
+-- error if the pattern is malformed.
 local function checked(first, ...)
   if first == false then fail((...)) end
   return first, ...
@@ -57,6 +58,7 @@ end
 
 function S.find(subject, pattern, start, is_plain)
   subject, pattern = text(subject), text(pattern)
+  -- A pattern without special characters is searched as plain text.
   is_plain = is_plain or not search(pattern, '[%^$*+?.(%[%%%-]', 0)
   return checked(search(subject, pattern, offset(subject, start), not not is_plain))
 end
@@ -68,14 +70,15 @@ end
 
 function S.gmatch(subject, pattern)
   subject, pattern = text(subject), text(pattern)
+  -- In `gmatch`, a leading `^` is a literal character, not an anchor.
   if sub(pattern, 1, 1) == '^' then pattern = '%' .. pattern end
-  local done = 0
+  local search_from = 0
   local function advance(first, last, ...)
     if not first then return end
-    done = last < first and first or last
+    search_from = last < first and first or last
     return captures(subject, first, last, ...)
   end
-  return function() return advance(checked(search(subject, pattern, done))) end
+  return function() return advance(checked(search(subject, pattern, search_from))) end
 end
 S.gfind = S.gmatch
 
@@ -88,6 +91,7 @@ local function replacer(replacement)
   end
   replacement = text(replacement)
   if not search(replacement, '%', 0, true) then return function() return replacement end end
+  -- Expand `%0` to the whole match, and `%1` to `%9` to the captures.
   return function(...)
     local values = { ... }
     return (S.gsub(replacement, '%%(.)', function(escaped)
@@ -105,8 +109,8 @@ function S.gsub(subject, pattern, replacement, count_max)
   local replace = replacer(replacement)
   local parts = {}
   local count = 0
-  -- The bytes of the subject that `parts` covers, and those before the next search.
-  local copied, done = 0, 0
+  -- Offsets into the subject: where `parts` ends, and where the next search starts.
+  local copied, search_from = 0, 0
   local function append(first, last, ...)
     if not first then return false end
     local whole = sub(subject, first, last)
@@ -115,11 +119,11 @@ function S.gsub(subject, pattern, replacement, count_max)
     count = count + 1
     copied = last
     -- After an empty match, the search advances by one byte.
-    done = last < first and first or last
+    search_from = last < first and first or last
     return true
   end
   while count < count_max do
-    local has_matched = append(checked(search(subject, pattern, done)))
+    local has_matched = append(checked(search(subject, pattern, search_from)))
     if not has_matched then break end
   end
   parts[#parts + 1] = sub(subject, copied + 1)

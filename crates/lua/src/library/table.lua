@@ -1,5 +1,5 @@
--- The table library of Lua 5.1. Its loops are in Lua, because a table with a few dozen entries
--- can have a length of 2^60.
+-- The table library of Lua 5.1. Its loops are written in Lua, so that the deadline hook can
+-- interrupt them: a table with a few dozen entries can have a length of 2^60.
 --
 -- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
 -- `mod.rs`.
