@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fmt;
+use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -337,7 +337,7 @@ fn describe_deletions(blocks: &[Block<'_>], result: &TxnResult) -> Vec<Deletion>
 /// Describes a request by what it needs. It shows no value and no password.
 struct Action<'a>(Requirement<'a>);
 
-impl fmt::Display for Action<'_> {
+impl Display for Action<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Requirement::User | Requirement::Writer => f.write_str("send a request"),
@@ -346,40 +346,47 @@ impl fmt::Display for Action<'_> {
             Requirement::Read(keys) => write!(f, "read {keys}"),
             Requirement::Write(keys) => write!(f, "write {keys}"),
             Requirement::ReadLease(lease) => write!(f, "read the lease {lease}"),
-            Requirement::Txn(blocks) if deleted_ranges(blocks).count() > 1 => {
-                let mut ranges = deleted_ranges(blocks);
-                let first = ranges.next().expect("there are several");
-                let more = ranges.count();
-                write!(f, "delete {first} and {more} more {}", if more == 1 { "range" } else { "ranges" })
-            }
-            Requirement::Txn(blocks) => {
-                match (deleted_ranges(blocks).next(), blocks.iter().flat_map(Block::ops).next()) {
-                    (Some(KeyRange::One(_)), _) => f.write_str("delete a list of keys"),
-                    (Some(keys), _) | (None, Some(Op::Delete { keys, .. })) => {
-                        write!(f, "delete {keys}")
-                    }
-                    (None, Some(Op::Get(query))) => Action(Requirement::Read(&query.keys)).fmt(f),
-                    (None, Some(Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. })) => {
-                        Action(Requirement::Write(&KeyRange::One(key[..].into()))).fmt(f)
-                    }
-                    (None, Some(Op::Txn(_) | Op::Step(_)) | None) => f.write_str("run a transaction"),
-                }
-            }
-            Requirement::Command(command) => match *command {
-                Command::Put { key, .. } => Action(Requirement::Write(&KeyRange::One(key.into()))).fmt(f),
-                Command::Txn(_) | Command::Script(_) => Action(Requirement::Txn(command.blocks())).fmt(f),
-                Command::Auth(ref change) => change.fmt(f),
-                Command::Compact { revision } => write!(f, "compact the history before revision {revision}"),
-                Command::Alarm { member: Some(_) } => f.write_str("raise the NOSPACE alarm"),
-                Command::Alarm { member: None } => f.write_str("clear the NOSPACE alarm"),
-                Command::Grant { .. } | Command::Renew { .. } => f.write_str("change a lease"),
-                Command::Revoke { lease } => write!(f, "revoke the lease {lease}"),
-                Command::IssueToken(_) => f.write_str("get a token"),
-                Command::RevokeToken(_) => f.write_str("log out"),
-                Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => {
-                    f.write_str("act as a member")
-                }
-            },
+            Requirement::Txn(blocks) => describe_txn(blocks, f),
+            Requirement::Command(command) => describe_command(command, f),
+        }
+    }
+}
+
+/// Describes a transaction by the ranges that it deletes, or else by its first operation.
+fn describe_txn(blocks: &[Block<'_>], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    if deleted_ranges(blocks).count() > 1 {
+        let mut ranges = deleted_ranges(blocks);
+        let first = ranges.next().expect("there are several");
+        let more = ranges.count();
+        return write!(f, "delete {first} and {more} more {}", if more == 1 { "range" } else { "ranges" });
+    }
+    match (deleted_ranges(blocks).next(), blocks.iter().flat_map(Block::ops).next()) {
+        (Some(KeyRange::One(_)), _) => f.write_str("delete a list of keys"),
+        (Some(keys), _) | (None, Some(Op::Delete { keys, .. })) => {
+            write!(f, "delete {keys}")
+        }
+        (None, Some(Op::Get(query))) => Action(Requirement::Read(&query.keys)).fmt(f),
+        (None, Some(Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. })) => {
+            Action(Requirement::Write(&KeyRange::One(key[..].into()))).fmt(f)
+        }
+        (None, Some(Op::Txn(_) | Op::Step(_)) | None) => f.write_str("run a transaction"),
+    }
+}
+
+fn describe_command(command: &Command<'_>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match *command {
+        Command::Put { key, .. } => Action(Requirement::Write(&KeyRange::One(key.into()))).fmt(f),
+        Command::Txn(_) | Command::Script(_) => describe_txn(command.blocks(), f),
+        Command::Auth(ref change) => change.fmt(f),
+        Command::Compact { revision } => write!(f, "compact the history before revision {revision}"),
+        Command::Alarm { member: Some(_) } => f.write_str("raise the NOSPACE alarm"),
+        Command::Alarm { member: None } => f.write_str("clear the NOSPACE alarm"),
+        Command::Grant { .. } | Command::Renew { .. } => f.write_str("change a lease"),
+        Command::Revoke { lease } => write!(f, "revoke the lease {lease}"),
+        Command::IssueToken(_) => f.write_str("get a token"),
+        Command::RevokeToken(_) => f.write_str("log out"),
+        Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => {
+            f.write_str("act as a member")
         }
     }
 }

@@ -74,7 +74,8 @@ impl Caller {
         }
     }
 
-    /// A token counts only while it exists.
+    /// Checks a requirement against `auth`. A token that no longer exists there is treated as
+    /// invalid.
     fn authorize_with(&self, auth: &Auth, leases: &Leases, requirement: Requirement<'_>) -> Result<(), Denial> {
         let mut identity = self.identity();
         let token = self.login.as_ref().and_then(|login| login.token.as_ref());

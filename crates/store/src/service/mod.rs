@@ -85,14 +85,16 @@ use crate::state_machine::{Claims, Store};
 /// How long a long write or a script may wait for its turn.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Concurrent long reads. Further ones wait, so that they cannot occupy every CPU.
+/// Maximum number of concurrent long reads. Additional reads wait, so that they cannot occupy every
+/// CPU.
 const LONG_READS_MAX: usize = 2;
 
-/// Concurrent long commands. Every other write waits behind them on all members.
+/// Maximum number of concurrent long commands. A long command delays all other writes on every
+/// member.
 const LONG_WRITES_MAX: usize = 1;
 
-/// Concurrent downloads of a backup. Each holds a copy of the state. Further ones wait, as many as
-/// the limits of the client port admit.
+/// Maximum number of concurrent backup downloads, each of which holds a copy of the state.
+/// Additional downloads wait. The limits of the client port bound that queue.
 const DOWNLOADS_MAX: usize = 1;
 
 /// Returns the hashes of the store, or `None` if the caller lacks the role `root`.
@@ -116,7 +118,7 @@ pub struct Service {
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
-    /// Long reads share this lock, and a defragmentation takes turns with them.
+    /// Long reads share this lock, and a defragmentation holds it exclusively.
     defragmentation: Arc<RwLock<()>>,
     memory: Arc<Mutex<Option<MemoryStatus>>>,
     /// The keys that are reserved for the next attempt of a script.
@@ -285,7 +287,7 @@ impl Service {
     pub async fn caught_up(&self) -> std::result::Result<(), Error> {
         self.log.barrier().await.map_err(Error::NotApplied)?;
         self.bootstrap_auth().await?;
-        // Every read passes here, so it must not write to a shared cache line.
+        // Load before storing: every read runs this, and must not write to a shared cache line.
         if self.lacks_users.load(Ordering::Acquire) {
             self.lacks_users.store(false, Ordering::Release);
         }

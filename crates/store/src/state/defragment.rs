@@ -29,7 +29,8 @@ impl State {
         Arc::strong_count(&self.copies) > 1
     }
 
-    /// Frees this state. The result has a strong count for as long as a copy of it exists.
+    /// Drops this state. The returned `Weak` has a nonzero strong count while any copy still
+    /// exists.
     pub(crate) fn free(self) -> Weak<()> {
         Arc::downgrade(&self.copies)
     }

@@ -89,15 +89,16 @@ pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { no
 /// The history also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
 
-/// Memory for each key besides its name and its value.
+/// Memory overhead per key, not counting the key and value bytes.
 pub const KEY_OVERHEAD_BYTES: u64 = 88;
 /// The part of [`KEY_OVERHEAD_BYTES`] that is in the nodes of the tree.
 const KEY_SLOT_BYTES: u64 = 48;
 
-/// Memory that the deletion of a key takes besides its name, until the history drops it.
+/// Memory overhead of a deletion until the history drops it, not counting the key bytes.
 const DELETION_BYTES: u64 = 96;
 
-/// What a deleted key counts toward the limit of the history at most, besides its name and value.
+/// The maximum overhead that a deleted key counts toward the history size limit, in addition to its
+/// key and value bytes.
 const DELETED_KEY_BYTES: u64 = 60;
 
 /// Bytes per key in a snapshot, besides its name and its value.
@@ -113,7 +114,8 @@ pub struct State {
     /// The revision of the deletion, for each deleted key in the history.
     deleted: Tree<u64, Max>,
     history: History,
-    /// The Unix time of the store's first revision, or of the last one that it has skipped to.
+    /// The Unix time of the store's first revision, or of the revision at which the history was
+    /// last reset, as in a restore.
     history_start_millis: u64,
     /// A summary of the deletions that the history has dropped because of its size limit.
     deletions: Deletions,
@@ -157,8 +159,8 @@ impl State {
         State { revision: 1, compacted: 1, history_bytes_max: HISTORY_BYTES_MIN.get(), applied, ..State::default() }
     }
 
-    /// Returns a copy for transactions on the current keys. Its writes copy no chunk of the
-    /// history.
+    /// Returns a copy for running transactions on the current keys. Its history is empty, so a
+    /// write does not have to clone a shared history chunk.
     pub(crate) fn without_history(&self) -> Self {
         State {
             keys: self.keys.clone(),
@@ -176,7 +178,8 @@ impl State {
         }
     }
 
-    /// Returns a copy without the values that were replaced or deleted, which no restore uses.
+    /// Returns a copy for a backup. It omits replaced and deleted values, because a restore does
+    /// not need them.
     pub fn for_backup(&self) -> Self {
         let mut copy = State { journal: Journal::at(self.journal.end()), ..self.clone() };
         copy.forget_history();
@@ -216,7 +219,7 @@ impl State {
         // A plain put detaches the key from its lease.
         if lease != 0 {
             self.leases.detach(lease, key);
-            // The tree counts one key with a lease less.
+            // Decrement the tree's count of keys with a lease.
             self.keys.update_count(key, Count(1), Count(0));
         }
     }
@@ -297,7 +300,8 @@ impl State {
     /// Returns whether the history would keep a deletion of these keys, so that it can be undone.
     pub fn history_holds_deletion(&self, keys: &KeyRange<'_>, work_limit: &WorkLimit) -> Result<bool, ApplyError> {
         let limit_bytes = self.history_bytes_max.max(HISTORY_BYTES_MIN.get());
-        // A sixteenth stays free for the next writes, which would otherwise displace it at once.
+        // Leave 1/16 free. Otherwise the next writes would immediately push the deletion out of the
+        // history.
         let room_bytes = limit_bytes - limit_bytes / 16;
         let mut bytes = 0;
         for found in self.range_at(keys, self.revision, work_limit) {
@@ -428,7 +432,7 @@ impl State {
         self.keys.get(key).map_or(0, |value| value.revisions().modify)
     }
 
-    /// Returns whether a key exists, or existed as far as the history reaches.
+    /// Returns whether a key exists, or existed at any revision in the history.
     pub fn knows(&self, key: &[u8]) -> bool {
         self.keys.get(key).is_some() || self.deleted.get(key).is_some()
     }
@@ -448,7 +452,7 @@ impl State {
         self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES
     }
 
-    /// Returns the further memory that it takes to delete an average key.
+    /// Returns the additional memory needed to delete an average key.
     pub fn deletion_bytes_per_key(&self) -> u64 {
         DELETION_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0)
     }
@@ -465,7 +469,7 @@ impl State {
         Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
     }
 
-    /// Returns how much of the history stays, whatever its limit is.
+    /// Returns how many bytes of history are retained even if the configured limit is lower.
     fn history_bytes_min(&self) -> u64 {
         HISTORY_BYTES_MIN.get().max(self.live_bytes / HISTORY_DIVISOR)
     }

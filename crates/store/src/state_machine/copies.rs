@@ -1,7 +1,7 @@
 //! The copies of the state that snapshots, transfers, verifications and backups are writing out.
 //!
-//! Such a copy lasts as long as a disk or a client takes, and meanwhile grows with each write. The
-//! member aborts it when it needs that memory.
+//! A copy lives until the disk or the client has received all of it. Meanwhile, each write to the
+//! store increases its memory usage. The member aborts the copy if it needs that memory.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

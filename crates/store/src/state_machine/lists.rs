@@ -1,9 +1,10 @@
-//! The long lists that clients of this member are reading.
+//! Tracks the long lists that this member's clients are reading: range reads that are streamed in
+//! parts, all at one revision.
 //!
-//! A list is a revision and a position. As long as the history has that revision, the list holds no
-//! memory. When the history drops a later change of a key that the list has not returned yet, the
-//! list saves the old version, and its client is charged for that. Changes of other keys cost it
-//! nothing.
+//! A list consists of that revision and the key range that is still unread. It holds no memory
+//! while the history covers the revision. If an unread key changes later and the history drops that
+//! change, the list saves the old version and charges it to its client's memory account. Changes to
+//! other keys cost nothing.
 
 use std::sync::{Arc, Weak};
 
@@ -39,7 +40,7 @@ pub struct ListCursor {
 /// Why a list cannot continue.
 #[derive(Debug, Clone, Copy)]
 pub enum ListAborted {
-    /// Its saved versions exceed what one response may take of the client budget.
+    /// Its saved versions exceed the client memory limit for a single response.
     TooLarge,
     /// Other clients leave no room for its saved versions.
     BudgetFull,
@@ -50,8 +51,8 @@ pub enum ListAborted {
 impl Lists {
     /// Opens a list at a readable revision. It closes when its cursor is dropped.
     ///
-    /// Returns `None` if a slow entry, whose effects readers do not see yet, has compacted that
-    /// revision.
+    /// Returns `None` if a slow entry has already compacted that revision. Such an entry is applied
+    /// to a copy of the state, so readers do not see its effects yet.
     pub fn open(&self, query: &Query<'static>, revision: u64, account: Account) -> Option<Arc<Mutex<ListCursor>>> {
         let mut open = self.0.lock();
         if revision < open.oldest {
@@ -89,8 +90,8 @@ impl Observer for Lists {
     }
 }
 
-/// Saves what a list needs of the dropped chunks. They may have a million changes, so the list is
-/// locked for one change at a time.
+/// Saves the versions that a list needs from the dropped chunks. The chunks may have a million
+/// changes, so the list is locked for one change at a time.
 fn save_versions(cursor: &Mutex<ListCursor>, dropped: &[Arc<Chunk>]) -> Result<(), ListAborted> {
     let revision = cursor.lock().revision;
     for chunk in dropped.iter().filter(|chunk| chunk.last() > revision) {
@@ -121,7 +122,8 @@ impl ListCursor {
         let saved = self.saved.as_mut().map_err(|why| *why)?;
         saved.save(change, self.revision, self.keys_only);
 
-        // The applier runs this, and can wait neither for memory nor for an evicted client to go.
+        // This runs in the applier, which cannot wait for free memory or for an evicted client to
+        // disconnect.
         let bytes = saved.size_bytes();
         let added_bytes = bytes - self.charge.bytes();
         let budget = self.account.budget();

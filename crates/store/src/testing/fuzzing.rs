@@ -28,40 +28,12 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
         let (counter, len, kind): (u64, u8, u8) = u.arbitrary()?;
         let bytes = u.bytes(usize::from(len).min(u.len()))?;
         let (key, number) = (&bytes[..bytes.len().min(1)], u64::from(len));
-        let command = match kind % 12 {
-            0 | 1 => Command::Put { key, value: bytes },
-            2 => {
-                let (value, lease) = (Some(bytes.into()), LeaseOption::TtlMillis(number));
-                let put = Op::Put { key: key.into(), value, lease, prev: true };
-                let delete = Op::Delete { keys: KeyRange::Prefix(bytes.into()), prev: false };
-                Command::Txn(vec![Block { then: vec![put, delete], ..Block::default() }])
-            }
-            3 => {
-                let add = Op::Add { key: key.into(), by: i64::MAX };
-                Command::Txn(vec![Block { then: vec![add], ..Block::default() }])
-            }
-            4 => Command::Compact { revision: number },
-            5 => Command::Grant { lease: number, ttl_millis: counter },
-            6 => Command::Revoke { lease: number },
-            7 => {
-                let (value, lease) = (Some(bytes.into()), LeaseOption::UnixMillis(counter));
-                let block =
-                    Block { then: vec![Op::Put { key: key.into(), value, lease, prev: false }], ..Block::default() };
-                Command::Script(Script { log_time: one.log_time(), block, ..Script::default() }.into())
-            }
-            8 => {
-                let changes =
-                    [JournalChange::Reset { bytes_max: 8 * number }, JournalChange::Release(one.journal().end())];
-                let journal = changes[counter as usize % 2].into();
-                Command::RecordBackup { term: number % 2, record: name(counter), journal }
-            }
-            10 => Command::Auth(auth_change(counter, key).into()),
-            11 => Command::IssueToken([len; 32]),
-            _ => Command::Renew { leases: vec![number] },
-        };
+        let command = generate_command(&one, kind, counter, len, key, bytes);
         let identity = Identity { user: name(kind.into()), proof: Proof::Certificate, has_open_access: true };
-        let (identity, idempotency_key) = ((kind >= 128).then_some(identity), (kind & 64 != 0).then_some(key));
-        // The bytes may be any envelope.
+        // The two high bits of `kind` select the optional fields.
+        let identity = (kind >= 128).then_some(identity);
+        let idempotency_key = (kind & 64 != 0).then_some(key);
+        // If the bytes decode as an envelope, it replaces the generated command.
         let envelope = Envelope::decode(bytes).unwrap_or(Envelope { identity, idempotency_key, ..command.into() });
         assert_eq!(one.apply_after(number, envelope.clone()), other.apply_after(number, envelope));
     }
@@ -70,6 +42,44 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
     Ok(one)
 }
 
+/// Builds a command from fuzzer input. `kind` selects the command, and the later arguments fill its
+/// fields.
+fn generate_command<'a>(state: &State, kind: u8, counter: u64, len: u8, key: &'a [u8], bytes: &'a [u8]) -> Command<'a> {
+    let number = u64::from(len);
+    match kind % 12 {
+        0 | 1 => Command::Put { key, value: bytes },
+        2 => {
+            let (value, lease) = (Some(bytes.into()), LeaseOption::TtlMillis(number));
+            let put = Op::Put { key: key.into(), value, lease, prev: true };
+            let delete = Op::Delete { keys: KeyRange::Prefix(bytes.into()), prev: false };
+            Command::Txn(vec![Block { then: vec![put, delete], ..Block::default() }])
+        }
+        3 => {
+            let add = Op::Add { key: key.into(), by: i64::MAX };
+            Command::Txn(vec![Block { then: vec![add], ..Block::default() }])
+        }
+        4 => Command::Compact { revision: number },
+        5 => Command::Grant { lease: number, ttl_millis: counter },
+        6 => Command::Revoke { lease: number },
+        7 => {
+            let (value, lease) = (Some(bytes.into()), LeaseOption::UnixMillis(counter));
+            let block =
+                Block { then: vec![Op::Put { key: key.into(), value, lease, prev: false }], ..Block::default() };
+            Command::Script(Script { log_time: state.log_time(), block, ..Script::default() }.into())
+        }
+        8 => {
+            let changes =
+                [JournalChange::Reset { bytes_max: 8 * number }, JournalChange::Release(state.journal().end())];
+            let journal = changes[counter as usize % 2].into();
+            Command::RecordBackup { term: number % 2, record: name(counter), journal }
+        }
+        10 => Command::Auth(auth_change(counter, key).into()),
+        11 => Command::IssueToken([len; 32]),
+        _ => Command::Renew { leases: vec![number] },
+    }
+}
+
+/// Picks a user or role name.
 fn name(number: u64) -> &'static str {
     if number % 7 < 4 { ROOT } else { "app" }
 }
@@ -107,12 +117,14 @@ pub fn state_snapshot(bytes: &[u8]) {
     corrupt_snapshot_data(&mut Unstructured::new(bytes)).ok();
 }
 
+/// Corrupts one byte of a snapshot, which the reader must reject. Then repairs the checksum to test
+/// the remaining validation.
 fn corrupt_snapshot_data(u: &mut Unstructured<'_>) -> Result<()> {
-    let (at, with): (u32, u8) = u.arbitrary()?;
+    let (position, mask): (u32, u8) = u.arbitrary()?;
     let mut bytes = encode(&state(u)?);
     let body = bytes.len() - 8;
-    bytes[at as usize % body] ^= with;
-    assert!(with == 0 || read_snapshot(&bytes[..]).is_err(), "a corrupt snapshot is accepted");
+    bytes[position as usize % body] ^= mask;
+    assert!(mask == 0 || read_snapshot(&bytes[..]).is_err(), "a corrupt snapshot is accepted");
     let checksum = xxh3_64(&bytes[..body]).to_le_bytes();
     bytes[body..].copy_from_slice(&checksum);
     assert_eq!(check_snapshot(&bytes[..]).is_ok(), read_snapshot(&bytes[..]).is_ok());
@@ -144,6 +156,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
         state.apply_one(Envelope::decode(command).expect("the command is known"));
         snapshots.push(encode(&state));
     }
+    // Prefix each envelope with the `counter`, `len` and `kind` that `state` reads.
     let commands = [&put, &txn, &add_role]
         .map(|command| [&[1, 0, 0, 0, 0, 0, 0, 0, command.len() as u8, 9], &command[..]].concat());
     [[vec![put.to_vec(), txn.to_vec()], commands.to_vec()].concat(), snapshots]

@@ -33,7 +33,7 @@ pub fn writes(counter: u64, time: Timestamp, envelope: &Envelope<'_>) -> Writes 
     Writes::pack(Stamp { time, is_transferred: false }, &[write]).remove(0)
 }
 
-/// A member whose log is the test. It accepts values of one byte.
+/// A member for which the test plays the role of the log. Its maximum value size is one byte.
 pub struct Member {
     /// Applies the commits that the test makes up.
     pub applier: Applier<Store>,

@@ -24,7 +24,7 @@ pub enum ProblemKind {
     MemberUnreachable,
     /// A member responds, but is far behind the leader.
     MemberStuck,
-    /// A learner stays one until an unhealthy member is repaired or removed.
+    /// A learner cannot be promoted until an unhealthy member is repaired or removed.
     PromotionWaiting,
     /// A member's system clock differs from those of most of its peers.
     ClockSkewed,

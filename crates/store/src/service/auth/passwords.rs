@@ -37,13 +37,13 @@ use crate::service::{AuditEvent, AuditOutcome, Error, Session};
 const HASH_BYTES: u64 = argon2::Params::DEFAULT_M_COST as u64 * 1024;
 const CONCURRENT_HASHES_MAX: u64 = 2;
 
-/// Hashes that one address, and all together, may have queued. Further attempts are rejected. Half
-/// of the total is reserved for the first hash of each address, so that a few cannot lock out the
-/// others.
+/// Maximum number of queued hashes per address, and in total. Additional attempts are rejected.
+/// Half of the total is reserved for the first hash of each address, so that a few addresses cannot
+/// lock out the others.
 const QUEUED_PER_ADDRESS_MAX: usize = 64;
 const QUEUED_MAX: usize = 1024;
 
-/// How long an attempt may wait behind others of its address for the same user.
+/// How long an attempt may wait behind other attempts with the same address and user.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a cache miss keeps its lock if the hashing queue is full. Unknown user names wait just
@@ -132,8 +132,8 @@ impl Passwords {
         blocking::finished(task).await
     }
 
-    /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to
-    /// fail.
+    /// Returns whether a password matches `stored`. If there is no stored hash, failing takes as
+    /// long as for a wrong password.
     pub async fn verify(self: &Arc<Self>, attempt: Attempt<'_>, stored: Option<&PasswordHash>) -> Result<bool, Error> {
         let hash = stored.map_or("", |stored| &stored.0);
         // The length separates the two inputs. Otherwise an empty hash and a password that starts

@@ -31,7 +31,8 @@ impl Service {
             if deleted_keys(state, command) <= fitting_keys.max(KEYS_MIN) {
                 return Ok(());
             }
-            // The advice must also hold for the client's next deletion, when the history has grown.
+            // Suggest only half, so that the number still holds for the client's next deletion,
+            // when the history has grown.
             Err(Error::DeletionTooLarge { keys_max: (fitting_keys / 2).max(KEYS_MIN) })
         })
     }

@@ -84,8 +84,8 @@ impl Service {
 
     /// Waits for the running long reads, and keeps new ones waiting until the guard is dropped.
     ///
-    /// Each holds a copy of the store, so overlapping ones would keep a defragmentation from ever
-    /// moving a value.
+    /// Each long read holds a copy of the store, and shared values cannot move. Without a pause,
+    /// overlapping reads could block defragmentation forever.
     pub async fn pause_long_reads(&self) -> RwLockWriteGuard<'_, ()> {
         self.defragmentation.write().await
     }

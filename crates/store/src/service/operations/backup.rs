@@ -3,8 +3,8 @@
 //! Clients download it through [`Session::backup`], and scheduled backups use the same code. The
 //! copy is a copy-on-write clone, so writes continue while another thread encodes it.
 //!
-//! Downloads take turns. A scheduled backup runs beside them, so a slow client never delays the
-//! schedule, and a slow backup target never delays a client.
+//! Downloads run one at a time. Scheduled backups run independently of them, so a slow client never
+//! delays the schedule, and a slow backup target never delays a client.
 
 use std::io::{self, Write};
 
@@ -103,7 +103,8 @@ impl Service {
             Ok::<_, Error>((self.header(store), state.snapshot_bytes(), store.copies.add(state.clone())))
         })?;
         let write = Box::new(move |out: &mut dyn Write| {
-            // The store's own format verifies the keys against their hash.
+            // Write the native format to a sink first, because that verifies the keys against the
+            // content hash.
             copy.write(&mut io::sink())?;
             encode(&copy, &members, out)
         });

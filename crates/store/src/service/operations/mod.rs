@@ -5,8 +5,8 @@
 //! reads.rs     get, list, watch             script/         scripts, as transactions
 //! lists.rs     long lists, in parts         history.rs      who changed what, and when
 //! leases.rs    keys that expire             members.rs      cluster membership
-//! lock.rs      locks and elections          shared_call.rs  one call for many requests
-//! backup.rs    a copy of the store
+//! lock/        locks and elections          shared_call.rs  one call for many requests
+//! backup.rs    a copy of the store          verdict.rs      cluster health
 //! ```
 
 pub mod backup;

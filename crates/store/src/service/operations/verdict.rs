@@ -15,14 +15,14 @@ use crate::state::Requirement;
 use crate::state_machine::Store;
 use crate::verdict::{Problem, ProblemKind, Verdict, advise, judge};
 
-/// The share of the quota from which the store counts as filling.
+/// The quota usage at which the verdict reports `StoreFilling`.
 const FILLING_PERCENT: u64 = 90;
 
-/// The users that one problem names.
+/// Maximum number of user names listed in one problem.
 const NAMED_USERS_MAX: usize = 20;
 
-/// The time that two followers get to connect, before their link counts as broken. An attempt from
-/// before a reboot can take 1 s to fail.
+/// The time that two followers get to connect, before their link counts as broken. A connection
+/// attempt that began before a reboot can take 1 s to fail.
 const CONNECT_GRACE: Duration = Duration::from_millis(1500);
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -32,12 +32,13 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 /// If the node takes longer than this, the metrics drop the last verdict.
 const METRICS_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The problems found outside the node, by the part of the server that has found them.
+/// The problems found outside the node, keyed by the server component that reported them.
 #[derive(Default)]
 pub(crate) struct ServerProblems(Mutex<BTreeMap<&'static str, Vec<Problem>>>);
 
 impl ServerProblems {
-    /// Returns an empty list. The health reports of member `id` have its problems after the node's.
+    /// Creates an empty list and registers it with the log. From then on, the health reports of
+    /// member `id` list the node's own problems, followed by these.
     pub(crate) fn attach(id: u64, log: &Handle<Store>) -> Arc<Self> {
         let server_problems = Arc::<Self>::default();
         let shared = server_problems.clone();
@@ -56,8 +57,8 @@ impl Session<'_> {
     /// waits up to 2 s for members that do not respond. Only the role `root` sees user names in it.
     pub async fn verdict(&self) -> Result<Verdict> {
         self.authorize(Requirement::User).await?;
-        let names_users = self.is_permitted(Requirement::Root);
-        self.now(self.service.settled_verdict(names_users).await).split()
+        let shows_user_names = self.is_permitted(Requirement::Root);
+        self.now(self.service.settled_verdict(shows_user_names).await).split()
     }
 }
 
@@ -67,10 +68,12 @@ impl Service {
         self.settled_verdict(false).await
     }
 
-    async fn settled_verdict(&self, names_users: bool) -> std::result::Result<Verdict, Error> {
+    /// Computes the verdict, and retries for up to [`CONNECT_GRACE`] while it shows a broken link
+    /// between followers.
+    async fn settled_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
         let grace_end = Instant::now() + CONNECT_GRACE;
         loop {
-            let verdict = self.current_verdict(names_users).await?;
+            let verdict = self.current_verdict(shows_user_names).await?;
             let has_broken_link = verdict.members.iter().any(|member| !member.unreachable_followers.is_empty());
             if !has_broken_link || Instant::now() >= grace_end {
                 return Ok(verdict);
@@ -80,13 +83,13 @@ impl Service {
         }
     }
 
-    async fn current_verdict(&self, names_users: bool) -> std::result::Result<Verdict, Error> {
+    async fn current_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
         let log = self.log.clone();
         let reports = self.peer_reports.health.run(async move { internal::health_reports(&log).await }).await;
         let mut reports = reports.map_err(Error::NotApplied)?;
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
-        own.problems.extend(self.password_problem(names_users));
+        own.problems.extend(self.password_problem(shows_user_names));
         Ok(judge(self.id, &self.node_status().await?.members, &reports))
     }
 
@@ -104,8 +107,9 @@ impl Service {
         }
     }
 
-    /// A member hashes with bcrypt so that its snapshots in etcd's format have all passwords.
-    fn password_problem(&self, names_users: bool) -> Option<Problem> {
+    /// Reports the users whose passwords an etcd-format snapshot would omit. This applies only to a
+    /// member that hashes with bcrypt, which it does to keep those snapshots complete.
+    fn password_problem(&self, shows_user_names: bool) -> Option<Problem> {
         if self.logins.passwords.hasher == Hasher::Argon2id {
             return None;
         }
@@ -118,8 +122,11 @@ impl Service {
         if let more @ 1.. = users.count() {
             names += &format!(" and {more} more");
         }
-        let affected =
-            if names_users { &format!("these users: {names}") } else { "some users, whose names only root can see" };
+        let affected = if shows_user_names {
+            &format!("these users: {names}")
+        } else {
+            "some users, whose names only root can see"
+        };
         let cause = format!("`etcdctl snapshot save` leaves out the passwords of {affected}");
         let action = "set each password again with `etcdctl user passwd`, which hashes it as etcd does";
         Some(ProblemKind::BackupLacksPasswords.problem(None, cause, action))

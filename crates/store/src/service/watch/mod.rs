@@ -48,10 +48,10 @@ const CHANGES_MAX: Threshold = Threshold { normal: 1000, tiny: 3 };
 /// A read stops once the total size of its events reaches this limit.
 const EVENTS_BYTES_MAX: Threshold = Threshold { normal: 64 << 10, tiny: 8 };
 
-/// Reading a change takes about as long as sending this many bytes.
+/// The pacer's cost for reading one change, which takes about as long as sending this many bytes.
 const CHANGE_BYTES: usize = 64;
 
-/// Memory for a watcher besides its range, including what its front end keeps.
+/// Memory overhead of a watcher, including its front end's state but not its key range.
 const WATCHER_BYTES: usize = 1 << 10;
 
 /// The backlog may use the client budget divided by this.
@@ -179,7 +179,7 @@ impl Signal {
 }
 
 impl Watchers {
-    /// Returns the number of watchers that have ended because of the history's limit.
+    /// Returns the number of watchers that have been canceled because of the history size limit.
     pub fn canceled(&self) -> u64 {
         self.canceled.load(Ordering::Relaxed)
     }
@@ -316,7 +316,7 @@ pub async fn dispatch(log: &Handle<Store>, watchers: &Watchers) {
     }
 }
 
-/// Dispatches some changes. Returns whether more are left.
+/// Dispatches one batch of changes. Returns whether more are left.
 fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let from = {
         let interests = watchers.interests.lock();
@@ -392,7 +392,7 @@ fn scan(store: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
 }
 
 /// Skips changes of other keys without reading them. Returns the position of the next change of
-/// `keys`, or an earlier one if that is far away.
+/// `keys`, or an earlier position if the search stops before it finds a match.
 fn next_match(store: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> WatchPosition {
     let Ok(state) = store.loaded() else { return next };
     let is_in_history = next.revision >= state.compacted();
@@ -520,7 +520,7 @@ impl Watcher {
     ) -> Self {
         let account = &caller.account;
         account.mark_as_watcher();
-        // The range is kept here, and twice in the index.
+        // The key range is stored three times: once here, and twice in `Interests`.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (backlog, summary) = log.read_stale(|store| (store.backlog.clone(), store.summary()));
         let Summary { revision: newest, explicitly_compacted, .. } = summary;
@@ -625,7 +625,7 @@ impl Watcher {
     /// Checks the next part of the watched range for changes in the gap. Skips the gap once the
     /// whole range is checked.
     fn cross_gap(&mut self) -> Result<(), ApplyError> {
-        // On a copy, because a key may have thousands of versions to search.
+        // Check a copy of the store, because a key may have thousands of versions to search.
         let store = self.log.read_stale(Store::clone);
         let Ok(state) = store.loaded() else { return Ok(()) };
         let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });

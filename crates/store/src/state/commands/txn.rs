@@ -190,9 +190,9 @@ struct EvaluatedTxn<'t> {
     /// The state before the transaction, if it is long or reads an older revision.
     before: Option<State>,
     work_limit: &'t WorkLimit,
-    /// Whether deletions are exempt from the work limit. The cost of a delete is amortized over the
-    /// key's write. That holds only if the transaction cannot fail, because a client could repeat a
-    /// deletion that is rolled back.
+    /// Whether deletions are exempt from the work limit. A key can be deleted only once per write,
+    /// so the write has already paid for it. That holds only if the transaction cannot fail: a
+    /// client could repeat a rolled-back deletion any number of times.
     has_unlimited_deletions: bool,
 }
 
@@ -375,7 +375,7 @@ impl<'s> Draft<'s> {
             while let Some(DraftChange { key, before }) = changes.pop_front() {
                 let after = lookup.find(&self.state.keys, &key);
                 self.record(&key, before.as_ref(), after.as_ref());
-                // The draft shrinks while the history grows, which lowers the peak of the memory.
+                // The draft shrinks while the history grows, which lowers peak memory usage.
                 if changes.len() > SHARED_CHUNK_CHANGES_MAX.get() && changes.len() < changes.capacity() / 2 {
                     changes.shrink_to_fit();
                 }
@@ -463,7 +463,8 @@ fn is_older(value: &Value, revision: u64) -> bool {
     value.revisions().modify < revision
 }
 
-/// Looks up keys in ascending order. The gap that a large deletion leaves needs only one search.
+/// Looks up keys in ascending order. A run of missing keys, as after a large deletion, takes only
+/// one tree search.
 #[derive(Default)]
 enum AscendingLookup {
     #[default]

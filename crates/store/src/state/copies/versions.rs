@@ -1,8 +1,8 @@
 //! Lists the versions of all keys by revision, which is the order of etcd's database.
 //!
-//! The history is already in that order. The versions from before it are sorted through an index of
-//! 16 bytes per key. The visitor may block on a client, so the copy is locked only to fetch one
-//! version, and the member can abort it in between.
+//! The history is already in that order. Older versions are sorted with a temporary index that
+//! takes 16 bytes per key. The visitor may block on a client, so the copy is locked only to fetch
+//! one version, and the member can abort it in between.
 
 use std::io;
 
@@ -16,10 +16,11 @@ use crate::state::map::value::KeyValue;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct OldVersion {
     revision: u64,
-    /// How many revisions after the oldest readable one a change has replaced it, or 0 if the
-    /// version is current.
+    /// The revision that replaced this version, as an offset from `State::compacted`. It is 0 if
+    /// the version is still current.
     replaced_after: u32,
-    /// The position of that change in its revision, or else the position of the key.
+    /// For a replaced version, the position of the replacing change within its revision. For a
+    /// current version, the position of the key in the map.
     position: u32,
 }
 
@@ -55,6 +56,8 @@ impl State {
         if is_complete { self.compacted } else { self.compacted + 1 }
     }
 
+    /// Locates the readable versions that predate the history: those that are still current, and
+    /// those that a change in the history has replaced.
     fn old_versions(&self) -> Vec<OldVersion> {
         let first = self.first_complete_revision();
         let mut versions = Vec::with_capacity(self.keys.len());
@@ -88,7 +91,7 @@ impl State {
         (Bytes::copy_from_slice(change.key), change.before.read())
     }
 
-    /// Returns `None` if `position` is the number of changes in the revision.
+    /// Returns the key and the new version of a change, or `None` at the end of the revision.
     fn read_change(&self, revision: u64, position: usize) -> Option<(Bytes, Option<KeyValue>)> {
         let change = self.changes(revision, position).next().filter(|change| change.revision == revision)?;
         Some((Bytes::copy_from_slice(change.key), change.after.read()))

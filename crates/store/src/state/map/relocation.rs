@@ -45,13 +45,14 @@ impl Defragmentation {
 
 /// A tree with any type of values.
 pub trait Defragment {
-    /// Relocates the entries from the pass' next key on. Breaks at the end of the step.
+    /// Relocates the entries from `pass.key` on. Returns `Break` when the step's work is used up.
     fn defragment(&mut self, pass: &mut Defragmentation) -> ControlFlow<()>;
 }
 
 /// A key or a value in a tree.
 pub trait Relocate {
-    /// Replaces each allocation that is not shared by a copy. By default there is none.
+    /// Moves each unshared allocation to a new address. The default does nothing, for types without
+    /// allocations.
     fn relocate(&mut self, _pass: &mut Defragmentation) {}
 }
 

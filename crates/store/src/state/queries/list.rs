@@ -95,10 +95,12 @@ impl State {
         saved: &'s SavedVersions,
         work_limit: &'s WorkLimit,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
-        // The first changes in the history know the versions that they replaced.
+        // The revision before the oldest one is still readable, because each change stores the
+        // version that it replaced.
         let mut oldest = self.versions_at(keys, self.compacted - 1, Direction::Ascending, work_limit).peekable();
         let saved = saved.versions.range(keys.start()).take_while(|(key, _)| keys.reaches(key));
         let mut saved = saved.map(|(key, version)| (&key[..], Version::Shared(version))).peekable();
+        // Merge both sources in key order. If both have a key, the saved version wins.
         let merged = iter::from_fn(move || match (oldest.peek(), saved.peek()) {
             (Some(Ok((key, _))), Some((saved_key, _))) if saved_key <= key => {
                 if saved_key == key {

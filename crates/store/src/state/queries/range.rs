@@ -195,7 +195,8 @@ impl State {
         let work_limit = WorkLimit::new(Cost::LONG);
         let mut has_old_key = false;
         let mut rest = None;
-        // The first changes in the history know the versions that they replaced.
+        // The revision before the oldest one is still readable, because each change stores the
+        // version that it replaced.
         for found in self.versions_at(keys, self.compacted - 1, Direction::Ascending, &work_limit) {
             let (key, version) = found.map_err(|_| compacted)?;
             if version.parts().is_some_and(|(revisions, _)| revisions.modify >= revision) {

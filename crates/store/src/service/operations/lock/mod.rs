@@ -73,6 +73,7 @@ impl Session<'_> {
         }
 
         let unchanged = queued.filter(|queued| queued.value == value && queued.revisions.lease == lease);
+        // A repeated poll reuses its key without a write, if it can.
         let mut waiter = match unchanged {
             Some(queued) if !gives_up && !self.must_take_over(queued.revisions) => {
                 let key = LockKey { key, create_revision: queued.revisions.create, lease };
@@ -82,7 +83,8 @@ impl Session<'_> {
         };
         let held = self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await?;
 
-        // A cleanup after the response could delete the key under the client's next poll.
+        // Clean up before responding. A later cleanup could delete the key while the client's next
+        // poll relies on it.
         if let Some(revision) = waiter.cleanup_revision {
             self.delete_if(&waiter.key.key, Some(Operand::ModRevision(revision))).await?;
             waiter.cleanup_revision = None;
@@ -101,9 +103,9 @@ impl Session<'_> {
         Ok(found.map(|list| list.page.entries.iter().any(|holder| holder.key != own_key)))
     }
 
-    /// Returns whether the call that has created a key may still delete it. A poll then rewrites
-    /// the key to keep its place. This happens once per key, however often the client changes
-    /// members.
+    /// Returns whether a poll must rewrite its key to keep its place, because the call that created
+    /// the key may still delete it. This happens once per key, no matter how often the client
+    /// switches members.
     fn must_take_over(&self, revisions: Revisions) -> bool {
         revisions.modify == revisions.create && !self.service.poll_writes.contains(revisions.modify)
     }
@@ -176,7 +178,7 @@ impl Session<'_> {
             Some(revisions) if Some(revisions.modify) == waiter.cleanup_revision => found.map(|_| true),
             Some(revisions) if self.is_kept(name, revisions).await?.value => found.map(|_| true),
             // Another call wrote the key last and may still delete it. A new mod revision prevents
-            // that. The value stays, because this may be the abandoned call, and its value
+            // that. Keep the stored value: this call may be the abandoned one, whose own value is
             // outdated.
             Some(_) => self.rewrite(&own.key, own.create_revision, None).await?,
             None => found.map(|_| false),

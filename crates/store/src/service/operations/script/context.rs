@@ -151,14 +151,14 @@ impl<'a> TxnContext<'a> {
         self.limits.is_fast
     }
 
-    /// Asks for another run with higher limits. If none exist, the output and the writes of this
-    /// run count.
+    /// Asks for another run with higher limits. If this run already has the highest limits, its
+    /// output and writes are final.
     pub fn ask_for_higher_limits(&mut self) {
         self.needs_higher_limits = true;
     }
 
-    /// Runs `part`, and discards its writes if it fails. Its reads stay, because they explain the
-    /// failure.
+    /// Runs `part`, and discards its writes if it fails. Its reads remain conditions of the commit,
+    /// because the failure depends on them.
     pub fn atomically<T, E>(&mut self, part: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
         let state = self.state.without_history();
         let writes = self.effects.script.block.then.len();
@@ -172,7 +172,7 @@ impl<'a> TxnContext<'a> {
 
     /// Runs a block without nested blocks or historical reads. A failed block changes nothing.
     ///
-    /// The commit does not validate the number of keys that the deletion of a range returns.
+    /// A range deletion returns a key count, which the commit does not validate.
     pub fn run(&mut self, block: Block<'_>) -> Result<TxnResult, Error> {
         let result = self.try_run(block);
         match result {

@@ -202,8 +202,8 @@ impl Queue {
 
     /// Moves the conditions whose keys a script may claim to the front, and returns their number.
     ///
-    /// A slow script delays the writers of these keys for long. So it claims only those that its
-    /// user could overwrite anyway.
+    /// A slow script's claim delays other writers for a long time. So it may claim only keys that
+    /// its user has permission to overwrite anyway.
     fn sort_claimable(&self, caller: &Caller, conditions: &mut [Compare<'_>]) -> u32 {
         let session = self.service.session(caller);
         let may_claim = |compare: &Compare<'_>| {

@@ -1,8 +1,8 @@
 //! Decodes a snapshot.
 //!
 //! The reader bounds every length before using it, and verifies the checksum and the content hash.
-//! The same code checks a received snapshot, and then keeps only the users, the IDs of leases, and
-//! the names of the keys in two chunks of the history.
+//! [`check_snapshot`] runs the same code to validate a received snapshot, but discards the data as
+//! it goes. It keeps only the users, the lease IDs, and the key names of two history chunks.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::state::map::key::Key;
 use crate::state::map::value::{Revisions, Value, hash, try_unpack};
 use crate::state::stored_results::{StoredResult, StoredResults};
 
-/// One command contains key and value, so no state has a longer pair.
+/// Maximum combined size of a key and its value. Both must have fit into one command.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 
 /// Why snapshot data cannot be read.
@@ -47,7 +47,8 @@ enum Mode {
     Discard,
 }
 
-/// Fails exactly if [`read_snapshot`] does, without building the state. Returns its applied index.
+/// Validates a snapshot without building the state, and returns its applied index. It rejects
+/// exactly the snapshots that [`read_snapshot`] rejects.
 pub fn check_snapshot(data: impl Read) -> Result<u64, InvalidSnapshot> {
     let mut state = State::bootstrapped(0);
     read_into(&mut state, data, Mode::Discard)?;
@@ -89,7 +90,7 @@ fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), Invalid
     }
 }
 
-/// Returns the hash that the keys must have.
+/// Reads the fields that precede the keys. Returns the expected content hash.
 fn read_before_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<u64, InvalidSnapshot> {
     (state.applied, state.revision) = read_start(input)?;
     [state.compacted, state.next_compaction, state.clock_millis, state.history_bytes_max] = input.numbers()?;
@@ -246,7 +247,8 @@ fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, 
         let offset = u32::from_le_bytes(input.array()?);
         chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
     }
-    // After a large deletion, one chunk has all values of the store.
+    // `Mode::Discard` stores placeholders to save memory. After a large deletion, a single chunk
+    // can hold all values of the store.
     let placeholder = Value::new(&[], Revisions::first(1));
     for _ in 0..large {
         let packed = input.bytes()?;
@@ -287,6 +289,7 @@ fn read_leases(
         let grace_millis = u32::from_le_bytes(input.array()?);
         let lease = Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis };
         let owner = input.text()?;
+        // Both lists are sorted by ID, so only the first missing lease can match.
         missing = missing.strip_prefix(&[id]).unwrap_or(missing);
         if mode == Mode::Load {
             leases.add(id, lease);
@@ -322,7 +325,7 @@ fn read_stored_results(input: &mut HashedReader<impl Read>, mode: Mode) -> Resul
 /// A buffered reader that hashes the consumed bytes.
 struct HashedReader<R: Read> {
     input: BufReader<R>,
-    /// The hash is much faster with large inputs.
+    /// Buffered, because hashing is much faster on large inputs.
     hash: BufWriter<Xxh3>,
 }
 
@@ -384,7 +387,8 @@ impl<R: Read> HashedReader<R> {
             let start = bytes.len();
             let step = (len - start).min(STEP_BYTES.get());
             if bytes.capacity() < start + step {
-                // Growing needs memory for both buffers, so the last time comes early.
+                // A reallocation briefly needs both the old and the new buffer. So grow to the full
+                // length early, at 1/16 of it, while the old buffer is still small.
                 let is_near_end = len <= 16 * (start + step);
                 bytes.reserve_exact(if is_near_end { len - start } else { start.max(step) });
             }

@@ -1,9 +1,9 @@
 //! Encodes a snapshot from a copy of the state.
 //!
-//! The copy shares its memory with the store at first, but it keeps everything that later writes
-//! replace. So the member must be able to take it away, even while the writer is blocked on a slow
-//! disk or a stalled client. The writer therefore locks the copy only to encode one block, and
-//! remembers its position as a number.
+//! The copy shares its memory with the store at first, but it keeps every overwritten value alive.
+//! So the member must be able to free the copy, even while the writer is blocked on a slow disk or
+//! a stalled client. The writer therefore locks the copy only to encode one block, and tracks its
+//! position with an index instead of an iterator.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -54,23 +54,10 @@ impl SnapshotCopy {
     /// Writes the copy, as [`write_snapshot`] does.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut writer = Writer { copy: self, out, hash: Xxh3::new(), block: Block::default() };
-        writer.encode(|state, block| {
-            block.put(&[FORMAT]);
-            let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
-            block.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max]);
-            block.numbers([state.content_hash, state.log_hash]);
-            // The users and roles come first, so that the keys of a truncated snapshot are never
-            // salvaged without their permissions.
-            encode_auth(&state.auth, block);
-        })?;
+        writer.encode(encode_before_keys)?;
         write_keys(&mut writer)?;
 
-        writer.encode(|state, block| {
-            block.numbers([state.log_time.clock_millis, state.log_time.unix_millis]);
-            block.numbers([state.time_term, state.history_start_millis]);
-            block.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)]);
-            block.bytes(state.backup_record.as_bytes());
-        })?;
+        writer.encode(encode_after_keys)?;
         write_journal(&mut writer)?;
         writer.encode(|state, block| encode_deletions(&state.deletions, block))?;
         write_history(&mut writer)?;
@@ -80,6 +67,26 @@ impl SnapshotCopy {
     }
 }
 
+/// Encodes the header: the format, the revisions, the hashes and the users.
+fn encode_before_keys(state: &State, block: &mut Block) {
+    block.put(&[FORMAT]);
+    let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
+    block.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max]);
+    block.numbers([state.content_hash, state.log_hash]);
+    // The users and roles come first, so that the keys of a truncated snapshot are never
+    // salvaged without their permissions.
+    encode_auth(&state.auth, block);
+}
+
+/// Encodes the times, the alarm and the backup record.
+fn encode_after_keys(state: &State, block: &mut Block) {
+    block.numbers([state.log_time.clock_millis, state.log_time.unix_millis]);
+    block.numbers([state.time_term, state.history_start_millis]);
+    block.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)]);
+    block.bytes(state.backup_record.as_bytes());
+}
+
+/// Encodes the users, roles and tokens.
 fn encode_auth(auth: &Auth, block: &mut Block) {
     let users: Vec<(String, &User)> = auth.users().map(|(name, user)| (name, &**user)).collect();
     let roles: Vec<(String, &Permissions)> = auth.roles().map(|(name, role)| (name, role.permissions())).collect();

@@ -284,9 +284,9 @@ impl<V: Clone, S: Summary<V>> Tree<V, S> {
     /// Inserts a key, which must not be present.
     pub fn insert(&mut self, key: Key, value: V) {
         let summary = S::of(&value);
-        // No key comes after the root.
-        let is_last = true;
-        if let Some(upper) = self.root.insert((key, value), summary, is_last) {
+        // The root is the only node of its level.
+        let is_rightmost = true;
+        if let Some(upper) = self.root.insert((key, value), summary, is_rightmost) {
             // The root has split, so the tree grows by one level.
             let lower = (Key::from(&[][..]), std::mem::take(&mut self.root));
             self.root = Node::inner([lower, upper].into_iter().collect());
