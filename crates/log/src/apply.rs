@@ -34,7 +34,8 @@ pub type View<S> = Arc<SharedState<S>>;
 #[derive(Debug)]
 pub struct SharedState<S> {
     state: RwLock<S>,
-    /// Whether the state has made room for a snapshot. It changes only under the write lock.
+    /// Whether the state has freed its memory, because a snapshot is about to replace it. It
+    /// changes only under the write lock.
     is_unloaded: AtomicBool,
     cluster_id: OnceLock<ClusterId>,
     is_joining: AtomicBool,

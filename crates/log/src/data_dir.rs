@@ -64,7 +64,7 @@ pub struct DataDir {
 #[derive(Clone)]
 pub struct ReplayHook(Arc<ChangeState>);
 
-/// A data directory does not know the type of its state.
+/// Takes the state as `Any`, because `DataDir` is not generic over the state machine.
 type ChangeState = dyn Fn(&mut dyn Any) + Send + Sync;
 
 impl ReplayHook {
@@ -106,8 +106,9 @@ impl<S: StateMachine> Opened<S> {
         self.replay.is_joining() || has_missed_bootstrap
     }
 
-    /// Returns what the cluster needs according to this directory, if its member is a voter and would
-    /// lower a limit with the settings `own`.
+    /// Returns the cluster's requirements if starting with the settings `own` would lower a
+    /// cluster-wide limit. Only a voter's settings can do that. The requirements are based on the
+    /// data in this directory.
     pub fn requirements_if_lowered(&self, own: &MemberSettings) -> Option<Requirements> {
         let settings = SharedSettings { own: own.clone(), ..self.replay.watch_settings().borrow().clone() };
         let requirements = self.applier.view().usage.requirements(&settings);
@@ -176,7 +177,8 @@ impl DataDir {
         match (identity.has_log, Wal::exists(disk, &log)?) {
             (true, true) => Ok(Some(identity)),
             (true, false) => Err(wal::Error::LogMissing { log }.into()),
-            // The member has crashed while creating the log, perhaps before its name was durable.
+            // The member has crashed while creating the log, perhaps before it synced the
+            // directory.
             (false, true) => {
                 disk.sync_dir(&log).map_err(wal::Error::from)?;
                 Ok(Some(identity.record_log(disk, &self.path)?))
@@ -192,7 +194,7 @@ impl DataDir {
         self.check_no_log()?;
         match Identity::load(self.disk.as_ref(), &self.path)? {
             Some(identity) if identity.cluster_id.is_some() || seen.is_none() => {
-                // The start that wrote it may have failed before its name was durable.
+                // The process that wrote the file may have failed before it synced the directory.
                 self.disk.sync_dir(&self.path)?;
                 Ok(identity)
             }
@@ -227,8 +229,9 @@ impl DataDir {
         }
     }
 
-    /// Like [`DataDir::check_path`], for a member that is starting. It passes if the member has data
-    /// and the path has none, because a restart would then lose sight of that data.
+    /// Like [`DataDir::check_path`], for a member that is starting. A changed path is tolerated if
+    /// the opened directory has data and the directory now at the path has none. A restart would
+    /// open the empty one, and no longer find the data.
     pub fn check_path_at_startup(&self) -> Result<(), wal::Error> {
         let Some(moved) = self.disk.moved_dir() else { return Ok(()) };
         let has_data = Wal::exists(self.disk.as_ref(), &self.log().dir)? || self.has_set_aside()?;
@@ -250,8 +253,10 @@ impl DataDir {
         }
     }
 
-    /// Waits until another store has taken the place of the opened files. Meanwhile, it tells the
-    /// node whether they were moved or deleted, which files were set aside, and the free space.
+    /// Monitors the opened files, and completes if another store has replaced them.
+    ///
+    /// Each check also updates what the node reports: the free disk space, the files that were set
+    /// aside, and whether the opened files were moved or deleted.
     pub fn watch_files<S: StateMachine>(self, opened: &Opened<S>) -> impl Future<Output = wal::Error> + use<S> {
         let identity = opened.identity.clone();
         let scrubber = Scrubber::new(&opened.wal, identity.clone());
@@ -259,7 +264,7 @@ impl DataDir {
         let usage = opened.applier.view().usage.clone();
         let check = move |dir: &DataDir| {
             let DataDir { disk, path, metrics, .. } = dir;
-            // After an error, the last result is the best one until the next attempt.
+            // If a measurement fails, keep the previous value until the next check.
             if let Ok(free_bytes) = disk.free_bytes(path) {
                 metrics.disk_free_bytes.set(free_bytes.try_into().unwrap_or(i64::MAX));
                 *usage.disk.lock() = DiskSpace { free_bytes, needed_bytes: dir.needed_bytes(&usage) };
@@ -277,7 +282,8 @@ impl DataDir {
     }
 
     /// Estimates the space for the next snapshot, and for the log until then. When space is scarce,
-    /// the log grows by about the size of a snapshot, in whole segments and with a spare.
+    /// the log grows by about the size of a snapshot, rounded up to whole segments, plus one
+    /// preallocated segment.
     fn needed_bytes(&self, usage: &Usage) -> u64 {
         let state_bytes = usage.state_bytes.load(Relaxed) + usage.history_bytes.load(Relaxed);
         // The snapshots of a temporary member omit the state.
@@ -290,7 +296,7 @@ impl DataDir {
     }
 
     /// Marks the directory as unsafe. Retries until that is durable, because the member must not
-    /// exit before.
+    /// exit without the mark.
     pub async fn mark(&self, mark: Mark, details: String) {
         loop {
             let DataDir { disk, path, .. } = self.clone();
@@ -433,17 +439,7 @@ impl DataDir {
         let identity = Identity { member: identity.member.max(1), ..identity };
 
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
-        let mut newest = None;
-        for LogPosition { index, term } in snapshots.list()?.into_iter().rev() {
-            match snapshots.verify(index, term) {
-                Ok(meta) => {
-                    newest = Some(meta);
-                    break;
-                }
-                Err(error) => corruption.push(error),
-            }
-        }
-
+        let newest = newest_intact_snapshot(&snapshots, &mut corruption)?;
         let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
         let continues = recovered.entries.continues(base.index, base.term);
         if !continues && newest.is_none() {
@@ -562,10 +558,23 @@ impl DataDir {
         let (wal, recovered) =
             Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
         let identity = identity.record_log(disk.as_ref(), &self.path)?;
-        // After a crash before this copy, the next start creates the unused log again.
+        // Keep a copy of the identity in the log directory. If the member crashes before this step,
+        // the next start recreates the log, which is still unused.
         identity.save(disk.as_ref(), &self.log().dir)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?.checked_by(Applier::<S>::check_snapshot));
         let Rebuilt { meta, replay, applier } = self.rebuild(&identity, &recovered, &snapshots, None)?;
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
+}
+
+/// Returns the newest snapshot that passes verification. Adds the errors of newer ones to
+/// `corruption`.
+fn newest_intact_snapshot(snapshots: &Snapshots, corruption: &mut Vec<wal::Error>) -> Result<Option<Meta>, StartError> {
+    for LogPosition { index, term } in snapshots.list()?.into_iter().rev() {
+        match snapshots.verify(index, term) {
+            Ok(meta) => return Ok(Some(meta)),
+            Err(error) => corruption.push(error),
+        }
+    }
+    Ok(None)
 }

@@ -41,7 +41,7 @@ pub struct Handle<S: StateMachine> {
     pub(crate) id: u64,
     pub(crate) is_new_member: bool,
     pub(crate) propose_channel: ProposeSender<S::Output>,
-    /// The way to the node for concurrent reads and writes. See `batcher.rs`.
+    /// Collects concurrent reads and writes into batches for the node. See `batcher.rs`.
     pub(crate) batcher: ProposeSender<S::Output>,
     /// Counts the reads and writes of all handles that wait for their replies.
     pub(crate) in_flight: TaskTracker,
@@ -164,7 +164,8 @@ impl<S: StateMachine> Handle<S> {
     }
 
     /// Returns the cluster's time. A follower is behind the leader by the network's delay. After
-    /// [`Handle::barrier`], the result is not before any that a member returned before that call.
+    /// [`Handle::barrier`], the result is no earlier than any time that a member returned before
+    /// that call.
     pub fn now(&self) -> Timestamp {
         self.view.clock.now()
     }

@@ -85,8 +85,8 @@ pub struct Startup {
     /// one, and neither do the empty peers that reach it.
     pub has_seen_cluster: bool,
     /// Whether the other fields come from etcd's flags. The list may then be partial, so a restored
-    /// member calls the former members. With `join`, a machine that the cluster does not list waits
-    /// until an operator adds it.
+    /// member also contacts the members from before the restore. With `join`, a machine that the
+    /// cluster does not list waits until an operator adds it.
     #[doc(hidden)]
     pub replaces_etcd: bool,
 }

@@ -113,7 +113,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Returns the size of the history that the state keeps, if any. It is called after each entry.
     ///
     /// A voter does not restart with a lower cap for
-    /// [`HISTORY_BYTES`](raftkv_cluster::settings::HISTORY_BYTES), unless its operator accepts that.
+    /// [`HISTORY_BYTES`](raftkv_cluster::settings::HISTORY_BYTES), unless its operator accepts
+    /// that.
     #[doc(hidden)]
     fn history_bytes(&self) -> u64 {
         0

@@ -177,7 +177,8 @@ fn decode_command<T: Replicated>(mut bytes: &[u8]) -> Result<(u32, T::Command), 
 }
 
 fn serialize(value: &impl Serialize) -> Result<Vec<u8>, Error> {
-    // Inside `flatten` and `tag`, serde reads a type such as `IpAddr` only in its human-readable form.
+    // Inside `flatten` and `tag`, serde reads a type such as `IpAddr` only in its human-readable
+    // form.
     let mut serializer = rmp_serde::Serializer::new(Vec::new()).with_struct_map().with_human_readable();
     value.serialize(&mut serializer)?;
     Ok(serializer.into_inner())

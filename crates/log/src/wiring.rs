@@ -134,8 +134,8 @@ pub struct Wired<S: StateMachine> {
 /// Handle ──propose channel──▶         Node          ──commit channel──▶ Applier
 /// ```
 ///
-/// The server starts threads and sockets in the two functions. The simulations start models. The
-/// batcher starts on the current runtime.
+/// The server starts threads and sockets in `start_wal` and `start_transport`. The simulation
+/// starts a simulated disk and network instead. The batcher starts on the current runtime.
 pub fn wire<S: StateMachine>(
     opened: Opened<S>,
     options: WireOptions,

@@ -1,4 +1,8 @@
 //! Disaster recovery: bootstraps a new cluster in a member's data directory.
+//!
+//! The recovery first writes the new cluster to a subdirectory. It then sets a *mark*, a file that
+//! keeps members from starting, moves the old files aside, and moves the new ones into place. If it
+//! crashes in between, [`finish_recovery`] completes the swap.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -115,8 +115,10 @@ impl Startup {
             return Err(StartError::AnotherCluster { members: format_members(&known.members) });
         }
 
-        // raftexample's single member has found the directory of the first of its three members. A
-        // cluster that has grown from one member may keep such a list, and so may one on a network.
+        // Catch a mix-up of raftexample's two setups: the flags describe a single member on
+        // loopback, but the directory belongs to the first member of the three-member cluster. A
+        // one-entry list is still allowed if the cluster has grown from one member, or uses network
+        // addresses.
         let is_local_single =
             self.is_single() && self.id.is_some_and(is_own_entry) && logged.urls.iter().all(PeerUrl::is_loopback);
         let is_initial_peer = |peer: &Member| peer.id != known.id && known.initial_members.contains(peer);

@@ -86,7 +86,7 @@ pub enum WaitsFor {
     Address,
     /// A restored member must not serve until the cluster that still works has stopped.
     OtherCluster,
-    /// No cluster that responds is evidently this member's.
+    /// None of the clusters that respond can be identified as this member's.
     OwnCluster,
     /// The log lists another member at this URL, which has not lost its data.
     FreeUrl,
@@ -172,8 +172,8 @@ impl Startup {
         Ok(())
     }
 
-    /// Checks that no seed of a single member with data belongs to another cluster. Empty seeds join
-    /// this member, but a member with data cannot join their cluster.
+    /// Checks that a single-member cluster can grow: no seed may belong to another cluster. Empty
+    /// seeds will join this member, but this member has data and cannot join theirs.
     pub(super) fn check_growth(&self, own: &ClusterView, survey: &Survey) -> Result<(), StartError> {
         let seeds = self.seeds();
         match survey.views().find(|(url, view)| seeds.contains(url) && !own.is_same_cluster(view)) {
@@ -182,8 +182,11 @@ impl Startup {
         }
     }
 
-    /// Returns the members that complete the list of a restored member that replaces etcd: the
-    /// `former` ones, if it was one of them. A copy on another machine leaves them alone.
+    /// Returns the members that a restored member expects to join it, besides those in its flags.
+    ///
+    /// Flags taken over from etcd may have only a partial member list, so the other `former`
+    /// members complete it. This applies only if this machine was one of them: a backup that is
+    /// restored on another machine must not contact them.
     pub(super) fn expected_members(&self, former: &[Member], own_urls: &[PeerUrl]) -> Vec<Member> {
         let (own, others): (Vec<_>, Vec<_>) = former.iter().cloned().partition(|member| member.is_at(own_urls));
         if self.replaces_etcd && !own.is_empty() { others } else { Vec::new() }
@@ -248,7 +251,8 @@ impl Startup {
             return wait(Leader, format!("{marked}. The other members have no quorum; start them. {recover}"));
         }
 
-        // At a new address, the member would join without replacing its old ID, which would stay.
+        // At a new address, the member would join without replacing its old ID, which would remain
+        // in the member list.
         let step = self.enter(own, directory.directory_id, format, url, view, survey)?;
         if let Step::Join { replaces: None, .. } = step
             && let Standing::Listed(Member { id, urls }) = standing
@@ -284,9 +288,11 @@ impl Startup {
         self.members.len() <= 1 && self.join.is_none()
     }
 
-    /// Returns the newest view of the cluster that the seeds belong to. If they have none, a
-    /// healing member accepts its former cluster at any URL, and a member that replaces etcd
-    /// accepts a restored cluster that knows it.
+    /// Returns the newest view of the cluster that the seeds belong to.
+    ///
+    /// If no seed belongs to a cluster, there are two fallbacks. A healing member accepts its
+    /// former cluster at any URL. A member with etcd's flags accepts a restored cluster that lists
+    /// it as a former member.
     pub(super) fn find_cluster<'a>(
         &self,
         directory: &EmptyDirectory,
@@ -294,8 +300,9 @@ impl Startup {
     ) -> Result<Option<(&'a PeerUrl, &'a ClusterView)>, Blocked> {
         let newest_view =
             |id| survey.views().filter(|(_, view)| view.cluster_id == Some(id)).max_by_key(|(_, view)| rank(view));
-        // An inbound peer may belong to an unrelated cluster that once used this address. It
-        // blocks a bootstrap, but only a single node, which has no other source, joins it.
+        // An inbound peer may belong to an unrelated cluster that once used this address. Such a
+        // peer always blocks a bootstrap. But this member joins its cluster only if the flags name
+        // no other machine, and there is thus no other source.
         let trusted = if self.is_single() { directory.former_peers.clone() } else { self.seeds() };
         let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());
         let Some((url, first)) = seeds.next() else {
@@ -310,8 +317,8 @@ impl Startup {
         Ok(first.cluster_id.and_then(newest_view))
     }
 
-    /// Whether this machine replaces etcd, and was a member before the cluster of `view` was
-    /// restored.
+    /// Whether this machine runs with etcd's flags, and was a member before the cluster of `view`
+    /// was restored.
     fn is_former_member_of(&self, view: &ClusterView) -> bool {
         self.replaces_etcd && self.advertise.as_ref().is_some_and(|urls| view.had_member_at(urls))
     }
@@ -421,8 +428,8 @@ impl Startup {
         }
 
         // The predecessor seems never to have started, so this member can take its ID. Only the
-        // leader or all other voters together can confirm that: a lagging member may not have met
-        // it.
+        // leader or all other voters together can confirm that: a lagging member may never have
+        // been connected to the predecessor.
         let is_from_leader = view.id == view.leader;
         let others_have_responded = view.voters.iter().all(|voter| *voter == id || has_responded(*voter, &views));
         if is_from_leader || (view.leader == 0 && others_have_responded) {
@@ -581,7 +588,8 @@ impl Startup {
 
 /// Whether any of the `views` knows member `id` by a data directory other than `directory_id`.
 ///
-/// A peer may have met `directory_id` itself, before a crash interrupted this member's bootstrap.
+/// A peer may have recorded `directory_id` itself, before a crash interrupted this member's
+/// bootstrap.
 fn has_run_with_other_directory(id: u64, directory_id: u64, views: &[(&PeerUrl, &ClusterView)]) -> bool {
     views.iter().any(|(_, view)| view.directories.get(&id).is_some_and(|known| *known != directory_id))
 }

@@ -46,7 +46,8 @@ use crate::state_machine::StateMachine;
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
-/// Former peers that a member tracks. Any one of them is enough to block a bootstrap.
+/// Maximum number of former peers that a member tracks. Any one of them is enough to block a
+/// bootstrap.
 const FORMER_PEERS_MAX: usize = 64;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
@@ -81,6 +82,12 @@ pub async fn open<S: StateMachine>(
     };
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
 
+    let monitor = new_monitor(flags, &opened, &own_urls);
+    Ok(Started { opened, members, own_urls, monitor })
+}
+
+/// Returns the monitor that continues discovery once the member runs.
+fn new_monitor<S: StateMachine>(flags: &Startup, opened: &Opened<S>, own_urls: &[PeerUrl]) -> Monitor {
     let mut invitations = Vec::new();
     let mut expected = Vec::new();
     let origin = if opened.is_restored() {
@@ -88,16 +95,15 @@ pub async fn open<S: StateMachine>(
         // seeds, so it would otherwise bootstrap a second cluster.
         let remote_urls = flags.join.iter().flatten().filter(|url| !url.is_loopback());
         invitations.extend(remote_urls.map(|url| url.with_port(own_urls[0].port())));
-        expected = flags.expected_members(opened.replay.former_members(), &own_urls);
+        expected = flags.expected_members(opened.replay.former_members(), own_urls);
         Origin::Restored { replaces: opened.identity.replaces.clone() }
     } else if opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none() {
         Origin::BootstrappedAlone
     } else {
         Origin::Cluster
     };
-    let monitor =
-        Monitor { seeds: flags.seeds(), origin, invitations, expected, trusts_former_members: flags.replaces_etcd };
-    Ok(Started { opened, members, own_urls, monitor })
+
+    Monitor { seeds: flags.seeds(), origin, invitations, expected, trusts_former_members: flags.replaces_etcd }
 }
 
 /// Listens at a stopped member's peer port for 3 s, and returns the URLs of the members of any
@@ -157,7 +163,8 @@ struct OpenedMember<S> {
 struct Opener<'a, E> {
     flags: &'a Startup,
     settings: &'a MemberSettings,
-    /// The cluster's limits that this member's small memory would lower, as of the last warning.
+    /// The cluster-wide limits that this member would lower because it has less memory. They are
+    /// stored so that the same warning is not logged again.
     reductions: Vec<String>,
     data_dir: &'a DataDir,
     environment: &'a E,
@@ -261,17 +268,15 @@ impl<'a, E: Environment> Opener<'a, E> {
         }
         if known.is_restored_alone() {
             let expected = flags.expected_members(opened.replay.former_members(), &own_urls);
-            environment.trust_hosts(&[&known.members[..], &expected].concat());
-            let flags = Startup { members: [&flags.members[..], &expected].concat(), ..flags.clone() };
-            while let Err(blocked) = flags.check_restored(&own_urls, &self.survey(flags.seeds(), &own_urls).await) {
-                self.wait(blocked).await?;
-            }
+            self.wait_until_restored_may_serve(&known.members, &expected, &own_urls).await?;
         } else if known.members.len() == 1 && known.initial_members.len() == 1 && !flags.is_single() {
+            // This member has a cluster of its own, but its flags now name other machines.
             let cluster_id = opened.replay.cluster_id();
             let own = ClusterView { cluster_id, initial_members: known.initial_members, ..ClusterView::default() };
             flags.check_growth(&own, &self.survey(flags.seeds(), &own_urls).await)?;
         }
-        // The other members have not seen this start's settings yet, so a refusal changes nothing for them.
+        // If this start would lower a cluster-wide limit, check that the data still fits. The other
+        // members have not seen the new settings yet, so refusing to start does not affect them.
         if let Some(local) = opened.requirements_if_lowered(self.settings) {
             let urls = known.members.iter().flat_map(|member| member.urls.clone()).collect();
             let survey = Survey::take(urls, &own_urls, |url| environment.clone().discover(url)).await;
@@ -280,6 +285,23 @@ impl<'a, E: Environment> Opener<'a, E> {
             newer.map_or(&local, |view| &view.requirements).check_restart(self.settings)?;
         }
         Ok(OpenedMember { opened, members: known.members, own_urls })
+    }
+
+    /// Waits until a member that was restored from a backup finds no sign that its old cluster
+    /// still works. `members` come from its log. The `expected` ones extend the list in the flags.
+    async fn wait_until_restored_may_serve(
+        &mut self,
+        members: &[Member],
+        expected: &[Member],
+        own_urls: &[PeerUrl],
+    ) -> Result<(), StartError> {
+        let Opener { flags, environment, .. } = *self;
+        environment.trust_hosts(&[members, expected].concat());
+        let flags = Startup { members: [&flags.members[..], expected].concat(), ..flags.clone() };
+        while let Err(blocked) = flags.check_restored(own_urls, &self.survey(flags.seeds(), own_urls).await) {
+            self.wait(blocked).await?;
+        }
+        Ok(())
     }
 
     /// Sets the files of a corrupt, rolled-back or replaced member aside, once it can rejoin.
@@ -327,7 +349,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let Opener { flags, data_dir, environment, .. } = *self;
         let mut last_own = None;
         // Nothing is written before the port is bound, so that a port conflict leaves no files.
-        // Until then the directory has no ID, for which the zeros stand.
+        // Until then the directory has no ID, so the report has zeros as placeholders.
         let loading = Report::Loading { directory_id: 0, boot: 0 };
         let own = self.identify(&mut last_own).await?;
         environment.listen(&own.urls, loading).await?;
@@ -354,8 +376,8 @@ impl<'a, E: Environment> Opener<'a, E> {
 
             for view in survey.views().map(|(_, view)| view).filter(|view| view.cluster_id.is_some()) {
                 has_seen_cluster = true;
-                // Record only this member's own cluster on disk. One at a mistyped URL must not
-                // block the bootstrap once the list is corrected.
+                // Record only this member's own cluster on disk. A cluster at a mistyped URL must
+                // not block the bootstrap once the list is corrected.
                 if identity.cluster_id.is_none() && flags.belongs_to(&own, directory_id, view, &survey) {
                     identity = data_dir.provisional_identity(view.cluster_id)?;
                 }

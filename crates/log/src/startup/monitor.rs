@@ -3,6 +3,10 @@
 //!
 //! Each round of discovery is a *survey*, which asks every known URL for its *view* of its cluster.
 //! Startup cannot see a cluster that is down or cut off, so the monitor repeats its checks.
+//!
+//! A member that was restored from a backup also *invites* the machines that should join it: it
+//! keeps dialing their peer ports. They then see it as an *inbound peer*, a member of an existing
+//! cluster that has dialed them, and do not bootstrap a cluster of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +16,7 @@ use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
 use raftkv_cluster::{ClusterId, Member, PeerUrl, format_urls};
 use raftkv_transport::Event;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -30,11 +34,13 @@ pub struct Monitor {
     /// The URLs from the flags.
     pub(super) seeds: Vec<PeerUrl>,
     pub(super) origin: Origin,
-    /// The peer URLs that this member calls until they have joined, so that they do not bootstrap.
+    /// The peer URLs that this member invites until they have joined, so that they do not
+    /// bootstrap.
     pub(super) invitations: Vec<PeerUrl>,
-    /// The members from before a restore, which this member calls until they have joined.
+    /// The members from before a restore, which this member invites until they have joined.
     pub(super) expected: Vec<Member>,
-    /// Whether the certificates of such members are accepted before they join.
+    /// Whether the TLS certificates of the members from before a restore are accepted before they
+    /// join.
     pub(super) trusts_former_members: bool,
 }
 
@@ -50,7 +56,7 @@ pub(super) enum Origin {
 }
 
 impl Monitor {
-    /// Sends its findings to the node, and returns when the node has stopped.
+    /// Runs the monitor until the node has stopped, and sends it the results as events.
     pub async fn run(self, environment: impl Environment, node: mpsc::Sender<Event>) {
         tokio::select! {
             biased;
@@ -102,24 +108,8 @@ impl Monitor {
 
             self.report_clusters(&own, &survey, node).await?;
             warn_of_other_versions(&survey, &mut other_versions);
-            let found = self.foreign_members(&own, &survey);
-            for url in found.difference(&foreign) {
-                warn!(
-                    "{url} belongs to another cluster. Check which of the two is current before you stop or \
-                     delete anything"
-                );
-            }
-            if found != foreign {
-                foreign = found;
-                node.send(Event::ForeignMembers { urls: foreign.iter().cloned().collect() }).await.ok()?;
-            }
-            for (invited, task) in &invitations {
-                let has_joined =
-                    survey.views().any(|(url, view)| url.host() == invited.host() && own.is_same_cluster(view));
-                if has_joined {
-                    task.abort();
-                }
-            }
+            self.report_foreign_members(&own, &survey, &mut foreign, node).await?;
+            end_accepted_invitations(&invitations, &own, &survey);
 
             located = locate_peers(&own, &survey);
             for (peer, url) in located.clone() {
@@ -156,8 +146,32 @@ impl Monitor {
         Some(())
     }
 
+    /// Logs each newly found member of another cluster, and tells the node if the set differs from
+    /// the `reported` one. Returns `None` if the node has stopped.
+    async fn report_foreign_members(
+        &self,
+        own: &ClusterView,
+        survey: &Survey,
+        reported: &mut BTreeSet<PeerUrl>,
+        node: &mpsc::Sender<Event>,
+    ) -> Option<()> {
+        let found = self.foreign_members(own, survey);
+        for url in found.difference(reported) {
+            warn!(
+                "{url} belongs to another cluster. Check which of the two is current before you stop or \
+                 delete anything"
+            );
+        }
+        if found != *reported {
+            *reported = found;
+            node.send(Event::ForeignMembers { urls: reported.iter().cloned().collect() }).await.ok()?;
+        }
+        Some(())
+    }
+
     /// Returns the URLs of the running members of other clusters that this member lists, or that
-    /// list this member. The flags count only while it is alone, because they may be out of date.
+    /// list this member. The URLs in the flags count only in a single-member cluster, because the
+    /// flags may be out of date.
     fn foreign_members(&self, own: &ClusterView, survey: &Survey) -> BTreeSet<PeerUrl> {
         let mut foreign = BTreeSet::new();
         for (url, view) in survey.views().filter(|(_, view)| is_other_cluster(view, own)) {
@@ -188,6 +202,16 @@ impl Monitor {
                 Some(Event::OtherCluster { at: url.clone() })
             }
             Origin::Restored { .. } => None,
+        }
+    }
+}
+
+/// Stops inviting the hosts that have joined this member's cluster.
+fn end_accepted_invitations(invitations: &[(&PeerUrl, AbortHandle)], own: &ClusterView, survey: &Survey) {
+    for (invited, task) in invitations {
+        let has_joined = survey.views().any(|(url, view)| url.host() == invited.host() && own.is_same_cluster(view));
+        if has_joined {
+            task.abort();
         }
     }
 }
@@ -260,7 +284,8 @@ async fn describe(node: &mpsc::Sender<Event>) -> Option<ClusterView> {
     view.await.ok()
 }
 
-/// Keeps calling `url`. Each URL has its own task, so that a slow host does not delay the others.
+/// Keeps inviting `url` while `is_missing` holds for this member's view. Each URL has its own task,
+/// so that a slow host does not delay the others.
 async fn invite_while(
     is_missing: impl Fn(&ClusterView) -> bool,
     url: PeerUrl,
@@ -273,7 +298,8 @@ async fn invite_while(
     }
 }
 
-/// Keeps calling a member from before the restore until it has joined, or an operator has added it.
+/// Keeps inviting a member from before the restore until it has joined, or an operator has added
+/// it.
 async fn invite_former_member(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<Event>) {
     let urls = [url.clone()];
     let is_missing = |own: &ClusterView| awaits(own, &urls);

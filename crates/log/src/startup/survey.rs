@@ -77,10 +77,11 @@ impl Survey {
         own_urls.contains(url) || self.responses.get(url).is_some_and(Result::is_ok)
     }
 
-    /// Returns the URL and the cluster ID of each responder whose working cluster expects this
-    /// machine: the responder is at one of the `seeds`, which are the URLs in the flags, or
-    /// its cluster lists or awaits a member at `own_urls`. A restored member must not serve beside
-    /// such a cluster.
+    /// Returns the URL and the cluster ID of each peer whose working cluster expects this machine.
+    /// A restored member must not serve while such a cluster exists.
+    ///
+    /// A cluster expects this machine if it has responded at one of the `seeds` (the URLs in the
+    /// flags), or if it lists or awaits a member at `own_urls`.
     pub fn clusters_expecting<'a>(
         &'a self,
         seeds: &'a [PeerUrl],
