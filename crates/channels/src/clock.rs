@@ -1,8 +1,10 @@
 //! The cluster's time. The leader puts it into each entry with writes, and into each message to a
-//! follower. Every member counts on from the last time that it has received.
+//! follower. In between, each member adds the locally elapsed time to the last time that it has
+//! received.
 //!
 //! A follower is always slightly behind the leader, because messages take time. So a new leader
-//! that continues from its own count never makes time pass too fast. See `docs/design/store/time.md`.
+//! that continues from its own count never makes time pass too fast. See
+//! `docs/design/store/time.md`.
 
 use std::time::Duration;
 

@@ -32,7 +32,7 @@ pub struct StateChecks {
     pub set_aside: Mutex<Vec<PathBuf>>,
     /// The path of an open directory that was moved or unmounted, and now holds no store.
     pub moved_dir: Mutex<Option<PathBuf>>,
-    /// Set when the file with the last write turns out to be deleted or replaced. The node clears it.
+    /// Set when the WAL segment with the last write was deleted or replaced. The node clears it.
     pub is_last_frame_lost: AtomicBool,
 }
 

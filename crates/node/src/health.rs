@@ -1,4 +1,5 @@
-//! Collects the reports from which a member computes its verdict.
+//! Collects the reports from which a member computes the *verdict*: its summary of the cluster's
+//! health for the operator.
 //!
 //! Each member reports what only it can know, such as a failed snapshot. The leader adds the health
 //! of all members. The node only observes symptoms, and leaves the advice to the service.
@@ -18,7 +19,8 @@ use crate::reconfiguration::changes::promotion_obstacle;
 /// How long to wait for the reports. A member that does not respond is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For how many request timeouts a write that has timed out counts, unless a later one succeeds.
+/// How long a timed-out write is reported, in request timeouts. A later successful write ends that
+/// early.
 const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
 
 impl<A: Send + 'static> Node<A> {
@@ -36,7 +38,8 @@ impl<A: Send + 'static> Node<A> {
             term: core.term,
             leader: core.leader,
             applied: self.commits.applied(),
-            // If all disks hang, no member is faster, so the peer table knows nothing of it.
+            // The peer table lists a disk as hung when other members are faster, so it misses the
+            // case in which all disks hang.
             health: if self.hung_disk.hangs() {
                 MemberHealth::HungDisk
             } else {
@@ -80,7 +83,7 @@ impl<A: Send + 'static> Node<A> {
             symptoms.push(Symptom::DiskLow(disk));
         }
         symptoms.extend(clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
-        // A move begins at startup, and needs a leader.
+        // A change of this member's peer URLs begins at startup, and needs a leader to commit it.
         if let Some(own) = self.members.pending_move()
             && self.now > self.request_ticks
             && self.election.leader() != 0
@@ -115,7 +118,8 @@ impl<A: Send + 'static> Node<A> {
 /// Returns by how many seconds this member's clock differs from those of most connected peers, if
 /// that is too much.
 fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
-    // The peer may have read its clock at any moment of the round trip.
+    // The peer may have read its clock at any moment of the round trip, so subtract that
+    // uncertainty.
     let proven_drift = |peer: &PeerStatus| Some(peer.clock_drift_seconds?.abs() - peer.round_trip_seconds? / 2.0);
     let mut drifts = Vec::from_iter(peers.iter().filter(|peer| peer.stream_in).filter_map(proven_drift));
     drifts.sort_by(|one, other| other.total_cmp(one));

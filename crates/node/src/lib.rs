@@ -23,7 +23,7 @@
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `formats` | the log entries other than writes, and the calls between nodes |
 //! | `replay` | reads the log at startup |
-//! | `health` | this member's report for the verdict |
+//! | `health` | this member's health report |
 //! | `report`, `stopped` | status requests, and the errors that stop the node |
 //! | `invariants` | what holds between two iterations, which the simulation checks |
 //!
@@ -443,6 +443,7 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
+    /// Tells the WAL handle which followers have a full disk, and how many others are unreachable.
     fn note_full_followers(&mut self) {
         // Only the leader hears from all members. What a follower knows about a disk may be stale.
         let is_follower = |id| self.core.is_leader() && id != self.settings.id;

@@ -27,8 +27,9 @@ use crate::timer::Timer;
 const READS_MAX: usize = 65_536;
 
 /// How long new reads wait for the response to an open request.
-/// A simulated round trip takes at least 2 ms, so only a longer wait leads to thrifty requests
-/// there.
+///
+/// The simulation's `tiny` value is longer. Its round trips take at least 2 ms, so it would
+/// otherwise never make a thrifty request.
 const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
 
 /// The pending reads, in arrival order. Deadlines and `now` are in ticks.

@@ -1,8 +1,8 @@
 //! Keeps the deadlines of requests that wait behind a snapshot in the commit channel.
 //!
-//! The node enforces a request's deadline until it publishes the reply channel. The service normally
-//! responds right after that, but loading a snapshot can take minutes. So during a load, each reply
-//! passes through a task with a timer. At other times, a request needs neither.
+//! The node enforces a request's deadline until it publishes the reply channel. The service
+//! normally responds right after that, but loading a snapshot can take minutes. So during a load,
+//! each reply passes through a task with a timer. At other times, a request needs neither.
 
 use std::time::Duration;
 

@@ -7,7 +7,8 @@
 //! acknowledged. It *pauses* a follower whose window is full, by setting raft's limit to 0 appends.
 //!
 //! [`Core::send_entries`] sends a follower's backlog as far as the window allows. Afterwards, each
-//! follower either has been sent all entries or is paused. So raft never sends a backlog on its own.
+//! follower either has been sent all entries or is paused. So raft never sends a backlog on its
+//! own.
 //!
 //! A *probe* is an append with which the leader finds out where a follower's log ends.
 

@@ -308,7 +308,8 @@ impl Core {
         }
     }
 
-    /// Returns the ticks that replace raft's random timeout, derived from the seed, node ID and term.
+    /// Returns the ticks that replace raft's random timeout, derived from the seed, node ID and
+    /// term.
     ///
     /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
     /// timeout is also between one and two times the minimum (Raft paper, §5.2).
@@ -381,9 +382,9 @@ impl Core {
         }
 
         match kind {
-            // A commit notification needs no response, because the follower acknowledges the entries
-            // anyway. If that acknowledgement is lost, the leader sends another empty append, which
-            // commits nothing new and therefore gets a response.
+            // A commit notification needs no response, because the follower acknowledges the
+            // entries anyway. If that acknowledgement is lost, the leader sends another empty
+            // append, which commits nothing new and therefore gets a response.
             MessageType::MsgAppend if is_empty && self.raft.commit_index() > committed => {
                 self.raft.drop_append_response();
             }

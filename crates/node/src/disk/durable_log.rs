@@ -6,6 +6,10 @@
 //!
 //! Two reserves of `reserve_bytes` each stay free. The first is for terms and votes. The second is
 //! for the commands that free space once the disk is full.
+//!
+//! The log consists of preallocated files, the *segments*. The next one, the *spare*, is prepared
+//! in the background. So a reservation can also fail on a disk with free space, if the spare is not
+//! ready.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -49,15 +53,17 @@ pub struct DurableLog {
     in_flight: VecDeque<InFlight>,
     last_number: u64,
     /// The number of the last append with directory IDs.
-    last_directory_ids: u64,
+    last_directory_ids_append: u64,
     free_space: FreeSpace,
-    /// A follower whose disk is full, if this member leads and every quorum includes such a follower.
+    /// A follower whose disk is full, if this member leads and every quorum includes such a
+    /// follower.
     needed_full_follower: Option<u64>,
     /// Space reserved for terms and votes.
     reserve_bytes: u64,
     /// Size of the entries passed to raft in this iteration but not appended yet.
     staged_bytes: u64,
-    /// The largest reservation that has failed, until the log has a segment for it.
+    /// The size of the largest failed reservation. It is reset once the log no longer waits for a
+    /// segment.
     refused_bytes: u64,
     pub latency: LatencySampler,
 }
@@ -116,7 +122,7 @@ impl DurableLog {
             events,
             in_flight: VecDeque::new(),
             last_number: 0,
-            last_directory_ids: 0,
+            last_directory_ids_append: 0,
             free_space: FreeSpace::Ok,
             needed_full_follower: None,
             reserve_bytes,
@@ -131,13 +137,15 @@ impl DurableLog {
         if !self.awaits_segment() {
             self.refused_bytes = 0;
         } else if self.current_write() == 0 {
-            // Other appends may have taken the requested spare since the last tick, so this requests
-            // the next one. Behind a hung write, the requests would pile up.
+            // Other appends may have used up the spare since the last tick. `has_space_for`
+            // requests another one as a side effect. It is called only while the disk is idle,
+            // because the requests would pile up behind a hung write.
             self.writer.has_space_for(self.refused_bytes);
         }
     }
 
-    /// Whether the log has refused entries for lack of a new segment, although the disk is not full.
+    /// Whether the log has refused entries for lack of a new segment, although the disk is not
+    /// full.
     pub fn awaits_segment(&self) -> bool {
         !self.is_full() && self.writer.lacks_spare_for(self.refused_bytes)
     }
@@ -205,13 +213,13 @@ impl DurableLog {
         self.staged_bytes = 0;
     }
 
-    /// Queues an append under a new number. Raft's write numbers cannot serve, because some appends
-    /// do not come from raft.
+    /// Queues an append under a new number. Raft's write numbers cannot be reused for this, because
+    /// some appends do not come from raft.
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;
         self.latency.on_append(self.last_number);
         if !append.directory_ids.is_empty() {
-            self.last_directory_ids = self.last_number;
+            self.last_directory_ids_append = self.last_number;
         }
         self.in_flight.push_back(InFlight { number: self.last_number, then });
         self.writer.append(Append { number: self.last_number, ..append });
@@ -219,15 +227,15 @@ impl DurableLog {
 
     /// Whether the directory IDs that were appended so far are durable.
     pub fn are_directory_ids_durable(&self) -> bool {
-        self.in_flight.front().is_none_or(|oldest| oldest.number > self.last_directory_ids)
+        self.in_flight.front().is_none_or(|oldest| oldest.number > self.last_directory_ids_append)
     }
 
     /// Reserves log space for commands of these sizes. Returns false if they do not fit.
     ///
     /// Until the disk is full, extra space stays reserved for commands that free space.
     pub fn reserve_commands(&mut self, sizes: impl Iterator<Item = usize>) -> bool {
-        let kept_bytes = if self.is_full() { self.reserve_bytes } else { 2 * self.reserve_bytes };
-        self.reserve_beside(kept_bytes, sizes.map(|size| size + COMMAND_OVERHEAD_BYTES).sum())
+        let headroom_bytes = if self.is_full() { self.reserve_bytes } else { 2 * self.reserve_bytes };
+        self.reserve_with_headroom(headroom_bytes, sizes.map(|size| size + COMMAND_OVERHEAD_BYTES).sum())
     }
 
     /// Reserves `bytes` of log space. Returns false if they do not fit.
@@ -235,17 +243,17 @@ impl DurableLog {
     /// Some space is always held back for terms and votes, because a node that cannot persist them
     /// has to stop.
     pub fn reserve(&mut self, bytes: usize) -> bool {
-        self.reserve_beside(self.reserve_bytes, bytes)
+        self.reserve_with_headroom(self.reserve_bytes, bytes)
     }
 
-    /// Reserves `bytes` if `kept_bytes` remain free after that.
-    fn reserve_beside(&mut self, kept_bytes: u64, bytes: usize) -> bool {
+    /// Reserves `bytes` if `headroom_bytes` remain free after that.
+    fn reserve_with_headroom(&mut self, headroom_bytes: u64, bytes: usize) -> bool {
         let staged_bytes = self.staged_bytes + bytes as u64;
-        let fits = self.writer.has_space_for(staged_bytes + kept_bytes);
+        let fits = self.writer.has_space_for(staged_bytes + headroom_bytes);
         if fits {
             self.staged_bytes = staged_bytes;
         } else {
-            self.refused_bytes = self.refused_bytes.max(staged_bytes + kept_bytes);
+            self.refused_bytes = self.refused_bytes.max(staged_bytes + headroom_bytes);
         }
         fits
     }
@@ -279,8 +287,10 @@ impl DurableLog {
         self.free_space == FreeSpace::Full
     }
 
-    /// Returns the member whose full disk rules out a command, if any: this one, whose ID is `id`, or
-    /// a follower. Calls `space` only if a disk is full.
+    /// Returns the member whose disk is too full to accept a command, if any. That is this member,
+    /// `id`, or a follower that the quorum needs.
+    ///
+    /// `space` tells whether the command grows the state. It is called only if a disk is full.
     pub fn lacks_space_for(&self, id: u64, space: impl FnOnce() -> Space) -> Option<u64> {
         let member = if self.is_full() { id } else { self.needed_full_follower? };
         let is_rejected = match space() {

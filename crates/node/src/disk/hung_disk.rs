@@ -9,8 +9,8 @@
 //!
 //! A write's time counts from when the WAL thread begins it, not from when the node queues it.
 //!
-//! A disk can also complete all appends, but fail to create the next segment. Whatever the error is,
-//! such a disk counts as hung once the log has been out of space for a request timeout.
+//! A disk can also complete all appends, but fail to create the next segment. Whatever the error
+//! is, such a disk counts as hung once the log has been out of space for a request timeout.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub struct HungDisk {
     metrics: Arc<Metrics>,
     commits: CommitTimer,
     write: Write,
-    /// For how long the log has waited for its next segment.
+    /// How many ticks the log has waited for its next segment.
     segment_wait: u64,
 }
 
@@ -40,6 +40,7 @@ pub struct HungDisk {
 struct Write {
     /// The WAL thread's number for this write, or 0 if the disk is idle.
     number: u64,
+    /// The tick at which the node first saw this write in progress.
     began: u64,
     /// The shortest time in which others committed an entry that this disk does not have yet.
     others_took: Option<u64>,
@@ -138,10 +139,12 @@ impl HungDisk {
     }
 }
 
-/// Times the commit of every entry, because any entry may be the last one in a quiet cluster.
+/// Measures how long entries take to commit. It covers every entry rather than a sample, because
+/// any entry may be the last one in a quiet cluster.
 #[derive(Default)]
 struct CommitTimer {
-    /// The first new entry of each tick, oldest first. The uncommitted entries bound its length.
+    /// The first new entry of each tick, oldest first. The length is bounded by the number of
+    /// uncommitted entries.
     appended: VecDeque<Appended>,
     /// The last index and the commit index at the previous tick.
     last: u64,

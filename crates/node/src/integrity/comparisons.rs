@@ -33,8 +33,9 @@ pub struct Difference {
 pub struct Comparisons {
     checks: Arc<StateChecks>,
     peers: BTreeMap<u64, Recorded>,
-    /// The differing peers against which a quorum has confirmed this member. This is stored,
-    /// because the agreement with a member of that quorum is forgotten when that member restarts.
+    /// The peers that differ from this member while a quorum has agreed with this member. This
+    /// cannot be recomputed later, because the comparison with a member of that quorum is forgotten
+    /// when it restarts.
     at_fault: BTreeSet<u64>,
 }
 

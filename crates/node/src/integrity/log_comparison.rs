@@ -52,13 +52,15 @@ pub fn compare_logs(core: &Core, entry: PeerEntry, must_match_through: u64) -> L
     }
 }
 
+/// Whether `entry` is no longer in this member's memory, and its term hash does not match this log.
 fn is_compacted_fork(core: &Core, entry: PeerEntry) -> bool {
     // During a restore, the log already begins at the snapshot, but has the old term hashes.
     let is_compacted = entry.index < core.compacted_to().index && !core.is_restoring();
     is_compacted && entry.term_hash.is_some_and(|hash| !core.term_hashes().agree_with(entry.index, hash))
 }
 
-/// Returns the term hash of an entry that this member has published, or 0 if the log has no entries.
+/// Returns the term hash of an entry that this member has published, or 0 if the log has no
+/// entries.
 pub fn term_hash(own: &TermHashes, index: u64) -> u64 {
     own.at(index).unwrap_or(0)
 }

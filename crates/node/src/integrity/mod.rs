@@ -10,7 +10,8 @@
 //!    3 stops.
 //!
 //! A *fault* is a check that fails on this member now. A *finding* is the record of a fault, which
-//! all members keep. The *verdict* is the decision that this member must stop.
+//! all members keep. The *verdict* is the decision that this member must stop. A *loss* is a
+//! leader's claim that this member's log lacks entries that it has acknowledged.
 //!
 //! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
 //! `docs/design/node/integrity.md` gives the reasons for these rules.
@@ -303,14 +304,15 @@ impl Integrity {
         if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
             self.verifier.expedite();
         }
-        // After a failure, the verifier's backoff decides.
+        // If the last verification has failed, the next one waits for the verifier's backoff.
         let has_failed = self.verifier.faults.contains_key(&FindingKind::File) || self.verifier.is_blocked();
         if self.checks.is_last_frame_lost.swap(false, Relaxed) && !has_failed {
             self.verifier.expedite();
         }
     }
 
-    /// Collects this member's faults from its last verification, its path and the comparisons.
+    /// Collects this member's faults from its last verification, the check for a moved data
+    /// directory, and the comparisons with its peers.
     ///
     /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed
     /// with it within an election timeout.
@@ -358,9 +360,11 @@ impl Integrity {
         self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
 
-    /// Looks for a peer that differs from this member, and with which a sound quorum agrees
-    /// according to `reports`. Returns the difference from that peer. A member is *sound* if it has
-    /// no fault, and its disk is neither full nor hung.
+    /// Returns the difference from a peer that has outvoted this member, if any.
+    ///
+    /// A peer outvotes this member if they differ, and `reports` show that a sound quorum agrees
+    /// with the peer. A member is *sound* if it has no fault, and its disk is neither full nor
+    /// hung.
     fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
         for report in reports {
             if let Some(difference) = self.comparisons.difference(report.member)
@@ -391,7 +395,8 @@ impl Integrity {
         if has_quorum { Some(Stopped::CorruptState { detail }) } else { None }
     }
 
-    /// Responds to the clients for which every member has verified itself or is unreachable.
+    /// Responds to each client's verification request once every member has verified itself or is
+    /// unreachable.
     fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: u64) {
         let report_age_ticks_max = VERDICT_TIMEOUTS * self.election_ticks;
         let mut reports = self.reports.since(now.saturating_sub(report_age_ticks_max));
@@ -403,8 +408,8 @@ impl Integrity {
             let (verified, unreachable): (Vec<_>, Vec<_>) =
                 members.iter().map(|member| member.id).partition(is_verified);
 
-            // A member may still finish if it has had little time to respond, or reports no
-            // obstacle.
+            // Keep waiting for a member if the request is recent, or if the member reports neither
+            // a hung disk nor unreadable files.
             let may_finish = |id| {
                 let is_working = |report: &&IntegrityReport| !report.header.health.is_hung && !report.cannot_verify;
                 now - waiting.since < report_age_ticks_max || report_of(id).is_some_and(is_working)

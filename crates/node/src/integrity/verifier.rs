@@ -162,8 +162,8 @@ impl Verifier {
         };
         match memory {
             Ok(()) => self.faults.remove(&FindingKind::Memory),
-            // Nothing was verified: the state machine has needed the memory of its copy, or cannot
-            // serialize its state.
+            // Nothing was verified: the state machine has aborted the snapshot to free memory, or
+            // it cannot serialize its state.
             Err(error) if error.kind() != io::ErrorKind::InvalidData => {
                 info!(%error, "the integrity check was aborted; retrying");
                 let delay = self.inconclusive_backoff.next_delay();

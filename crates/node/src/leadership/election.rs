@@ -31,7 +31,7 @@ pub struct Election {
     detector: FailureDetector,
     /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
-    /// The leadership whose process was last reported gone.
+    /// The leader and term for which a refused connection has last sped up an election.
     reported_gone: Leadership,
     /// Whether this member has neither known a leader nor run its one startup campaign.
     is_starting: bool,

@@ -1,8 +1,8 @@
 //! Detects a leader whose heartbeats have stopped, before the election timeout.
 //!
 //! The election timeout must outlast the longest pause of a busy machine or a bad link. Most
-//! clusters never have such pauses. So a follower suspects the leader earlier, but only while
-//! heartbeats are regular.
+//! clusters never have such pauses. So a follower suspects the leader after a shorter *early
+//! timeout*, but only while heartbeats are regular.
 //!
 //! With the defaults, four ticks without a message make the leader a suspect. After a heartbeat
 //! that is 50 ms late, the follower relies on the election timeout for the next minute. A leader
@@ -19,7 +19,8 @@ use crate::timer::ticks;
 /// The shortest early timeout. It outlasts a heartbeat interval and a TCP retransmission.
 const EARLY_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 
-/// The minimum for long ticks, so that a single late heartbeat is never suspicious.
+/// The shortest early timeout in ticks. It matters with a long heartbeat interval, and ensures that
+/// a single late heartbeat is never suspicious.
 pub const EARLY_TIMEOUT_TICKS_MIN: u64 = 4;
 
 /// Election timeouts for which heartbeats must be regular after a late one.

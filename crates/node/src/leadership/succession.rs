@@ -6,16 +6,17 @@
 //! may have the only up-to-date log.
 //!
 //! One backoff per member prevents flapping. For example, member 1 has a disk that stalls under a
-//! leader's load, and the other members are last resorts. Member 2 takes over, and sees that member
-//! 1 had a slow disk. Although that disk recovers at once, member 2 passes member 1 over for one
-//! minute, the next time for two, and so on up to an hour. The same applies to a leader that was
-//! unreachable, and to the target of a failed transfer.
+//! leader's load, and the other members are configured to lead only as a last resort. Member 2
+//! takes over, and sees that member 1 had a slow disk. Although that disk recovers at once, member
+//! 2 does not transfer leadership back for one minute, the next time for two, and so on up to an
+//! hour. The same applies to a leader that was unreachable, and to the target of a failed transfer.
 //!
-//! Each member keeps its own record of the others, because a member that crashes forgets it.
+//! Each member tracks the backoffs of the others, because a member that crashes would forget its
+//! own.
 //!
-//! A leader whose commits are overdue also transfers leadership if another voter reaches more members.
-//! For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to its
-//! heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
+//! A leader whose commits are overdue also transfers leadership if another voter reaches more
+//! members. For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to
+//! its heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -35,16 +36,16 @@ use crate::membership::peer_table::PeerTable;
 const SLOW_FACTOR: u32 = 5;
 const SLOW_MILLIS_MIN: u32 = 50;
 
-/// A leader that can store writes stays unless its successor and a majority append within this
-/// time. An election pauses writes for several fsyncs, and may never end if one exceeds its
-/// timeout.
+/// The highest append latency at which an optional leadership transfer takes place. A leader that
+/// can still store writes transfers leadership only if its successor and a majority are this fast.
+/// An election pauses writes for several fsyncs, and may never end if one exceeds its timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
 /// The length of a backoff, in election timeouts.
 const BACKOFF_TIMEOUTS_MIN: u64 = 60;
 const BACKOFF_TIMEOUTS_MAX: u64 = 3600;
 
-/// The state of the rule. Times are in ticks.
+/// Decides on leadership transfers, and tracks the backoffs. Times are in ticks.
 #[derive(Default)]
 pub struct Succession {
     /// The commit index, sampled once per election timeout.
@@ -68,7 +69,7 @@ pub struct Succession {
     backoffs: BTreeMap<u64, BackoffPeriod>,
 }
 
-/// The last period for which a member was passed over.
+/// The last period for which a member was avoided as a transfer target.
 struct BackoffPeriod {
     timeouts: u64,
     until: u64,
@@ -93,8 +94,11 @@ impl Succession {
         }
     }
 
-    /// Lets a voter try that has stored the waiting entries, and is connected to more voters. Those
-    /// may be unable to store entries, too, so each member does this only once per minimum backoff.
+    /// Transfers leadership to a voter that has stored the uncommitted entries, and is connected to
+    /// more voters than this leader.
+    ///
+    /// That may not help, because the additional voters may be unable to store entries, too. So
+    /// each member tries it at most once per `BACKOFF_TIMEOUTS_MIN`.
     pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
         if now < self.better_connected_retry_at || core.is_transferring() {
             return;
@@ -183,8 +187,11 @@ impl Succession {
         voters
     }
 
-    /// During its backoff, a member counts as slow. So a leader that works passes it over, but one
-    /// with a hung disk, a full disk or a finding can still use it.
+    /// Returns a member's priority as a transfer target.
+    ///
+    /// During its backoff, a member ranks no higher than one with a slow disk. A working leader
+    /// therefore skips it. A leader with a hung disk, a full disk or a failed integrity check can
+    /// still choose it.
     fn priority_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPriority {
         let priority = priority(member, core, table, now);
         let is_backing_off = self.backoffs.get(&member).is_some_and(|backoff| now < backoff.until);
@@ -199,7 +206,8 @@ impl Succession {
     /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
     pub fn leader_changed(&mut self, leader: u64, core: &Core, table: &PeerTable, now: u64) {
         // A leader that shuts down gracefully exits as soon as it has a successor, which may be
-        // before this member hears from that successor. So the start of the election counts, too.
+        // before this member hears from that successor. So it also counts as reachable if it was at
+        // the start of the election.
         let previous = self.last_leader;
         self.was_reachable |=
             table.is_reachable(previous, now) && table.idle_ticks(previous, now) < EARLY_TIMEOUT_TICKS_MIN;
@@ -227,15 +235,16 @@ impl Succession {
             && successor != core.status().leader
         {
             self.back_off(successor, "did not complete a leadership transfer", core, table, now);
-            // Raft accepts no writes during a transfer. So even a leader that must use this member
-            // again first serves for one election timeout, and twice as long after each failure.
+            // Raft accepts no writes during a transfer. So even if this member is the only possible
+            // target, the leader serves clients for one election timeout before it retries. That
+            // pause doubles with each failure.
             let pause_timeouts = self.backoffs[&successor].timeouts / BACKOFF_TIMEOUTS_MIN;
             self.retry_at = now + pause_timeouts * table.timeout_ticks();
         }
     }
 
-    /// Passes `member` over for twice as long as the last time. The backoff starts over once its
-    /// maximum has passed without a failure.
+    /// Starts a backoff for `member` that is twice as long as its previous one. The length returns
+    /// to the minimum after `BACKOFF_TIMEOUTS_MAX` without a failure.
     fn back_off(&mut self, member: u64, reason: &str, core: &Core, table: &PeerTable, now: u64) {
         let timeouts = match self.backoffs.get(&member) {
             Some(last) if now <= last.until + BACKOFF_TIMEOUTS_MAX * table.timeout_ticks() => {

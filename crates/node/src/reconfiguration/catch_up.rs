@@ -76,7 +76,8 @@ impl CatchUp {
         self.rounds.get(&id).is_some_and(|round| round.has_caught_up)
     }
 
-    /// Returns true the first time that the promotion of learner `id` waits.
+    /// Records that the promotion of learner `id` is blocked. Returns true only the first time, so
+    /// that the caller logs one warning.
     pub fn report_wait(&mut self, id: u64) -> bool {
         self.rounds.get_mut(&id).is_some_and(|round| !mem::replace(&mut round.is_wait_reported, true))
     }

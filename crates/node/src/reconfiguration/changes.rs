@@ -51,7 +51,7 @@ const RETRY_TICKS: u64 = 10;
 /// would be unknown.
 const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 
-/// Election timeouts for which an unreachable learner delays the replacement of a voter. A new
+/// How long an unreachable learner delays the replacement of a voter, in election timeouts. A new
 /// learner needs some time to start.
 const LEARNER_UNREACHABLE_TIMEOUTS: u64 = 10;
 
@@ -535,8 +535,8 @@ impl Changes {
     }
 }
 
-/// Returns the unhealthy member for whose repair or removal the automatic promotion of `learner`
-/// waits. That is a voter, or the learner itself if its disk is at fault.
+/// Returns the unhealthy member that blocks the automatic promotion of `learner` until it is
+/// repaired or removed. That is either a voter, or the learner itself if its disk is full or hung.
 pub fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: u64) -> Option<(u64, MemberHealth)> {
     if let health @ (MemberHealth::FullDisk | MemberHealth::HungDisk) = table.health(learner, now) {
         return Some((learner, health));

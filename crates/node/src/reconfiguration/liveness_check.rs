@@ -5,8 +5,9 @@
 //! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
 //! only if a majority of the new voters respond and are healthy.
 //!
-//! If the current voters have no healthy majority, a response is enough, unless the change removes a
-//! healthy member. For example, all disks are full, and the operator moves to larger machines.
+//! There is one exception. If the current voters already lack a healthy majority, the new voters
+//! only need to respond. This lets an operator move to larger machines when all disks are full. The
+//! exception does not apply to a change that removes a healthy member.
 
 use raftkv_channels::Change;
 use raftkv_cluster::quorum;
@@ -71,11 +72,7 @@ impl LivenessCheck {
         }
 
         let own = core.status().id;
-        let current_voters = &core.conf_state().voters;
-        let healthy_voters = current_voters.len() - table.unhealthy(current_voters, now).len();
-        let has_healthy_majority = healthy_voters >= quorum(current_voters.len());
-        let removes_healthy = change.removed().is_some_and(|id| table.health(id, now) == MemberHealth::Healthy);
-        let needs_health = has_healthy_majority || removes_healthy;
+        let needs_health = needs_healthy_quorum(change, core, table, now);
         let mut unhealthy = Vec::new();
         for &id in voters {
             let health = table.health(id, now);
@@ -106,6 +103,15 @@ impl LivenessCheck {
     pub fn leader_changed(&mut self) {
         self.current = None;
     }
+}
+
+/// Whether the new quorum must be healthy. Otherwise it is enough that its members respond.
+fn needs_healthy_quorum(change: &Change, core: &Core, table: &PeerTable, now: u64) -> bool {
+    let current_voters = &core.conf_state().voters;
+    let healthy_voters = current_voters.len() - table.unhealthy(current_voters, now).len();
+    let has_healthy_majority = healthy_voters >= quorum(current_voters.len());
+    let removes_healthy = change.removed().is_some_and(|id| table.health(id, now) == MemberHealth::Healthy);
+    has_healthy_majority || removes_healthy
 }
 
 #[cfg(test)]

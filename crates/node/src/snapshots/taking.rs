@@ -32,8 +32,8 @@ use crate::membership::members::Members;
 /// triggers a retry.
 const RETRY_TICKS: u64 = 100;
 
-/// On a full disk, snapshots are `FULL_TICKS` plus `FULL_FACTOR` times their duration apart.
-/// Otherwise every deletion could trigger one.
+/// On a full disk, the pause after a snapshot is this many ticks plus `FULL_FACTOR` times its
+/// duration. Otherwise every deletion could trigger one.
 const FULL_TICKS: u64 = 10;
 const FULL_FACTOR: u64 = 10;
 
@@ -173,8 +173,9 @@ impl LocalSnapshots {
         self.may_free_space = false;
         self.retry_at = None;
         self.running = Some(Attempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
-        // Files older than the previous snapshot are purged before the write, to make room. During a
-        // repair that snapshot may be corrupt, so index 0 keeps all files until the new one is durable.
+        // Files older than the previous snapshot are purged before the write, to make room. During
+        // a repair that snapshot may be corrupt, so index 0 keeps all files until the new one is
+        // durable.
         let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
         let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
         if self.is_temporary {
@@ -256,7 +257,8 @@ impl LocalSnapshots {
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;
-        // The log no longer waits for a snapshot, and without a write, no retry would clear this.
+        // An earlier failure no longer blocks compaction. Clear it here, because in an idle cluster
+        // no retry would run and clear it.
         self.error = None;
         if let Some(attempt) = &mut self.running {
             attempt.is_overtaken = true;

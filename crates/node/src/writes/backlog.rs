@@ -1,8 +1,8 @@
 //! Notices when the leader's entries wait longer than the request timeout for their commit.
 //!
-//! For example, the links carry 1 Mbit/s, and clients write values of 1 MB. Each write times out, but
-//! its entry stays in the log, and all later writes wait behind it. So the leader rejects new writes
-//! until it has caught up, and the verdict reports that.
+//! For example, the links carry 1 Mbit/s, and clients write values of 1 MB. Each write times out,
+//! but its entry stays in the log, and all later writes wait behind it. So the leader rejects new
+//! writes until it has caught up, and says so in its health report.
 
 use crate::core::Core;
 use crate::recent_indexes::RecentIndexes;

@@ -202,7 +202,8 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Removes a committed write, and returns its reply channel and deadline if its client waits here.
+    /// Removes a committed write, and returns its reply channel and deadline if its client waits
+    /// here.
     pub fn committed(&mut self, request: RequestId) -> Option<(Responder<A>, u64)> {
         let client = self.pending.committed(request)?;
         self.timed_out_at = None;

@@ -30,7 +30,8 @@ use tokio::sync::watch;
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
 
-/// Replaced members that are remembered. Older ones stay out, as if an operator had removed them.
+/// Maximum number of replaced members that are remembered. Older ones cannot rejoin, as if an
+/// operator had removed them.
 const REPLACED_MAX: usize = 64;
 
 /// The membership as this node knows it.
@@ -43,12 +44,13 @@ pub struct Members {
     members: BTreeMap<u64, Member>,
     address_book: AddressBook,
     voters: BTreeSet<u64>,
-    /// The learners that are not ordinary new members.
+    /// The learners that wait for an operator to promote them, or that replace a voter.
     learner_reasons: BTreeMap<u64, LearnerReason>,
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     replaced: Vec<ReplacedMember>,
-    /// The members from before a restore or a recovery, until a current member leaves their URLs.
+    /// The members from before a restore or a recovery. Each is forgotten once a current member at
+    /// its URLs moves away or is removed.
     pub former_members: Vec<Member>,
     /// Each member's process, from a handshake or else from the log. The first directory ID wins.
     processes: BTreeMap<u64, Process>,
