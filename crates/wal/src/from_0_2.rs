@@ -25,7 +25,8 @@ pub fn reject_directory_of_0_2(disk: &dyn Disk, data_dir: &Path) -> Result<(), E
     if let Ok(Some(_)) = Identity::load(disk, data_dir) {
         return Ok(());
     }
-    // A member that was stopped while it healed has its only files in the second directory.
+    // If the member was stopped after moving its files aside to rejoin, they are all in
+    // `set-aside/`.
     for dir in [data_dir.to_owned(), data_dir.join(SET_ASIDE)] {
         let log = dir.join(LOG_DIR);
         let found = find_identity(disk, &dir)

@@ -136,10 +136,10 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Checks that no other store has taken the place of the files with this identity.
+    /// Checks that the data directory has not been replaced with that of another store.
     ///
-    /// A path without a store passes, because a restart would begin there with an empty one. The
-    /// scrubber handles an identity file that is missing, corrupt or unreadable.
+    /// The check passes if the path holds no store, because a restart would begin with an empty
+    /// store there. The scrubber handles an identity file that is missing, corrupt or unreadable.
     pub fn check_owner(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
         if let Some(MovedDir { path, has_other_store: true }) = disk.moved_dir() {
             return Err(Error::DirectoryReplaced { dir: path });

@@ -21,7 +21,8 @@
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
 //!    [`set_aside`] keeps the bad ones. `from_0_2` refuses the directories of that version.
 
-// On Windows, this crate's errors would hide the message in crates/support/tls/src/lib.rs.
+// Skip this crate on Windows. Its compile errors would bury the explanation from the
+// `compile_error!` in crates/support/tls/src/lib.rs.
 #![cfg(unix)]
 #![warn(clippy::disallowed_types)]
 

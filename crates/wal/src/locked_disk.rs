@@ -1,9 +1,10 @@
-//! The disk of a running member: only the data directory that it has opened and locked.
+//! The file system of a running member, tied to the data directory that it has opened and locked.
 //!
-//! The same path may later lead to another directory. For example, a member starts before its
+//! The directory's path may later lead somewhere else. For example, a member starts before its
 //! volume is mounted, and creates an empty store. Once the volume is mounted, the paths lead to the
-//! real data, which the member would take for corrupt files. So this disk *holds* its directories:
-//! it keeps them open, and resolves each path relative to them, with openat(2) and similar calls.
+//! real data, which the member would mistake for corrupt files. So this disk *holds* its
+//! directories: it keeps them open, and resolves each path relative to them, with openat(2) and
+//! similar calls.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -104,26 +105,32 @@ impl LockedDisk {
             return Ok(());
         }
 
-        let dir = if path == self.data_dir {
-            let lock = Lock::take(&self.base.join(path)).map_err(io::Error::other)?;
-            let dir = lock.dir.clone();
-            *self.lock.lock() = lock;
-            dir
-        } else {
-            match path.parent() {
-                Some(parent) if parent.starts_with(&self.data_dir) => self.make_dir(parent)?,
-                _ => return Err(ErrorKind::InvalidInput.into()),
-            }
-            let (parent, name) = self.locate(path)?;
-            match mkdirat(parent, name, Mode::RWXU) {
-                Ok(()) | Err(rustix::io::Errno::EXIST) => self.open_dir(path)?,
-                Err(errno) => return Err(errno.into()),
-            }
-        };
+        let dir = if path == self.data_dir { self.recreate_data_dir(path)? } else { self.make_subdir(path)? };
         if self.may_be_volume(path) {
             self.held.lock().insert(path.to_owned(), dir);
         }
         Ok(())
+    }
+
+    /// Creates and locks the data directory again, after it was deleted.
+    fn recreate_data_dir(&self, path: &Path) -> io::Result<Arc<File>> {
+        let lock = Lock::take(&self.base.join(path)).map_err(io::Error::other)?;
+        let dir = lock.dir.clone();
+        *self.lock.lock() = lock;
+        Ok(dir)
+    }
+
+    /// Creates a directory and its parents inside the data directory, and opens it.
+    fn make_subdir(&self, path: &Path) -> io::Result<Arc<File>> {
+        match path.parent() {
+            Some(parent) if parent.starts_with(&self.data_dir) => self.make_dir(parent)?,
+            _ => return Err(ErrorKind::InvalidInput.into()),
+        }
+        let (parent, name) = self.locate(path)?;
+        match mkdirat(parent, name, Mode::RWXU) {
+            Ok(()) | Err(rustix::io::Errno::EXIST) => self.open_dir(path),
+            Err(errno) => Err(errno.into()),
+        }
     }
 
     /// Finds out whether `path` still leads to the open directory `dir`.
@@ -167,7 +174,7 @@ enum Whereabouts {
 /// Whether a data directory, or its log or snapshot directory, has a member's data.
 ///
 /// Other files do not count, such as a `lost+found`, or those of a member that has only waited for
-/// its cluster. A member that starts beside them is empty.
+/// its cluster. A member that finds only such files starts with an empty store.
 fn holds_store(path: &Path) -> io::Result<bool> {
     for dir in [path.to_owned(), path.join(LOG_DIR), path.join(SNAPSHOT_DIR)] {
         let Some(dir) = if_found(File::open(dir))? else { continue };
@@ -267,7 +274,8 @@ impl Disk for LockedDisk {
             let has_other_store = match self.whereabouts(&path, &dir) {
                 Ok(Whereabouts::Replaced) => true,
                 Ok(Whereabouts::Moved) => false,
-                // An unmount may uncover a directory of root, and a file may have taken the path.
+                // An unmount may expose a directory that belongs to root, or the path may now be a
+                // regular file.
                 Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotADirectory) => false,
                 Ok(Whereabouts::AtItsPath | Whereabouts::Deleted) | Err(_) => continue,
             };
@@ -277,6 +285,7 @@ impl Disk for LockedDisk {
                 moved.push(MovedDir { path, has_other_store });
             }
         }
+        // Prefer a directory whose path leads to another store.
         moved.into_iter().min_by_key(|dir| !dir.has_other_store)
     }
 

@@ -20,8 +20,8 @@ pub const FIRST_OFFSET: u64 = 4096;
 pub const SECTOR_BYTES: usize = 512;
 /// The bytes of the stream in one sector. The checksum follows them.
 pub const DATA_BYTES: usize = SECTOR_BYTES - 4;
-/// A long frame is written in pieces of this size, which stay in the CPU's cache. They end at
-/// multiples of it, because the kernel would read a partly written block from the disk.
+/// A long frame is written in pieces of this size, which stay in the CPU's cache. Each piece ends
+/// at a multiple of this size, because the kernel would read a partly written block from the disk.
 const PIECE_BYTES: u64 = 256 << 10;
 
 /// Returns the length of the stream in a file of this size.
@@ -43,8 +43,9 @@ fn sector_start(position: u64) -> u64 {
     FIRST_OFFSET + position / DATA_BYTES as u64 * SECTOR_BYTES as u64
 }
 
-/// Returns the checksum of the sector at `offset`. It has no salt, so that the old sectors of a
-/// recycled file stay intact. With the offset, a sector that was written to the wrong place is not.
+/// Returns the checksum of the sector at `offset`. The checksum has no salt, so the old sectors of
+/// a recycled file remain valid. It covers the offset, so a sector that was written to the wrong
+/// place fails it.
 fn checksum(data: &[u8], offset: u64) -> [u8; 4] {
     ((xxh3_64(data) ^ offset) as u32).to_le_bytes()
 }
@@ -57,6 +58,7 @@ pub fn read(file: &dyn DiskFile, position: u64, buffer: &mut [u8]) -> Result<(),
     let mut stored = vec![0; (offset(position + buffer.len() as u64) - start) as usize];
     file.read_at(start, &mut stored)?;
 
+    // Copy the data without the checksums. The read may begin in the middle of the first sector.
     let first_len = buffer.len().min(DATA_BYTES - position as usize % DATA_BYTES);
     let (first, rest) = buffer.split_at_mut(first_len);
     first.copy_from_slice(&stored[..first_len]);
@@ -106,11 +108,14 @@ impl SectorWriter {
         self.position
     }
 
-    /// Writes `bytes`, and then this many zeros after their last sector. Nothing is synced.
+    /// Writes `bytes` to the stream, and `zero_bytes` zeros after the last sector. Nothing is
+    /// synced.
     pub fn append(&mut self, file: &mut dyn DiskFile, mut bytes: &[u8], zero_bytes: usize) -> Result<(), DiskError> {
         let mut buffer_offset = sector_start(self.position);
         while !bytes.is_empty() {
-            if self.buffer.len() >= SECTOR_BYTES && sector_start(self.position).is_multiple_of(PIECE_BYTES) {
+            let is_end_of_piece =
+                self.buffer.len() >= SECTOR_BYTES && sector_start(self.position).is_multiple_of(PIECE_BYTES);
+            if is_end_of_piece {
                 file.write_at(buffer_offset, &self.buffer)?;
                 self.buffer.clear();
                 buffer_offset = sector_start(self.position);
@@ -127,6 +132,7 @@ impl SectorWriter {
         let last_sector = self.buffer.len().saturating_sub(SECTOR_BYTES);
         self.buffer.resize(self.buffer.len() + zero_bytes, 0);
         file.write_at(buffer_offset, &self.buffer)?;
+        // Keep the data of a partly filled last sector, which the next append rewrites.
         self.buffer.copy_within(last_sector..last_sector + kept_bytes, 0);
         self.buffer.truncate(kept_bytes);
         Ok(())

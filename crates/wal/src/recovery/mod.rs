@@ -78,6 +78,8 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         Err(_) => return Err(corrupt(&path, 0, "the end marker in the segment header is invalid")),
     }
 
+    // The valid frames end at the tail. Rule out both signs of corruption from the module comment,
+    // so that what follows is unused space or a torn write.
     let cut_bytes = frames.torn_bytes();
     let corrupt_sector = frames.find_corrupt_sector()?;
     let file = frames.into_file();

@@ -1,9 +1,10 @@
-//! The log hashes at the start of recent terms. They reveal a fork whose entries are long gone.
+//! The log hashes at the start of recent terms. They detect that two logs have diverged, even after
+//! the differing entries were compacted.
 //!
-//! For example, a member returns that has applied entry 500, in term 7. The leader has compacted
-//! that entry, but still knows its own log hash at the start of the term that includes entry 500.
-//! If the member has the same hash there, one leader has written both logs from that point up to
-//! entry 500, so they are equal. Kafka compares its leader epochs in this way.
+//! For example, a member comes back after an outage. It has applied entry 500, of term 7. The
+//! leader has compacted that entry, but still knows its own log hash at the start of the term that
+//! includes entry 500. If the member has the same hash there, one leader has written both logs from
+//! that point up to entry 500, so they are equal. Kafka compares its leader epochs in this way.
 //!
 //! A rolled-back cluster can use a term again, and the term's empty first entry is then the same on
 //! both sides. So a second hash is recorded at the term's first client request, whose ID is unique.
@@ -14,7 +15,7 @@ use raft::eraftpb::{Entry, EntryType};
 use raftkv_cluster::BOOTSTRAP;
 use serde::{Deserialize, Serialize};
 
-/// The number of hashes that are kept. They cover at least half as many terms.
+/// The number of hashes that are kept. Each term needs at most two.
 const HASHES_MAX: usize = 4096;
 
 /// The hashes of the applied entries at which a term or its client requests begin, oldest first.
@@ -33,7 +34,8 @@ pub struct TermHash {
 }
 
 impl TermHashes {
-    /// Takes note of the next applied entry. `log_hash` returns the hash of the log through it.
+    /// Records the hash of the next applied entry, if that is the first entry or the first client
+    /// request of its term. `log_hash` returns the hash of the log through it.
     pub fn record(&mut self, entry: &Entry, log_hash: impl FnOnce() -> u64) {
         let is_request = !entry.context.is_empty() || entry.get_entry_type() == EntryType::EntryConfChangeV2;
         let is_boundary = self.0.back().is_none_or(|last| last.term != entry.term || (is_request && !last.is_request));
@@ -57,10 +59,10 @@ impl TermHashes {
         Some(self.0[earlier.checked_sub(1)?].log_hash)
     }
 
-    /// Whether this log continues another one, which has `term_hash` at its entry `index`.
+    /// Returns whether another log matches this one up to `index`, given that log's term hash
+    /// there.
     ///
-    /// An entry that is too old to be compared does not agree. Only a log without entries always
-    /// does.
+    /// Returns false if the entry is too old to compare. A log without entries always matches.
     pub fn agree_with(&self, index: u64, term_hash: u64) -> bool {
         index <= BOOTSTRAP.index || self.at(index) == Some(term_hash)
     }
