@@ -55,12 +55,13 @@ pub enum Event {
     Describe { reply: oneshot::Sender<ClusterView> },
     /// Discovery found a peer at this URL.
     Located { peer: u64, url: PeerUrl },
-    /// This member has bootstrapped alone, but discovery found that its address belongs to the
-    /// cluster of the member at `by`.
+    /// This member has bootstrapped a single-member cluster, but discovery found that its address
+    /// belongs to the cluster of the member at `by`.
     Displaced { by: PeerUrl },
     /// Discovery found that the member at `by` already has a cluster, while this one bootstraps.
     Preempted { by: PeerUrl },
-    /// Discovery found a working cluster at `at`, while this member is restored and still alone.
+    /// Discovery found a working cluster at `at`, while this member has been restored and is still
+    /// the only member.
     OtherCluster { at: PeerUrl },
     /// Discovery found members of other clusters that this member lists, or that list it. `urls`
     /// replaces those of the previous event, and is empty once they are gone.

@@ -173,11 +173,12 @@ pub trait Peers: Send {
     /// peers that are no longer listed. Peers that were never listed stay.
     ///
     /// `peers` has the URLs to dial, and `logged` those in the log. They differ if discovery has
-    /// found a member elsewhere. Either may be stale, so the check for a copy of a member tries
-    /// both.
+    /// found a member elsewhere. Either may be stale, so the transport tries both when it looks for
+    /// a second process on a copy of the member's data directory.
     fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>);
 
-    /// Closes all connections with a member. The node must accept it again at its next attempt.
+    /// Closes all connections with a member. If the member reconnects, the transport asks the node
+    /// again whether to accept it.
     ///
     /// Use it for removed members that [`Peers::set_peers`] never listed, for example after a
     /// snapshot.

@@ -25,7 +25,7 @@ const UNLISTED_PEERS_MAX: usize = 64;
 pub struct Supervisor {
     pub shared: Arc<Shared>,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
-    /// The members at their URLs in the log, which may not be the dialed ones.
+    /// The members with the URLs that the log records. The transport may dial different URLs.
     pub logged: Mutex<Vec<Member>>,
 }
 
@@ -108,8 +108,9 @@ impl Supervisor {
         Ok(peer)
     }
 
-    /// Rejects a new process of a peer if another one with its data directory responds at the
-    /// peer's dialed or logged URLs.
+    /// Rejects a new process of a peer if it runs on a copy of the data directory. The evidence is
+    /// another process with the same directory ID, which responds at a URL that this member dials
+    /// or that the log records for the peer.
     async fn reject_copy(&self, id: u64, Incarnation { directory_id, boot }: Incarnation) -> Result<(), PeerRejection> {
         let Some(peer) = self.peer(id) else { return Ok(()) };
         let dialed = peer.urls().into_iter().map(|(_, url)| url).collect();

@@ -43,7 +43,8 @@ pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
     }
 }
 
-/// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
+/// Asks the member at `url` to register this process in the membership, with the URLs in the
+/// request. Returns this process' member ID.
 ///
 /// After a [`DiscoveryError`], the change may still have been made.
 pub async fn join(
@@ -56,8 +57,9 @@ pub async fn join(
     exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
 }
 
-/// Calls the sender of a join request back, and checks that it reports the request's directory ID.
-/// Returns the membership change: a join for an empty directory, or a move for a running member.
+/// Connects back to the sender of a join request, and checks that it reports the request's
+/// directory ID. Returns the membership change: a join for an empty directory, or a move for a
+/// running member.
 ///
 /// If one of the URLs belongs to an existing member, the sender must respond at that URL, because
 /// the leader may replace that member.

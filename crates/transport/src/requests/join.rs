@@ -19,7 +19,8 @@ type Outcome = Option<Result<u64, ChangeFailure>>;
 pub async fn reconfigure(shared: &Arc<Shared>, change: Change, address: SocketAddr) -> Outcome {
     let (sender, receiver) = oneshot::channel();
     let task_shared = shared.clone();
-    // The change continues if its sender disconnects, so its own task records the outcome.
+    // The change proceeds even if the requester disconnects, so a separate task records the
+    // outcome.
     shared.tasks.spawn(async move {
         let outcome = task_shared.events.ask(|reply| Event::Join { change: change.clone(), reply }).await;
         audit(&task_shared, &change, &outcome, address);
@@ -32,7 +33,7 @@ fn audit(shared: &Shared, change: &Change, outcome: &Outcome, address: SocketAdd
     let (outcome, action, is_logged) = match outcome {
         Some(Ok(_)) => ("ok", change.to_string(), true),
         None | Some(Err(ChangeFailure::Unknown)) => ("unknown", format!("{change}: {}", ChangeFailure::Unknown), true),
-        // A member that must wait asks again several times per second.
+        // Throttled, because a member that has to wait retries several times per second.
         Some(Err(failure)) => ("failed", format!("{change}: {failure}"), shared.failed_join_throttle.is_due()),
     };
     *shared.metrics.peer_changes.lock().entry(outcome).or_default() += 1;

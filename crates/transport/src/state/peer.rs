@@ -31,8 +31,8 @@ use crate::protocol::handshake::Incarnation;
 use crate::protocol::rejection::PeerRejection;
 use crate::snapshot::progress::Transfers;
 
-/// The size of the deduplication window. Frames on different connections may be reordered by this
-/// many.
+/// The size of the deduplication window. Frames on different connections may arrive up to this many
+/// positions out of order.
 const WINDOW_FRAMES: usize = 8192;
 /// The maximum number of concurrent calls per peer. Further ones wait.
 const CALLS_MAX: usize = 8;
@@ -128,7 +128,8 @@ struct Health {
     log_throttle: LogThrottle,
     round_trip: Option<Duration>,
     clock_drift_seconds: Option<f64>,
-    /// The Unix time of the peer's system clock, and when it had that time.
+    /// The last reading of the peer's system clock as a Unix time, and the local instant of that
+    /// reading.
     system_clock: Option<(Duration, Instant)>,
     last_error: Option<String>,
     secrets: Vec<String>,
@@ -358,7 +359,7 @@ impl Peer {
         mem::take(&mut *self.restarted.lock()).cancel();
     }
 
-    /// Waits for the peer's current process. Fails as soon as a newer one has made a handshake.
+    /// Runs `wait`, but fails as soon as a handshake shows that the peer has restarted.
     ///
     /// A machine that reboots forgets its connections without closing them, so only a timeout would
     /// end the wait otherwise.

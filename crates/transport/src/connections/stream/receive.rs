@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use futures_util::future::{Fuse, FutureExt, TryFutureExt};
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use hyper::{Method, StatusCode};
+use hyper::{Method, Response, StatusCode};
 use raftkv_net::Connection;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -119,6 +119,7 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     open_and_read(shared, peer, connection, Route::Reverse).await
 }
 
+/// Requests the peer's stream on `connection`, and reads it until it ends.
 async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: Route) -> Ended {
     let (mut sender, connection) = match handshake(connection).await {
         Ok(connected) => connected,
@@ -135,27 +136,9 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
         Err(_) => return Ended::NotOpened("cannot open the raft stream: timed out".to_owned()),
     };
 
-    if needs_tls(response.headers()) {
-        return Ended::TlsFailed(
-            "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
-        );
-    }
-    if response.status() != StatusCode::OK {
-        return match trusted_rejection(shared, peer, &response).await {
-            Some(rejection) => Ended::Rejected(rejection),
-            None if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                Ended::NotOpened("the peer is running, but is still starting or is overloaded".to_owned())
-            }
-            None => Ended::NotOpened(format!("cannot open the raft stream: the peer returned {}", response.status())),
-        };
-    }
-    let leader = match verify_response(shared, peer, &response).await {
-        Ok(responder) => responder.leader,
-        Err(error) => {
-            return Ended::NotOpened(format!(
-                "cannot open the raft stream: the response is not from the expected peer: {error}"
-            ));
-        }
+    let leader = match check_stream_response(shared, peer, &response).await {
+        Ok(leader) => leader,
+        Err(ended) => return ended,
     };
 
     peer.set_route(Some(route));
@@ -180,6 +163,31 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
             reading.await
         }
     })
+}
+
+/// Checks that the expected peer has accepted the stream request. Returns the ID of the peer's
+/// leader, or 0 for none.
+async fn check_stream_response<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Result<u64, Ended> {
+    if needs_tls(response.headers()) {
+        return Err(Ended::TlsFailed(
+            "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
+        ));
+    }
+    if response.status() != StatusCode::OK {
+        return Err(match trusted_rejection(shared, peer, response).await {
+            Some(rejection) => Ended::Rejected(rejection),
+            None if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                Ended::NotOpened("the peer is running, but is still starting or is overloaded".to_owned())
+            }
+            None => Ended::NotOpened(format!("cannot open the raft stream: the peer returned {}", response.status())),
+        });
+    }
+    match verify_response(shared, peer, response).await {
+        Ok(responder) => Ok(responder.leader),
+        Err(error) => Err(Ended::NotOpened(format!(
+            "cannot open the raft stream: the response is not from the expected peer: {error}"
+        ))),
+    }
 }
 
 /// Delivers all frames of an open stream, and drives its connection. Returns why it ended.
