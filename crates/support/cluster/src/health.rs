@@ -15,7 +15,8 @@ use crate::status::{Finding, Lags, MemberHealth, Role};
 /// The report of each member that has responded, by ID.
 pub type HealthReports = BTreeMap<u64, HealthReport>;
 
-/// What one member knows about its own health. The leader adds that of the others.
+/// What one member knows about its own health. The leader also reports the health of the other
+/// members.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HealthReport {
     /// The version of raftkv that it runs.
@@ -43,17 +44,18 @@ pub struct HealthReport {
 /// Why the last attempt to connect to a peer has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionError {
-    /// The error, as the log has it.
+    /// The error message, as it was logged.
     pub message: String,
     /// Whether a process has responded, but one side has rejected the other.
     pub is_rejection: bool,
 }
 
-/// A lasting fault that the node has observed. Unless it names a member, it is this member's.
+/// A lasting fault that the node has observed. It concerns this member, unless the variant names
+/// another.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum Symptom {
-    /// This leader's entries have waited for their commit for a whole request timeout.
+    /// This member leads, and its entries have stayed uncommitted for a whole request timeout.
     CommitsOverdue { waiting_bytes: u64 },
     /// The last write has timed out, although there is a leader.
     WriteTimedOut,
@@ -71,7 +73,8 @@ pub enum Symptom {
     VerificationFailed { error: String },
     /// A member has failed an integrity check, and is not repaired yet.
     OpenFinding(Finding),
-    /// This member lists the member of another cluster at this URL, or is listed by it.
+    /// The process at this URL belongs to another cluster, but one of the two has the other in its
+    /// member list.
     ForeignMember(PeerUrl),
     /// A learner's memory cannot hold the state.
     LearnerTooSmall { learner: u64 },
@@ -91,7 +94,7 @@ pub struct DiskSpace {
 /// Why a snapshot has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotFailure {
-    /// The error, as the log has it.
+    /// The error message, as it was logged.
     pub message: String,
     /// The kind of error that the state machine has returned, or `None` if the disk has failed.
     pub state_error: Option<io::ErrorKind>,

@@ -8,7 +8,7 @@
 
 #![warn(missing_docs, clippy::disallowed_types)]
 
-// This crate has the check, so that cargo stops before it compiles the store.
+// The target check is in this crate, so that cargo stops before it compiles the store.
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
 
@@ -76,7 +76,8 @@ impl Member {
     }
 }
 
-/// Why a learner is not an ordinary new member, which the leader promotes once it has caught up.
+/// Why a learner gets special treatment. An ordinary learner is a new member, which the leader
+/// promotes once it has caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LearnerReason {
@@ -86,7 +87,8 @@ pub enum LearnerReason {
     ReplacesVoter,
 }
 
-/// A member whose place an empty data directory has taken. Its machine may rejoin under a new ID.
+/// A member that was replaced by a new member with an empty data directory. Its machine may rejoin
+/// under a new ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedMember {
     /// Its ID and its last URLs.
@@ -245,7 +247,8 @@ impl PeerUrl {
         PeerUrl { is_https: Ignored(is_https), ..self.clone() }
     }
 
-    /// Returns the form for disks and for other members, which all versions can parse.
+    /// Returns the `http://` form, which is stored on disk and sent to peers. All versions can
+    /// parse it.
     pub fn canonical(&self) -> String {
         format!("http://{}:{}", self.host, self.port)
     }

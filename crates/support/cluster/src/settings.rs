@@ -1,7 +1,8 @@
-//! Shared settings: limits on the cluster's data, which must not depend on who leads.
+//! Shared settings: limits on the cluster's data, which must not depend on which member is the
+//! leader.
 //!
-//! Each member announces its own values, and the leader records them in the log. A setting is a
-//! number for which larger is more cautious, such as a retention. The largest value among the
+//! Each member announces its own values, and the leader records them in the log. Each setting is a
+//! number whose larger values are safer, such as a retention period. The largest value among the
 //! voters applies. So a lower value takes effect only once all voters have it, and a typo on one
 //! member deletes nothing.
 //!
@@ -191,9 +192,11 @@ impl Requirements {
         }
     }
 
-    /// Checks that a voter that restarts with these settings stops no writes, and deletes no history.
+    /// Checks that restarting a voter with these settings neither blocks writes nor deletes
+    /// history.
     ///
-    /// An operator accepts a lower limit by setting it on that member, to at most its cap.
+    /// To accept a lower limit, the operator sets it explicitly on that member, to a value within
+    /// the member's cap.
     pub fn check_restart(&self, member: &MemberSettings) -> Result<(), LowCaps> {
         let mut low_caps = Vec::new();
         for (name, used_bytes) in [(QUOTA_BYTES, self.state_bytes), (HISTORY_BYTES, self.history_bytes)] {

@@ -13,8 +13,8 @@ pub struct Status {
     pub node: NodeStatus,
     /// The index of the last applied entry.
     pub applied: u64,
-    /// Only for the role `root`, because two readings would let a client guess the value written
-    /// between.
+    /// Shown only to the role `root`. By comparing the hashes before and after a write, a client
+    /// could guess the written value.
     #[serde(flatten)]
     pub hashes: Option<Hashes>,
     /// The store's current revision.
@@ -42,9 +42,9 @@ pub struct Status {
 /// Members with the same applied index have the same hashes. Each has 16 hexadecimal digits.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Hashes {
-    /// Of all keys with their values, revisions and leases.
+    /// The hash of all keys with their values, revisions and leases.
     pub state_hash: String,
-    /// Of all applied entries.
+    /// The hash of all applied entries.
     pub log_hash: String,
 }
 

@@ -32,19 +32,19 @@ use tokio_util::task::AbortOnDropHandle;
 use super::fair_semaphore::Turns;
 use super::{Account, SMALL_BYTES_MAX};
 
-/// How long after an overdraft has begun the same user may begin another. An overdraft can last
+/// How long an open overdraft blocks further overdrafts by the same user. An overdraft can last
 /// indefinitely, for example in an open Redis `MULTI`. Slow clients are evicted before this
 /// timeout.
 pub(super) const OVERDRAFT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long after an overdraft has begun another user may begin one.
+/// How long an open overdraft blocks overdrafts by other users.
 pub(super) const OTHER_USER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The reservations that bypass a queue may take the budget divided by this.
+/// Together, the reservations that bypass a queue may use 1/16 of the budget.
 const BYPASS_DIVISOR: usize = 16;
 
-/// A reservation up to this size never waits. It is less than a connection costs, and covers one
-/// key with its value, as in a transaction of Kubernetes.
+/// A reservation up to this size never waits. This is less than the overhead of a connection, and
+/// enough for one key and its value, as in a Kubernetes transaction.
 pub const UNRESERVED_BYTES_MAX: usize = 6 << 10;
 
 /// An allocation can never be granted, because the budget is too small.
@@ -283,7 +283,7 @@ impl Charge {
         Ok(())
     }
 
-    /// Waits until this empty charge may have `bytes`.
+    /// Waits until the queue grants `bytes` to this empty charge.
     ///
     /// `extends_overdraft` is true if the bytes are for a charge that already overdraws. Such an
     /// allocation skips the line, because the other allocations are waiting for it to finish.
@@ -340,8 +340,8 @@ impl Charge {
         if self.is_request { &budget.requests } else { &budget.responses }
     }
 
-    /// Sets whether the memory waits for the client to send or to read. Only then must the client
-    /// keep up with the minimum rate.
+    /// Sets whether the server holds this memory while it waits for the client to send or to read.
+    /// The minimum transfer rate applies to the client only during that time.
     #[inline]
     pub fn set_in_transfer(&mut self, is_in_transfer: bool) {
         if is_in_transfer == self.is_in_transfer {

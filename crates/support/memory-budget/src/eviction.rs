@@ -34,11 +34,11 @@ pub(super) const STUCK_TIME: Duration = Duration::from_secs(10);
 /// How often the first allocation in a queue looks for connections to evict.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Eviction runs each time the excess has grown by the budget divided by this. Evicted
-/// connections need a moment to free their memory, so it cannot run for every allocation.
+/// Eviction runs each time the charges exceed the budget by another 1/16 of it. Evicted connections
+/// need a moment to free their memory, so it cannot run for every allocation.
 const EVICTION_STEPS: usize = 16;
 
-/// The sockets are measured once they may have grown by the budget divided by this.
+/// The sockets are measured once they may have grown by 1/8 of the budget.
 const UNMEASURED_DIVISOR: usize = 8;
 
 /// Charges and sockets together may take this multiple of the budget.
@@ -59,8 +59,11 @@ impl Budget {
     /// `allowed_bytes` is what the connections may keep, including their sockets.
     pub fn enforce(&self, allowed_bytes: Option<usize>) {
         self.enforced_millis.store(self.now_millis(), Relaxed);
-        let are_filling = self.socket_bytes() > self.bytes_max / 2;
-        if allowed_bytes.is_some() || are_filling || self.now_millis() >= self.next_measurement_millis.load(Relaxed) {
+        let are_sockets_filling = self.socket_bytes() > self.bytes_max / 2;
+        if allowed_bytes.is_some()
+            || are_sockets_filling
+            || self.now_millis() >= self.next_measurement_millis.load(Relaxed)
+        {
             self.measure_sockets();
         }
         let used_bytes_max = self.with_sockets_bytes_max().min(allowed_bytes.unwrap_or(usize::MAX));
@@ -78,9 +81,10 @@ impl Budget {
         }
     }
 
-    /// Records bytes that may have stayed in a socket. Between two regular measurements, the server
-    /// can send an event to a thousand frozen watchers, or accept a thousand sockets that are
-    /// already full.
+    /// Records bytes that may still occupy a socket buffer, and measures the sockets early once
+    /// enough have accumulated. The periodic measurement alone is too slow: in one interval, the
+    /// server can send an event to a thousand stalled watchers, or accept a thousand sockets whose
+    /// buffers are already full.
     pub fn record_unmeasured(&self, bytes: usize) {
         if self.unmeasured_bytes.fetch_add(bytes, Relaxed) + bytes > self.bytes_max / UNMEASURED_DIVISOR {
             self.measure_sockets();
@@ -152,9 +156,10 @@ impl Account {
             let evicts_slow = waited >= SLOW_TIME && self.user().is_some();
             order.evict_while(|remaining, user, reason| {
                 (evicts_slow && remaining.has_slow())
-                    || (!fits(remaining) && waited >= self.delay(bytes, remaining, user, reason))
+                    || (!fits(remaining) && waited >= self.eviction_delay(bytes, remaining, user, reason))
             });
-            // An allocation that fitted before is only waiting for its turn to overdraw.
+            // If the allocation already fit without evictions, it is only waiting for its turn to
+            // overdraw.
             if !fitted_before && fits(&order) {
                 return;
             }
@@ -162,7 +167,7 @@ impl Account {
     }
 
     /// Returns how long an allocation of `bytes` waits before it evicts a connection of `user`.
-    fn delay(&self, bytes: usize, remaining: &EvictionOrder, user: Option<&str>, reason: Reason) -> Duration {
+    fn eviction_delay(&self, bytes: usize, remaining: &EvictionOrder, user: Option<&str>, reason: Reason) -> Duration {
         match reason {
             Reason::Unauthenticated => CHECK_INTERVAL,
             // An unauthenticated client never evicts a user.
@@ -212,8 +217,8 @@ impl Account {
         deadline_millis <= self.budget().now_millis() && self.is_in_transfer() && !self.waits_for_server()
     }
 
-    /// Returns whether the client has read everything, and a busy server has yet to write or read
-    /// more.
+    /// Returns whether the server is the one that delays the transfer: the client has read
+    /// everything, and the server has a write or a read pending.
     fn waits_for_server(&self) -> bool {
         let buffers = &self.0.socket_buffers;
         let has_work = self.0.is_write_blocked.load(Relaxed) || buffers.sizes().receive_bytes > 0;

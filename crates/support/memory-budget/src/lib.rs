@@ -14,7 +14,8 @@
 //!
 //! `docs/design/limits.md` explains the rules.
 
-// On Windows, this crate's errors would hide the message in crates/support/tls/src/lib.rs.
+// Skip this crate on Windows. Its compile errors would bury the explanation from the
+// `compile_error!` in crates/support/tls/src/lib.rs.
 #![cfg(unix)]
 
 mod cache;
@@ -57,7 +58,7 @@ const UNAUTHENTICATED_SHARE_BYTES: usize = 1 << 20;
 const IDLE_MILLIS: u64 = 10_000;
 
 /// How many sockets are measured per millisecond, on average. Each takes a system call. The limit
-/// does not apply while the sockets are filling or memory is short.
+/// does not apply while the socket buffers exceed half of the budget, or while memory is short.
 const SOCKETS_PER_MILLI: u64 = 20;
 
 /// The memory limit that the connections of one or more ports share.
@@ -75,10 +76,11 @@ pub struct Budget {
     next_measurement_millis: AtomicU64,
     /// The time of the last [`Budget::enforce`]. Requests read it instead of the clock.
     enforced_millis: AtomicU64,
-    /// While `charged` is above this, the connections of `evicted_users` are not read. Evicted
-    /// connections free their memory only when all their tasks have run, and a flood is faster.
+    /// While `charged` is above this, the server stops reading from the connections of
+    /// `evicted_users`. An evicted connection frees its memory only after all its tasks have run,
+    /// and a flood of requests would allocate faster than that.
     pause_bytes: AtomicUsize,
-    /// The users that have lost a connection. `None` stands for all unauthenticated clients.
+    /// The users that have had a connection evicted. `None` stands for all unauthenticated clients.
     evicted_users: Mutex<BTreeSet<Option<String>>>,
     /// A request may wait for the memory of its response, so the two have separate queues.
     requests: Queue,
@@ -228,7 +230,8 @@ struct Usage {
     is_watcher: AtomicBool,
     /// The number of charges that wait for the client to send or to read.
     transfers: AtomicUsize,
-    /// Counts toward the next update of `progress_millis`. It is not a total.
+    /// The bytes transferred toward the next update of `progress_millis`. The count wraps around
+    /// after each update.
     transferred_bytes: AtomicUsize,
     /// When the client last kept up with the minimum rate, or began to be measured.
     progress_millis: AtomicU64,

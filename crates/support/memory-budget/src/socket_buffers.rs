@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
-/// A send buffer up to this size is left to the kernel. The socket itself takes about as much.
+/// A socket with at most this many unsent bytes closes without waiting for their delivery. The
+/// socket itself uses about as much kernel memory.
 const NEGLIGIBLE_BYTES_MAX: usize = 4 << 10;
 
 /// How often a closing socket checks its send buffer. The kernel has no event for an empty one.
@@ -106,8 +107,8 @@ impl SocketBuffers {
         *self.0.lock() = State::Closed;
     }
 
-    /// Resets the connection and frees its buffers now. In a flood, its task may not run for
-    /// seconds.
+    /// Resets the connection and frees its buffers now. Under overload, the connection's task may
+    /// not run for seconds.
     pub fn discard(&self) {
         if let Some(socket) = self.0.lock().descriptor() {
             disconnect(socket);

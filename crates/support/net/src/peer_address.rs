@@ -20,15 +20,16 @@ pub async fn verify(names: Vec<String>, address: IpAddr, known: &PeerNames) -> i
     Err(annotate(io::Error::new(io::ErrorKind::InvalidData, error), Remote::Member))
 }
 
-/// The lookups run concurrently, because a certificate often has names that no server knows.
+/// Returns whether a forward or reverse DNS lookup links one of `names` to `address`. The lookups
+/// run concurrently, because a certificate often has names that no server knows.
 async fn is_in_dns(names: &[String], address: IpAddr, known: &PeerNames) -> bool {
     let names = Vec::from_iter(names.iter().filter(|name| name.parse::<IpAddr>().is_err()).cloned());
     if names.is_empty() {
         return false;
     }
     let mut lookups = JoinSet::new();
-    // Unlike Go's, the system's reverse lookup returns only one name of an address. So the members'
-    // hosts that a wildcard covers are resolved, too.
+    // The system's reverse lookup returns only one name per address, unlike Go's, which etcd uses.
+    // So also resolve each member host that matches a wildcard name.
     let mut hosts = known.member_hosts();
     hosts.retain(|host| names.iter().any(|name| matches(name, host)));
     hosts.extend(names.iter().filter(|name| !name.starts_with('*')).cloned());

@@ -1,8 +1,8 @@
 //! Resolves host names, so that a slow name server only delays a connection.
 //!
 //! A lookup can take longer than its caller waits: with glibc, a dead first name server costs 5 s.
-//! The lookup then continues, and its answer serves the next caller whose lookup is slow, too.
-//! RFC 8767 describes the same for recursive resolvers.
+//! The lookup then finishes in the background, and its answer is cached. If the next lookup is also
+//! slow, its caller gets the cached answer. RFC 8767 describes the same for recursive resolvers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 /// A lookup that takes longer is slow. Callers should wait longer than this.
 const SLOW: Duration = Duration::from_millis(500);
-/// The number of names with a remembered answer. Another name replaces one of them.
+/// The maximum number of cached answers. In a full cache, a new name evicts another.
 const NAMES_MAX: usize = 1024;
 
 /// The last answer for each `HOST:PORT`.

@@ -60,7 +60,11 @@ impl Socket {
     }
 
     /// Returns the result of a write, or an error if it has been blocked for the write timeout.
-    fn or_stalled(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn apply_write_timeout(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         if let Poll::Ready(result) = &written {
             self.record_write(*result.as_ref().unwrap_or(&0));
             if self.stalled.take().is_some() {
@@ -97,7 +101,7 @@ impl AsyncRead for Socket {
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.or_stalled(written, cx)
+        self.apply_write_timeout(written, cx)
     }
 
     fn poll_write_vectored(
@@ -119,7 +123,7 @@ impl AsyncWrite for Socket {
         } else {
             stream.poll_write_vectored(cx, slices)
         };
-        self.or_stalled(written, cx)
+        self.apply_write_timeout(written, cx)
     }
 
     /// TCP has nothing to flush.
@@ -159,9 +163,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut socket = crate::connection::dial(listener.local_addr().unwrap(), None).await.unwrap();
         for (seconds, times_out) in [(20, false), (20, false), (40, true)] {
-            let blocked = poll_fn(|cx| socket.or_stalled(Poll::Pending, cx));
+            let blocked = poll_fn(|cx| socket.apply_write_timeout(Poll::Pending, cx));
             assert_eq!(timeout(Duration::from_secs(seconds), blocked).await.is_ok(), times_out);
-            poll_fn(|cx| socket.or_stalled(Poll::Ready(Ok(1)), cx)).await.unwrap();
+            poll_fn(|cx| socket.apply_write_timeout(Poll::Ready(Ok(1)), cx)).await.unwrap();
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What the server and the commands need from the operating system about their own process.
 
-// On Windows, this crate's errors would hide the message in crates/support/tls/src/lib.rs.
+// Skip this crate on Windows. Its compile errors would bury the explanation from the
+// `compile_error!` in crates/support/tls/src/lib.rs.
 #![cfg(unix)]
 
 pub mod cgroup;

@@ -6,7 +6,7 @@
 //!
 //! This crate opens no connections. `raftkv-net` does.
 
-// This crate has the check, because the server and the client both depend on it.
+// The platform check is in this crate because the server and the client both depend on it.
 #[cfg(not(unix))]
 compile_error!("raftkv requires Linux or macOS; on Windows, build and run it in WSL 2 (`wsl --install`)");
 
