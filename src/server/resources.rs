@@ -23,7 +23,11 @@ pub fn connections_max(ports: usize) -> usize {
     let wanted = raftkv_net::PortLimits::default().connections_max;
     let allowed = wanted.min(usize::try_from(clients).unwrap_or(usize::MAX) / ports);
     if allowed < wanted {
-        warn!(limit = files, "the open file limit is low: accepting at most {allowed} client connections per port");
+        warn!(
+            limit = files,
+            "the open file limit is low: accepting at most {allowed} client connections per port; raise it with \
+             `ulimit -n` or LimitNOFILE"
+        );
     }
     allowed
 }

@@ -148,7 +148,7 @@ pub enum Conflict {
     CannotLead(u64),
     #[error("member {0} is behind the leader; try again when it has caught up")]
     Behind(u64),
-    #[error("member {0} is still catching up, and members are replaced one at a time")]
+    #[error("member {0} is still catching up, and members are replaced one at a time; wait until it has caught up")]
     ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running, and that its disk responds")]
     DoesNotTakeOver(u64),

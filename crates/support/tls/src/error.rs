@@ -12,6 +12,8 @@ pub enum Error {
     File { path: PathBuf, why: String },
     #[error("{origin} is not a secret of 64 hex digits, such as `raftkv secret new` generates")]
     Secret { origin: String },
+    #[error("{origin} contains no secret; use the cluster's secret, or run `raftkv secret new` for a new cluster")]
+    SecretMissing { origin: String },
     #[error(
         "the secret itself was given instead of a file name; pass the file's path, or put the secret in RAFTKV_SECRET"
     )]

@@ -77,7 +77,7 @@ impl Secrets {
             secrets.push(secret);
         }
         if secrets.is_empty() {
-            return Err(Error::Secret { origin: format!("the empty content of {origin}") });
+            return Err(Error::SecretMissing { origin: origin.to_owned() });
         }
         Ok(Secrets(secrets))
     }

@@ -46,8 +46,9 @@ pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
         },
         Some(Route::Reverse) => {
             let connection = timeout(CONNECT_TIMEOUT, peer.reverse_slot.next()).await;
-            connection
-                .map_err(|_| io::Error::other("the peer cannot be dialed, and has not connected to this member either"))
+            connection.map_err(|_| {
+                io::Error::other("no connection to or from the peer; check that it is running, and check the firewall")
+            })
         }
     }
 }
@@ -72,7 +73,8 @@ pub async fn dial(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
         }
     }
     peer.record_connect(None);
-    let failure = failure.ok_or_else(|| io::Error::other("the peer has no URL"))?;
+    let failure =
+        failure.ok_or_else(|| io::Error::other("no peer URL is known for that member; check `raftkv member list`"))?;
     let (DialError::Connect(cause) | DialError::Handshake(cause)) = &failure.cause;
     Err(io::Error::new(cause.kind(), failure))
 }

@@ -82,7 +82,11 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
 
         let is_drifting = drift.abs() > CLOCK_DRIFT_SECONDS_MAX;
         if is_drifting && !was_drifting {
-            tracing::warn!(peer = peer.id, drift_seconds = drift, "the peer's clock differs from this member's");
+            tracing::warn!(
+                peer = peer.id,
+                drift_seconds = drift,
+                "the peer's clock differs from this member's; synchronize the clocks with NTP"
+            );
         } else if was_drifting && !is_drifting {
             tracing::info!(peer = peer.id, drift_seconds = drift, "the peer's clock agrees with this member's again");
         }

@@ -188,7 +188,7 @@ async fn finish_file(shared: &Shared, sink: Sink, message: Message) -> Result<()
 }
 
 fn store_error(error: &io::Error) -> RequestError {
-    tracing::warn!(%error, "cannot store a received snapshot");
+    tracing::warn!(%error, "cannot store a received snapshot; the leader will send another one");
     match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RequestError::SnapshotCorrupt,
         _ => RequestError::SnapshotNotStored,

@@ -56,7 +56,7 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
             Ok(()) => tracing::info!(peer = to, index, "delivered a snapshot"),
             Err(error) => {
                 if peer.is_none_or(|peer| peer.log_throttles.snapshot_not_delivered.is_due()) {
-                    tracing::warn!(peer = to, index, error, "cannot send a snapshot");
+                    tracing::warn!(peer = to, index, error, "cannot send a snapshot; the leader will retry");
                 }
             }
         }

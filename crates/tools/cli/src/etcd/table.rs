@@ -59,7 +59,7 @@ pub const SETTINGS: &[Setting] = &[
     translate("cipher-suites", "to --tls12-cipher-suites").security(),
     translate("tls-min-version", "to --tls12-cipher-suites").default("TLS1.2").security(),
     translate("cors", "to --allow-origin").default("*").security(),
-    reject("tls-max-version", "TLS 1.3 cannot be turned off; remove it").default("TLS1.3").security(),
+    reject("tls-max-version", "TLS 1.3 cannot be turned off; remove this setting").default("TLS1.3").security(),
     reject("auto-tls", AUTO_TLS).boolean().security(),
     reject("peer-auto-tls", AUTO_TLS).boolean().security(),
     ignore("self-signed-cert-validity", "raftkv does not support auto TLS"),
@@ -69,17 +69,20 @@ pub const SETTINGS: &[Setting] = &[
     reject("peer-cert-allowed-cn", PEER_NAMES).security(),
     reject("peer-cert-allowed-hostname", PEER_NAMES).security(),
     translate("peer-skip-client-san-verification", "turns off the check of a peer's address").boolean(),
-    reject("client-cert-file", "a member never connects to itself; remove it").security(),
-    reject("client-key-file", "a member never connects to itself; remove it").security(),
+    reject("client-cert-file", "the JSON gateway needs no client certificate; remove this setting").security(),
+    reject("client-key-file", "the JSON gateway needs no client certificate; remove this setting").security(),
     reject("peer-client-cert-file", ONE_PEER_CERTIFICATE).security(),
     reject("peer-client-key-file", ONE_PEER_CERTIFICATE).security(),
-    warn("ca-file", "etcd has removed it, too; use --trusted-ca-file").security(),
-    warn("peer-ca-file", "etcd has removed it, too; use --peer-trusted-ca-file").security(),
+    warn("ca-file", "this setting is obsolete in etcd, too; use --trusted-ca-file").security(),
+    warn("peer-ca-file", "this setting is obsolete in etcd, too; use --peer-trusted-ca-file").security(),
     reject("host-whitelist", "remove it, and use TLS to prevent DNS rebinding").default("*").security(),
     translate("auth-token", "tokens are opaque; jwt only sets their TTL").default("simple").security(),
     translate("auth-token-ttl", "as in etcd, up to an hour").default("300").security(),
     translate("bcrypt-cost", "as in etcd").default("10").security(),
-    reject("enable-grpc-gateway", "the JSON gateway is always on; remove it").boolean().default("true").security(),
+    reject("enable-grpc-gateway", "the JSON gateway is always on; remove this setting")
+        .boolean()
+        .default("true")
+        .security(),
     // etcd lacks this setting, but popular container images enable authentication with it.
     warn("root-password", "only a container's start script reads it; check `etcdctl auth status`"),
     // Timing and limits.
