@@ -9,7 +9,8 @@ pub const MEMBER: &str = "member";
 pub const RENAMED: &str = "member.etcd";
 /// The name of that directory after a restore on another machine.
 pub const OLD: &str = "member.old";
-/// The path of etcd's database within `member`. raftkv has a directory there, its *marker*.
+/// The path of etcd's database within `member`. raftkv puts a directory there, the *marker*, which
+/// keeps etcd from starting.
 pub(super) const DATABASE: &str = "snap/db";
 /// The only file in the marker.
 pub(super) const README: &str = "README";
@@ -56,7 +57,8 @@ pub fn has_data(member: &Path) -> bool {
 pub fn renamed(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let member = data_dir.join(MEMBER);
     let others = candidates(data_dir).flat_map(|dir| children(&dir)).filter(move |path| *path != member);
-    // A name that we advise is enough, because the path may be unreadable, or the plain file of 0.3.
+    // The two names that raftkv recommends count without a look inside, because the path may be
+    // unreadable, or may be the plain marker file of version 0.3.
     others.filter(|path| path.ends_with(RENAMED) || path.ends_with(OLD) || path.join(DATABASE).exists())
 }
 

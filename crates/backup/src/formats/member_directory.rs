@@ -6,7 +6,8 @@
 //! member/wal/             empty; as in etcd, it shows that the member has had a store
 //! ```
 //!
-//! A *flat* store is directly in the data directory. `raftkv serve` creates one, as did 0.3.
+//! A *flat* store is directly in the data directory. `raftkv serve` creates one, as did version
+//! 0.3.
 
 use std::path::{Path, PathBuf};
 
@@ -104,7 +105,7 @@ pub fn create(data_dir: &Path) -> Result<(), DiskError> {
 
 /// Moves a flat store into `member`, or completes an interrupted move.
 ///
-/// The identity moves last, so a crash never leaves a part that passes for a whole store.
+/// The identity moves last, so a crash never leaves a partial store that looks complete.
 pub fn convert(data_dir: &Path) -> Result<(), raftkv_wal::Error> {
     let store = nested_store(data_dir);
     let _flat_lock = Lock::take(data_dir)?;
@@ -118,10 +119,11 @@ pub fn convert(data_dir: &Path) -> Result<(), raftkv_wal::Error> {
     Ok(RealDisk.remove(&data_dir.join(LOCK))?)
 }
 
-/// Records that the directory has a store. If the store is lost later, its member only joins.
+/// Records that the directory has a store. If the store is lost later, its member may only join a
+/// cluster, and never bootstraps one.
 ///
 /// A flat store gets a plain file named `member`, on which etcd refuses to start, too. Version 0.3
-/// would take a directory for etcd's data.
+/// would mistake a directory for etcd's data.
 pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
     let member = data_dir.join(MEMBER);
     if member.is_file() {

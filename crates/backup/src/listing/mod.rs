@@ -51,11 +51,11 @@ pub struct Listing {
     pub damaged: Vec<FileRun>,
     /// Files that are being written, or were abandoned before they were verified.
     pub unfinished: Vec<FileRun>,
-    /// Files of which only a marker exists. They prove no loss.
+    /// Files of which only a marker exists. This does not prove that data was lost.
     pub absent: Vec<FileRun>,
-    /// For each hash, the branch from there that ends last.
+    /// For each hash, the branch that starts at it. Of several, this is the one that ends last.
     successors: BTreeMap<Hash, Branch>,
-    /// By hash: when the last backup with that hash was taken.
+    /// For each hash, when the last backup with that hash was taken.
     taken: BTreeMap<Hash, Time>,
 }
 
@@ -220,8 +220,11 @@ impl Listing {
         }
     }
 
-    /// Returns the archive files from old to new. A rollback repeats log indexes, so each run
-    /// also ranks above its predecessor, and thus above the backup that starts its chain.
+    /// Returns the archive files from old to new.
+    ///
+    /// The log index alone cannot order them, because a rollback repeats indexes. So they are
+    /// sorted by a *rank*: the log index, raised if necessary so that each run follows its
+    /// predecessor, and thus the backup that starts its chain.
     pub(super) fn archives_in_order(&self) -> Vec<FileRun> {
         let mut ranks = BTreeMap::<Option<Hash>, u64>::new();
         for backup in self.scheduled_backups() {

@@ -23,8 +23,8 @@ use crate::{Error, Kind, Name, RestorePoint, Target, TimelineId};
 /// A deposed leader may still write its token, so the cluster remembers this many.
 const TOKENS_MAX: usize = 8;
 
-/// Keeps the replicated status of the backups small. The files of an older ancestor can be restored
-/// with its own ID.
+/// A timeline remembers at most this many ancestors, which keeps the replicated backup status
+/// small. To restore the files of an older ancestor, select that ancestor by its ID.
 const ANCESTORS_MAX: usize = 8;
 
 /// A larger file is not a list of timelines.
@@ -126,8 +126,9 @@ pub struct TimelineClaim {
     /// The last write before this claim. The archive files of an idle cluster may have expired.
     #[serde(default)]
     pub last_write: Option<RestorePoint>,
-    /// Whether an operator has deleted the timeline. Only files that others have inherited are
-    /// left, and those may let them expire. The claim stays in case the files come back.
+    /// Whether an operator has deleted the timeline. The only files left are those that other
+    /// timelines have inherited, and their retention may delete them. The claim stays in case the
+    /// files come back.
     #[serde(default)]
     pub is_deleted: bool,
 }
@@ -179,8 +180,8 @@ impl Timelines {
     /// Whether another timeline has inherited a file, and still retains it. Its cluster may be
     /// down, and need the file for a restore.
     pub fn is_inherited(&self, name: &Name) -> bool {
-        let mut heirs = self.claims.iter().filter(|claim| !claim.is_deleted && claim.timeline.inherits(name));
-        heirs.any(|claim| name.kind == Kind::Manual || name.is_retained(claim.oldest_backup()))
+        let mut descendants = self.claims.iter().filter(|claim| !claim.is_deleted && claim.timeline.inherits(name));
+        descendants.any(|claim| name.kind == Kind::Manual || name.is_retained(claim.oldest_backup()))
     }
 
     /// Whether another cluster has taken over a timeline from the one that has these tokens.

@@ -27,7 +27,8 @@ const GROWTH: u64 = 8;
 pub struct Catalog<'a> {
     pub(crate) scan: Scan<'a>,
     pub listing: Listing,
-    /// The listed files that a marker calls damaged. Only their content can tell.
+    /// The listed files that are marked as damaged. A marker may be stale, so only reading the file
+    /// can confirm the damage.
     pub suspect: BTreeSet<String>,
     timelines: Timelines,
     /// `None` lists the files of all timelines.
@@ -35,7 +36,7 @@ pub struct Catalog<'a> {
     /// How far the next extension goes back.
     step_millis: u64,
     /// The damage that the command has found by reading files, by path.
-    found: BTreeMap<String, Damage>,
+    found_damage: BTreeMap<String, Damage>,
 }
 
 impl<'a> Catalog<'a> {
@@ -45,8 +46,8 @@ impl<'a> Catalog<'a> {
         Catalog::list_recent(Scan::all(target, cluster_id), timelines, None).await
     }
 
-    /// Returns a catalog for each timeline that `wanted` includes, with the past that it shares
-    /// with others.
+    /// Returns a catalog for each timeline that `wanted` includes. Each catalog also lists the
+    /// files that its timeline has inherited from its ancestors.
     pub(crate) async fn open_timelines(target: &'a Target, wanted: ClusterTimeline) -> Result<Vec<Self>, Error> {
         let all = Catalog::open(target, wanted.cluster_id).await?;
         let ids = match wanted.timeline {
@@ -78,11 +79,13 @@ impl<'a> Catalog<'a> {
     async fn timeline_ids(&self) -> Result<BTreeSet<TimelineId>, Error> {
         let mut ids = BTreeSet::from_iter(self.listing.names().map(|name| name.timeline));
         for TimelineClaim { timeline, is_deleted, newest_since, .. } in &self.timelines.claims {
-            // If the file with the claims was lost, only its heirs know of a timeline.
+            // If the file with the claims was lost, a timeline appears only as an ancestor in the
+            // claims of the timelines that branched from it.
             let ancestors = timeline.ancestors.iter().map(|ancestor| ancestor.id);
             ids.extend(ancestors.filter(|id| self.timelines.get(*id).is_none()));
             if *is_deleted {
-                // A replica or an undeleted bucket still has the files. The first hours suffice.
+                // A deleted timeline still has its files in a replica of the target, or in an
+                // undeleted bucket. Listing the first hours is enough to find them.
                 let files = Scan { since: *newest_since, ..self.scan }.hours().take(2).try_concat().await?;
                 ids.extend(files.iter().map(|file| file.name.timeline));
             } else {
@@ -92,12 +95,15 @@ impl<'a> Catalog<'a> {
         Ok(ids)
     }
 
-    /// Whether the timeline has files, apart from those that its deletion has left to others.
+    /// Whether the timeline has files. For a deleted timeline, the files that other timelines have
+    /// inherited do not count.
     fn exists(&self) -> bool {
         let id = self.timeline().id;
-        let mut heirs = Vec::from_iter(&self.timelines.claims);
-        heirs.retain(|claim| !claim.is_deleted);
-        let is_own = |name: &Name| name.timeline == id && !heirs.iter().any(|heir| heir.timeline.inherits(name));
+        let mut descendants = Vec::from_iter(&self.timelines.claims);
+        descendants.retain(|claim| !claim.is_deleted);
+        let is_own = |name: &Name| {
+            name.timeline == id && !descendants.iter().any(|descendant| descendant.timeline.inherits(name))
+        };
         self.listing.names().any(|name| !self.timelines.is_deleted(id) || is_own(&name))
     }
 
@@ -128,7 +134,7 @@ impl<'a> Catalog<'a> {
             timelines,
             selection,
             step_millis: FIRST_RANGE_MILLIS,
-            found: BTreeMap::new(),
+            found_damage: BTreeMap::new(),
         };
         // Without a claim, only a full listing finds the newest file.
         catalog.scan.since = catalog.claim().map_or(Time(0), |claim| claim.newest_since);
@@ -167,7 +173,7 @@ impl<'a> Catalog<'a> {
 
     /// Makes the next listings show a file as damaged.
     pub(crate) fn add_damage(&mut self, name: Name, damage: Damage) {
-        self.found.insert(name.to_string(), damage);
+        self.found_damage.insert(name.to_string(), damage);
     }
 
     pub(crate) async fn list(&mut self) -> Result<(), Error> {
@@ -186,10 +192,10 @@ impl<'a> Catalog<'a> {
 
     /// Returns a file as this catalog lists it, or `None` if it is from another timeline.
     pub(crate) fn view(&self, file: ListedFile) -> Option<ListedFile> {
-        // Commands verify what they read.
+        // Ignore damage that only a marker reports, because commands verify each file they read.
         let mut file = file.without_hints();
-        if !self.found.is_empty()
-            && let Some(damage) = self.found.get(&file.name.to_string())
+        if !self.found_damage.is_empty()
+            && let Some(damage) = self.found_damage.get(&file.name.to_string())
         {
             file.condition = Condition::Damaged(*damage);
         }
@@ -201,8 +207,8 @@ impl<'a> Catalog<'a> {
         Coverage::of(&self.listing, self.oldest_retained())
     }
 
-    /// Returns what the files before the retained ones can restore. They may be half deleted, so
-    /// their gaps are no damage.
+    /// Returns the spans that the expired files can still restore. Their deletion may be half done,
+    /// so gaps among them do not count as damage.
     pub(crate) fn expired_spans(&self) -> Vec<Span> {
         let Some(oldest) = self.oldest_retained().map(RestorePoint::end_of) else { return Vec::new() };
         let spans = Coverage::of(&self.listing, None).spans.into_iter().filter(|span| span.from < oldest);

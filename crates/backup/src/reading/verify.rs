@@ -17,7 +17,8 @@ use crate::listing::timeline::Timelines;
 use crate::storage::content::Content;
 use crate::{Checksum, Damage, Error, Identities, ListedFile, Target};
 
-/// The parts that wait for the thread that checks a file. The download pauses while they do.
+/// How many parts may be queued for the thread that checks a file. The download pauses while the
+/// queue is full.
 const QUEUED_PARTS_MAX: usize = 4;
 
 /// Reads a file from a target, and returns what is wrong with it.
@@ -63,8 +64,9 @@ pub async fn find_damage_in(
     let is_intact = match file.name.checksum {
         Some(expected) => Checksum::read(content).await? == expected,
         None => {
-            // A file that proves itself needs no marker. One that cannot, for lack of its key, is
-            // damaged only if a marker says so.
+            // A file whose internal checksums match is intact, with or without a checksum marker.
+            // If they cannot be checked, because the private key is missing, the file counts as
+            // damaged only if its marker has a different checksum.
             let (checksum, is_valid) = check_content(file, content, identities).await?;
             file.checksum == Some(checksum) || is_valid.unwrap_or(file.checksum.is_none())
         }
@@ -98,8 +100,8 @@ async fn check_content(
     downloaded.map(|checksum| (checksum, is_valid))
 }
 
-/// Returns whether the checksums within a file match, or `None` if that takes another key or
-/// another version of raftkv.
+/// Returns whether the checksums within a file match, or `None` if checking them requires another
+/// key or another version of raftkv.
 fn check_format(file: ListedFile, content: impl BufRead + Send + 'static, identities: &Identities) -> Option<bool> {
     if file.name.is_encrypted {
         return encryption::check(content, identities);

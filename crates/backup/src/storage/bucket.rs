@@ -186,7 +186,8 @@ impl Bucket {
         parts.digest.checksum().read_back(content, self.url(name)).await
     }
 
-    /// Begins an upload and aborts it. An object would stay in a bucket with versions or locks.
+    /// Tests write access by starting a multipart upload and aborting it. A test object would stay
+    /// behind in a bucket with versioning or Object Lock.
     pub(crate) async fn check_writable(&self) -> Result<(), Error> {
         self.begin_upload("raftkv-write-test").await?.abort().await;
         Ok(())
@@ -216,13 +217,14 @@ impl Bucket {
             drop(payload);
             part = later.next().await?;
         }
-        // After a lost response, the upload no longer exists. Reading it back shows the outcome.
+        // If the response is lost, the retry finds that the upload no longer exists. The caller
+        // reads the object back, which shows whether the upload was completed.
         let complete = || if_exists(self.client.complete_multipart(&key, upload, ids.clone()));
         self.request("write", name, complete).await.map(drop)
     }
 
-    /// Makes one attempt. What it leaves behind is invisible, and the bucket's lifecycle rule
-    /// removes it.
+    /// Aborts a multipart upload, without retries. If that fails, the uploaded parts stay
+    /// invisible, and the bucket's lifecycle rule removes them.
     async fn abort_upload(self, name: String, upload: MultipartId) {
         if let Err(error) = if_exists(self.client.abort_multipart(&self.key(&name), &upload)).await {
             warn!("{}", self.error("abort the upload of", &name, error));

@@ -4,8 +4,9 @@
 //! the whole upload, so on a slow link a large request would fail at every attempt.
 //!
 //! A download advances with each chunk that arrives, and an upload with each chunk that the socket
-//! takes. But the buffers of the kernel and of proxies can hold megabytes, and drain unseen. So an
-//! upload also gets the time that its body needs at half the speed of the previous one.
+//! takes. But the buffers of the kernel and of proxies can hold megabytes, and the client cannot
+//! see them drain. So an upload's timeout is extended by the time that its body would take at half
+//! the speed of the previous upload.
 
 use std::io;
 use std::sync::Arc;
@@ -100,7 +101,8 @@ impl HttpService for Client {
 
 /// Returns the same body, and notifies `progress` whenever the connection takes a chunk of it.
 fn report_progress(body: HttpRequestBody, progress: Arc<Notify>) -> reqwest::Body {
-    // Only the content of an object has several frames, and a header with its length.
+    // Only an object upload has several frames and a `Content-Length` header. Any other body is
+    // sent as it is.
     if let Some(bytes) = body.as_bytes() {
         return bytes.clone().into();
     }

@@ -22,7 +22,7 @@ const BRIEF: Duration = Duration::from_millis(500);
 const LONG: Duration = Duration::from_secs(120);
 const LONG_ATTEMPTS_MIN: u32 = 5;
 
-/// Concurrent requests fail together, so they share one message in this time.
+/// Concurrent requests fail together, so at most one retry is reported per interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a request is repeated while S3 throttles it, or the link fails.
@@ -56,7 +56,8 @@ impl Retrier {
         }
     }
 
-    /// Returns the first success, the first lasting error, or the last error.
+    /// Repeats `attempt` until it succeeds or fails with a permanent error. If the retries run out,
+    /// returns the last error.
     pub async fn run<T, F>(&self, mut attempt: impl FnMut() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,

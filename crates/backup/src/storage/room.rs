@@ -72,7 +72,8 @@ impl Room {
         Room { free, reserved }
     }
 
-    /// Returns what is missing for the log, and for new files that take `wanted`.
+    /// Returns how much more free space it would take to hold both the log's reserve and new files
+    /// of the size `wanted`.
     pub fn shortage(&self, wanted: Space) -> Space {
         let needed = Space { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files };
         needed.saturating_sub(self.free)

@@ -91,8 +91,8 @@ impl Target {
         }
     }
 
-    /// Returns the same parts, which end only once their marker is written. So it exists before
-    /// the file does.
+    /// Passes the parts through, and writes their checksum marker before the stream ends. The
+    /// marker therefore exists before the file does.
     fn add_checksum_marker(&self, name: Name, mut parts: impl Parts) -> impl Parts {
         Box::pin(async_stream::try_stream! {
             let mut digest = Digest::default();
@@ -145,13 +145,14 @@ impl Target {
         dispatch!(self, |storage| storage.size(&name.to_string()).await)
     }
 
-    /// Removes `NAME.partial`, and never the complete file. If a writer still uses it, that fails.
+    /// Removes `NAME.partial`, and never the complete file. A write that still uses the partial
+    /// file then fails.
     pub(crate) async fn discard(&self, name: Name) -> Result<(), Error> {
         self.delete_path(&format!("{name}{PARTIAL}")).await
     }
 
-    /// Deletes a file, and then the markers that its condition reveals. The next listing shows any
-    /// others.
+    /// Deletes a file, and then the markers that `file` is known to have. Any other markers appear
+    /// in the next listing.
     pub(crate) async fn delete(&self, file: ListedFile) -> Result<(), Error> {
         self.delete_path(&file.name.to_string()).await?;
         if let (None, Some(checksum)) = (file.name.checksum, file.checksum) {
@@ -165,8 +166,9 @@ impl Target {
     }
 }
 
-/// Deletes a backup that reads back wrong. An archive file stays, because another member may have
-/// verified the same file, and released its changes from the journal.
+/// Uploads a file. If the bytes that are read back differ, a full backup is deleted. An archive
+/// file is kept, because another member may have verified the same file, and released its changes
+/// from the journal.
 async fn put_object(bucket: &Bucket, name: Name, estimated_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
     let written = bucket.put(&name.to_string(), estimated_bytes, parts).await;
     if matches!(written, Err(Error::Mismatch { .. })) && !name.is_archive() {

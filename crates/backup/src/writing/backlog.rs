@@ -10,7 +10,8 @@ use tokio::time::Instant;
 /// A change usually reaches the archive within 10 s.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Times one change after the other, from the journal until it can be restored.
+/// Measures how long a change waits in the journal until it can be restored. It samples one change
+/// at a time.
 ///
 /// For example, the journal ends at offset 5 at noon, which becomes the sample. Uploads advance the
 /// journal's start. Once it reaches 5, the journal's current end becomes the next sample. If that

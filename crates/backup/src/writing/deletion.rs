@@ -61,8 +61,9 @@ pub async fn delete_timeline(catalog: &Catalog<'_>, notify: fn(String)) -> Resul
     Ok(deleted)
 }
 
-/// Marks the claim of a timeline as deleted, and returns all claims. A running leader repeats its
-/// claim within seconds, even while it is idle, and so reveals itself.
+/// Marks the claim of a timeline as deleted, and returns all claims. A running leader rewrites its
+/// claim within seconds, even while it is idle. So if the claim comes back, the timeline is still
+/// in use.
 async fn end_claim(
     target: &Target,
     cluster_id: ClusterId,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::listing::file_run::FileRun;
 use crate::{Listing, Name, Policy, TimelineId};
 
-/// The number of recent backups that all have a receipt.
+/// This many of the newest receipts are never thinned out.
 const RECENT_RECEIPTS: usize = 16;
 
 /// Older receipts are thinned to about this many per retention.

@@ -1,8 +1,9 @@
 //! Decides whether a request in etcd's WAL would change the keys of its database.
 //!
-//! etcd saves its applied index only together with a change. So even a complete database lies
-//! before requests that changed nothing, such as a failed attempt to take a lock. The first request
-//! that does change a key runs on exactly the keys of the database, so no request is applied here.
+//! etcd saves its applied index only together with a change. So even if the database is complete,
+//! the WAL may have later requests that changed nothing, such as a failed attempt to take a lock.
+//! The first request that does change a key sees exactly the keys in the database. This module can
+//! therefore evaluate each request without applying it.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Whether nothing is lost with this request, unless it changes a key.
+    /// Whether this request affects only keys, so that skipping it loses nothing unless it changes
+    /// a key.
     pub fn concerns_only_keys(&self) -> bool {
         self.put.is_some() || self.delete.is_some() || self.txn.is_some() || self.compaction.is_some()
     }

@@ -48,7 +48,8 @@ struct Entry {
 pub struct Unapplied {
     /// The committed ones, in order.
     pub committed: Vec<Request>,
-    /// The number of all. etcd saves its commit index lazily, so the others may be committed, too.
+    /// The number of requests, including those after the saved commit index. etcd saves that index
+    /// lazily, so they may be committed, too.
     pub count: usize,
 }
 

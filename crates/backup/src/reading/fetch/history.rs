@@ -188,7 +188,8 @@ impl Fetch<'_> {
                 },
             };
             let has_base = catalog.listing.scheduled_backups().any(|backup| backup.revision <= revision);
-            // The files from a clock that was behind may not be listed yet.
+            // Files that were written while the clock was behind have earlier times in their names,
+            // so they may not be listed yet.
             let is_unbroken = catalog.listing.orphans().all(|orphan| orphan.first.revision <= revision);
             if (has_base && is_unbroken) || catalog.is_complete() {
                 return Ok(revision);
@@ -227,8 +228,9 @@ impl Fetch<'_> {
 
     /// Finds the last revision that is not later than a time.
     ///
-    /// The search runs from new to old. Each header says where Unix time last stepped back. After
-    /// that entry the names are in order, so most files need no download.
+    /// The search runs from new to old. Each file's header records the log entry at which Unix time
+    /// last stepped back. After that entry, the times in the file names ascend, so the search can
+    /// skip most files without downloading them.
     async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Stop>, Error> {
         let mut runs = catalog.listing.archives_in_order();
         // The log index from which the times are known to ascend.

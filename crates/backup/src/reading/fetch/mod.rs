@@ -4,7 +4,7 @@
 //! *base*, and the chain of archive files that leads from there to the wanted moment. If a file
 //! turns out to be damaged, it plans again without that file.
 //!
-//! `raftkv restore` has the disk of the data directory, and downloads the whole chain with
+//! `raftkv restore` can use the disk of the data directory, so it downloads the whole chain with
 //! [`Fetch::run`]. The other commands have only a temporary directory, which may be in memory. So
 //! [`Fetch::load`] replays the archive files as they arrive.
 
@@ -38,7 +38,7 @@ use crate::{ClusterTimeline, Error, ListedFile, Retries, explain_flat_target};
 pub struct Fetch<'a> {
     /// The moment to restore, or `None` for the last one.
     pub until: Option<Moment>,
-    /// Without it, a target must have only one timeline.
+    /// The timeline to read. If this is `None`, the target must have only one timeline.
     pub timeline: Option<ClusterTimeline>,
     pub identities: Identities,
     /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
@@ -145,7 +145,7 @@ impl Fetch<'_> {
         let is_selected = |timeline: &Catalog<'_>| self.timeline.is_some_and(|id| id.includes(timeline.id()));
         let (selected, others): (Vec<_>, Vec<_>) =
             timelines::find(target, None).await?.into_iter().partition(is_selected);
-        // In the other cases, the error of the fetch lists them.
+        // Unless exactly one timeline is selected, the fetch fails with an error that lists them.
         if selected.len() == 1 && !others.is_empty() {
             (self.notify)(format!(
                 "using the backups of the running cluster, timeline {}. If they lack your data, add one of these \
@@ -185,7 +185,8 @@ impl Fetch<'_> {
         }
     }
 
-    /// Takes the file that an error names as damaged out of the chain. Returns any other error.
+    /// If `error` reports a damaged file, records the damage and lists the files again, so that the
+    /// next plan avoids that file. Returns any other error unchanged.
     async fn avoid_damage(&self, catalog: &mut Catalog<'_>, error: Error) -> Result<(), Error> {
         let Error::Damaged { name, damage } = error else { return Err(error) };
         (self.notify)(format!("{} {damage}; trying without it", catalog.scan.target.url_of(*name)));

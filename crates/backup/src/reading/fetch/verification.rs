@@ -30,7 +30,8 @@ pub struct Verification {
     pub expired_spans: Vec<Span>,
     /// The retained backups of which only a marker exists.
     pub absent: Vec<Name>,
-    /// The newest moment, or `None` if its files are encrypted and there is no private key.
+    /// The result of loading the newest state, or `None` if its files are encrypted and there is no
+    /// private key.
     pub newest: Option<Result<Findings, Error>>,
 }
 
@@ -114,7 +115,7 @@ async fn inspect_backup(
                 counted(files, "archive file"),
                 summarize(state)
             )),
-            // Another chain may do without the file.
+            // The caller may find another chain that does not need the damaged file.
             Err(error @ Error::Damaged { .. }) => return Err(error),
             Err(error) => {
                 findings.lines.push(error.to_string());

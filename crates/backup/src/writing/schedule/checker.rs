@@ -4,7 +4,7 @@
 //! of the backups, records the gaps and the damaged files that it finds, and then applies the
 //! retention.
 //!
-//! This leader's takeover of the [timeline](crate::listing::timeline) has *settled* once any
+//! A new leader's takeover of the [timeline](crate::listing::timeline) has *settled* once any
 //! previous writer has had time to notice it.
 
 use std::collections::BTreeSet;
@@ -36,8 +36,8 @@ const RETRY_PAUSE_FACTOR: u32 = 10;
 const FILES_PER_INTERVAL: f64 = 150_000.0;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// A deletion has the files of this many runs, so of at most as many hours, in memory at a
-/// time.
+/// A deletion lists this many runs of files at a time. A run spans at most one hour, so this bounds
+/// its memory.
 const BATCH_RUNS: usize = 16;
 
 pub struct Checker<'a> {
@@ -51,12 +51,12 @@ impl Checker<'_> {
     pub async fn run(&self) {
         let leader = self.leader;
         let scheduler = leader.scheduler;
-        let changes = || (leader.record.lock().last.clone(), scheduler.source.read_settings(Policy::agreed));
+        let backup_and_policy = || (leader.record.lock().last.clone(), scheduler.source.read_settings(Policy::agreed));
         let mut poller = Poller::new();
         poller.until(|| leader.record.lock().last.is_some()).await;
         loop {
             let began = Instant::now();
-            let seen = changes();
+            let seen = backup_and_policy();
             scheduler.needs_check.clear();
             let mut files = 0;
             let outcome = self.check(&mut files).await;
@@ -75,7 +75,7 @@ impl Checker<'_> {
             }
             *leader.check_error.lock() = outcome.err().map(|error| leader.failure(&error));
 
-            let is_due = || Instant::now() >= earliest && (Instant::now() >= due || changes() != seen);
+            let is_due = || Instant::now() >= earliest && (Instant::now() >= due || backup_and_policy() != seen);
             poller.until(|| scheduler.needs_check.is_set() || is_due()).await;
         }
     }
@@ -98,11 +98,13 @@ impl Checker<'_> {
         // The journal holds the unarchived changes, so the archive must reach its start.
         let archived = if journal.is_recording { Some(Hash::of(journal.start)) } else { None };
         let time = leader.now();
-        // `select` removes the deleted timelines that have more files than this one has inherited:
-        // the deletion has not happened yet, or the files are back.
+        // The timelines that are marked as deleted. `select` removes one from this set if it finds
+        // a file of it that this timeline has not inherited. In that case, the deletion has not
+        // happened yet, or the files were put back.
         let mut deleted = BTreeSet::from_iter(timelines.claims.iter().map(|claim| claim.timeline.id));
         deleted.retain(|id| timelines.is_deleted(*id));
-        // Of all timelines that are no longer written, it removes those that have a file.
+        // This set starts with all timelines that are no longer written. `select` removes those
+        // that have a file.
         let idle = before.other_timelines.iter().filter(|other| !other.is_live).filter_map(|other| other.id.timeline);
         let mut empty_timelines = BTreeSet::from_iter(idle);
         let select = |mut file: ListedFile| {

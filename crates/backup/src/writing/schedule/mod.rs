@@ -278,8 +278,8 @@ impl Scheduler {
         }
     }
 
-    /// Reports when the log is short of space beside backups. Followers do so too, because they
-    /// keep the backups from their time as leader.
+    /// Reports when the log is short of space on a disk that it shares with backups. Followers do
+    /// so too, because they keep the backups from their time as leader.
     async fn observe_disk(&self) {
         let Location::Path(path) = &self.schedule.location else { return };
         loop {
@@ -353,8 +353,8 @@ impl Scheduler {
         Ok(self.schedule.recipients.encrypt(parts))
     }
 
-    /// Fails unless the target can take this much more. On the disk of the log, the store must
-    /// still have room to double, because no backup is deleted before it expires.
+    /// Fails unless the target has room for `wanted`. If the target shares the log's disk, enough
+    /// space must remain for the store to double, because no backup is deleted before it expires.
     async fn check_room(&self, target: &Target, wanted: Space) -> Result<(), Error> {
         let url = target.url("");
         let room = target.room(&self.log, self.snapshot_bytes() + self.source.size_bytes()).await?;

@@ -1,7 +1,8 @@
 //! Each voter's check that it could continue the backups if it became the leader.
 //!
-//! Equal flags prove nothing: the same path may be a local directory on each machine, or a mount
-//! that is missing on one. So a voter looks for the leader's newest file in its own target.
+//! Comparing `--backup-to` is not enough: the same path may be a local directory on each machine,
+//! or a mount that is missing on one. So a voter looks for the leader's newest file in its own
+//! target.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use crate::{Error, Name};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// A test of the permission to write costs more on S3, so it runs only every five minutes.
+/// Testing write access costs more on S3, so it runs only every five minutes.
 const PROBES_PER_WRITE_TEST: u64 = 60;
 
-/// Fewer errors in a row may be a short outage.
+/// A problem is reported after this many consecutive errors. Fewer may be a short outage.
 const ERRORS_MIN: u32 = 3;
 
 pub struct Probe<'a> {
@@ -72,7 +73,9 @@ impl<'a> Probe<'a> {
             Ok(false) => {
                 // A member that lags may have looked for a file that has expired.
                 source.caught_up().await.ok()?;
-                newest.name().filter(|name| name.is_retained(self.scheduler.read_record().oldest_backup()))?;
+                if !newest.name()?.is_retained(self.scheduler.read_record().oldest_backup()) {
+                    return None;
+                }
                 let own = &schedule.location;
                 let cause = format!("member {id} cannot find the newest backups of member {writer} in {own}");
                 (cause, "check that --backup-to points to the same shared storage on both members")
@@ -86,7 +89,8 @@ impl<'a> Probe<'a> {
         Some(ProblemKind::BackupMisconfigured.problem(Some(id), cause, action))
     }
 
-    /// Returns whether this member's target has a file. Fails if it could not write the next one.
+    /// Returns whether this member's target has a file. Fails if this member would be unable to
+    /// write the next file.
     async fn look_for(&mut self, name: Name) -> Result<bool, Error> {
         let target = self.scheduler.target().await?;
         if target.size(name).await?.is_none() {

@@ -49,7 +49,7 @@ struct State {
     /// The claims at the last read.
     seen: Option<Timelines>,
     /// When the claim of each other timeline last changed.
-    heard: BTreeMap<TimelineId, Instant>,
+    claim_changed_at: BTreeMap<TimelineId, Instant>,
     /// The timelines whose claims the next write marks as deleted.
     deleted: BTreeSet<TimelineId>,
     /// Until then, the writer from before this term may not have noticed the takeover.
@@ -68,8 +68,8 @@ impl<'a> Writer<'a> {
     pub fn new(leader: &'a Leader<'a>) -> Self {
         let others = leader.record.lock().other_timelines.clone();
         let live = others.iter().filter(|other| other.is_live).filter_map(|other| other.id.timeline);
-        let heard = live.map(|id| (id, Instant::now())).collect();
-        Writer { leader, state: Mutex::new(State { heard, ..State::default() }) }
+        let claim_changed_at = live.map(|id| (id, Instant::now())).collect();
+        Writer { leader, state: Mutex::new(State { claim_changed_at, ..State::default() }) }
     }
 
     /// Reads the claims, and moves to a new timeline if another cluster has continued this one. It
@@ -92,7 +92,8 @@ impl<'a> Writer<'a> {
             oldest: record.oldest_backup().map(|name| name.to_string()),
             newest_since: self.leader.scheduler.newest_since(&record),
             machines,
-            // A new write is no reason to renew the claim, because the archive shows it.
+            // Keep the stored value for now. A new write alone does not require a new claim,
+            // because the archive already shows that write.
             last_write: stored.get(record.timeline.id).and_then(|claim| claim.last_write),
             is_deleted: false,
             timeline: record.timeline,
@@ -162,8 +163,8 @@ impl<'a> Writer<'a> {
         Ok(timelines)
     }
 
-    /// Whether the timeline has changes that this cluster lacks. The token cannot show that if it
-    /// has stayed the same since the cluster was copied.
+    /// Whether the timeline has changes that this cluster lacks. The token check misses that case
+    /// if the token has not changed since the cluster was copied.
     async fn is_archive_ahead(&self, target: &Target) -> Result<bool, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
@@ -172,7 +173,8 @@ impl<'a> Writer<'a> {
         let scan = Scan { since: Time(start.unix_millis), ..leader.scan(target) };
         let listing =
             scan.list_split(&[Hash::of(start)], |file| file.name.is_scheduled_on(head.id).then_some(file)).await?;
-        // Now this member has applied all that any member of its cluster can have uploaded.
+        // After this read barrier, this member has applied every change that any member of its
+        // cluster can have uploaded.
         leader.confirm().await?;
         Ok(listing.is_ahead_of(Hash::of(source.journal().start), source.revision(), head.backup_index))
     }
@@ -208,9 +210,9 @@ impl<'a> Writer<'a> {
         {
             let id = claim.timeline.id;
             if state.seen.as_ref().is_some_and(|seen| seen.get(id) != Some(claim)) {
-                state.heard.insert(id, Instant::now());
+                state.claim_changed_at.insert(id, Instant::now());
             }
-            let is_live = state.heard.get(&id).is_some_and(|time| time.elapsed() < SILENCE_MAX);
+            let is_live = state.claim_changed_at.get(&id).is_some_and(|time| time.elapsed() < SILENCE_MAX);
             let other = OtherTimeline { id: ClusterTimeline::new(self.leader.cluster_id, id), is_live };
             if is_live && !record.other_timelines.contains(&other) {
                 warn!("{other}");
