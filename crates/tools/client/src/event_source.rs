@@ -154,7 +154,8 @@ impl EventSource {
         Ok(opened.map_err(|_| Error::NotApplied("request timed out".to_owned()))??)
     }
 
-    /// Resumes, or else starts over, on a member of version 0.3, which has no `initial`.
+    /// Opens the watch on a member of version 0.3, which lacks the `initial` parameter. It resumes
+    /// after the last event if possible, and otherwise lists the keys again.
     async fn emulate_initial(&mut self) -> Result<(HeaderMap, Incoming), Error> {
         if let Some(id) = &self.last_event_id {
             match self.request(Start::NextChange, Some(id)).await {

@@ -75,6 +75,11 @@ impl Inspect {
             return Ok(fetch.verify_file(location).await?);
         };
 
+        Ok(self.summarize(verification))
+    }
+
+    /// Turns the result of verifying a directory or a prefix into the report.
+    fn summarize(&self, verification: Verification) -> Findings {
         let Verification {
             coverage,
             files,
@@ -113,7 +118,7 @@ impl Inspect {
             None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
         };
         lines.extend(newest.lines);
-        Ok(Findings { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt })
+        Findings { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt }
     }
 }
 

@@ -204,7 +204,7 @@ impl Restore {
         let data_dir = &self.data_dir;
         let member = data_dir.join(MEMBER);
         if member.is_file() {
-            // This is the marker of 0.3.
+            // Version 0.3 used a plain file as the marker that keeps etcd from starting.
             fs::remove_file(&member)?;
         } else if etcd_directory::has_data(&member) {
             let renamed = etcd_directory::unused_path(data_dir, RENAMED);

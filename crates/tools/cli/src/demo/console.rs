@@ -89,7 +89,8 @@ async fn respond(
 /// The demo has no credentials, so a member with authentication gives it no position. The demo then
 /// reveals nothing of that member's log.
 async fn report(network: &Network, logs: &Logs, member: Option<u64>) -> Option<Value> {
-    // The logs come first, so that they are never newer than the permission to show them.
+    // Read the logs before the positions. A position permits showing that member's log, so the log
+    // must not be newer than the position.
     let mut logs = logs.latest().await;
     let positions = network.positions().await;
     if member.is_some_and(|id| !positions.contains_key(&id)) {

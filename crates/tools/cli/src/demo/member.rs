@@ -63,7 +63,8 @@ impl Member {
 
         let proxy = listen(proxy, move |socket| network.clone().relay(socket, id)).await?;
         let (group, mut child) = ProcessGroup::spawn(command)?;
-        // The console would blame a member that has no fault and refuses connections.
+        // Wait until the member listens before clearing its fault. Otherwise the console would
+        // report the refused connections as a problem.
         while TcpStream::connect(client).await.is_err() && child.try_wait()?.is_none() {
             sleep(START_POLL_INTERVAL).await;
         }

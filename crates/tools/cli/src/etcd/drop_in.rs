@@ -16,10 +16,11 @@ const TOKEN_TTL: Duration = Duration::from_secs(300);
 const BCRYPT_COST: u64 = 10;
 const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
 
-/// A shorter TTL counts from the login, because the store records a token's use only every 10 s.
+/// The shortest token TTL that counts from the last use. A shorter one counts from the login,
+/// because the store records a token's use only every 10 s.
 const SINCE_USE_MIN: Duration = Duration::from_secs(30);
 
-/// Returns these settings. `config` has the translated ones.
+/// Reads the settings that have no flag. `config` holds those that were translated to flags.
 pub fn settings(values: &Values, config: &Config, notices: &mut Vec<Notice>) -> Result<DropIn, String> {
     let logins = LoginPolicy { hasher: hasher(values, notices)?, token_ttl: Some(token_ttl(values, notices)?) };
     // A certificate from the cluster secret names no host.
@@ -78,8 +79,11 @@ fn jwt_ttl(value: &Value) -> Result<Duration, String> {
     }
 }
 
-/// Returns the advertised address if the member should connect from it. On loopback, the system
-/// would choose 127.0.0.1 for all members.
+/// Returns the advertised address to use as the source of peer connections, if any.
+///
+/// With the feature gate `SetMemberLocalAddr`, it is the first that is not a loopback address.
+/// Without the gate, it is the first loopback address, because the system would choose 127.0.0.1
+/// for all members.
 fn peer_source(values: &Values, config: &Config) -> Option<IpAddr> {
     let gates = values.text("feature-gates").unwrap_or_default();
     let is_requested = gates.split(',').any(|gate| gate.trim().eq_ignore_ascii_case("SetMemberLocalAddr=true"));

@@ -171,10 +171,10 @@ pub struct Setting {
     pub name: &'static str,
     pub action: Action,
     pub is_boolean: bool,
-    /// The value that asks for nothing, and so is always accepted. The table has it only where
-    /// another value can stop the start.
+    /// The value that turns nothing on, and so is always accepted. The table lists it only for
+    /// settings where another value can prevent startup.
     pub default: &'static str,
-    /// A setting about security either takes effect as in etcd, or stops the start.
+    /// A security setting either takes effect as in etcd, or prevents startup.
     pub is_security: bool,
 }
 
@@ -184,8 +184,9 @@ pub enum Action {
     Translate(&'static str),
     /// The setting has no effect. The text says why that is harmless.
     Ignore(&'static str),
-    /// Like `Ignore`, for a setting that etcd 3.7 also ignores with a warning, as a variable. If
-    /// it is about security, its flag fails the start, as in etcd.
+    /// Like `Ignore`, with a warning. etcd 3.7 also ignores this setting with a warning if it is an
+    /// environment variable. A security setting that is passed as a flag prevents startup, as in
+    /// etcd.
     Warn(&'static str),
     /// The start fails with this advice, unless the value is the default.
     Reject(&'static str),

@@ -60,15 +60,7 @@ impl Translation<'_> {
     /// an empty cluster while the third is still restoring etcd's data.
     fn membership(&mut self, variables: &Variables) -> Result<(), String> {
         let name = self.values.text("name").unwrap_or("default");
-        let default_dir = PathBuf::from(format!("{name}.etcd"));
-        // The container image names its volume in this variable.
-        let own_dir = variables.get(&OsString::from(variable_for("data-dir"))).filter(|path| !path.is_empty());
-        let data_dir = match (self.values.text("data-dir"), own_dir) {
-            (Some(path), _) => PathBuf::from(path),
-            // If etcd's default directory exists, it may hold data, and overrides the variable.
-            (None, Some(path)) if !default_dir.exists() => PathBuf::from(path),
-            (None, _) => default_dir,
-        };
+        let data_dir = self.data_dir(name, variables);
 
         // Only unusual settings depend on this, so most starts do not read the directory here.
         let has_store = LazyCell::new(|| may_have_store(&data_dir));
@@ -97,6 +89,19 @@ impl Translation<'_> {
             self.set("join", join(members.values().flatten().chain(&own_urls), ","));
         }
         Ok(())
+    }
+
+    /// Returns the data directory of the member `name`.
+    fn data_dir(&self, name: &str, variables: &Variables) -> PathBuf {
+        let default_dir = PathBuf::from(format!("{name}.etcd"));
+        // The container image names its volume in this variable.
+        let own_dir = variables.get(&OsString::from(variable_for("data-dir"))).filter(|path| !path.is_empty());
+        match (self.values.text("data-dir"), own_dir) {
+            (Some(path), _) => PathBuf::from(path),
+            // If etcd's default directory exists, it may hold data, and overrides the variable.
+            (None, Some(path)) if !default_dir.exists() => PathBuf::from(path),
+            (None, _) => default_dir,
+        }
     }
 
     fn addresses(&mut self) -> Result<(), String> {
@@ -324,8 +329,8 @@ fn has_https(values: &Values, names: &[&str]) -> Result<bool, String> {
     Ok(lists?.iter().flatten().any(|url| url.is_https))
 }
 
-/// Sets the quota, unless the memory holds less. etcd's quota limits a file, and is often many
-/// gigabytes.
+/// Applies etcd's quota, unless it exceeds what fits into memory. etcd's quota limits a file on
+/// disk, and is often many gigabytes.
 pub fn limit_quota(values: &Values, config: &mut Config, notices: &mut Vec<Notice>) -> Result<(), String> {
     let Some(bytes) = values.number("quota-backend-bytes")? else { return Ok(()) };
     let bytes_max = Shares::new(config).quota_bytes;

@@ -318,7 +318,8 @@ impl Counts {
         self.created + self.updated + self.deleted
     }
 
-    /// Returns the failure for an error that follows these writes.
+    /// Converts an error that occurred after these writes. If any key was written, the result says
+    /// how many.
     fn interrupted(self, error: Error) -> CommandError {
         match self.total() {
             0 => error.into(),
@@ -351,7 +352,8 @@ async fn find_forbidden<'s>(
     Ok(forbidden)
 }
 
-/// Returns a page with the cluster's limits, including the history's room after a revision.
+/// Reads a history page for the limits that it reports. They include how much the history can grow
+/// before the revision `since` is compacted.
 async fn read_limits(client: &Client, range: &Range, since: u64) -> Result<HistoryPage, Error> {
     match client.history(range, Some(&since.to_string()), 1, None).await {
         // The source was compacted after it was read, so this process has its only copy.

@@ -1,4 +1,4 @@
-//! Takes back the changes of one revision.
+//! Undoes the changes of one revision.
 //!
 //! The keys of a revision belong together. Suppose that a transaction takes 10 from an account and
 //! creates a voucher, which a client later redeems and deletes. The voucher is then back in its
@@ -6,8 +6,8 @@
 //! nothing is written while any key cannot be undone.
 //!
 //! A large undo writes its transactions in key order, and stops at the first one that fails. An
-//! interruption therefore leaves the first keys restored, by full transactions. `--resume` accepts
-//! only that pattern.
+//! interruption therefore leaves the first keys restored, and each transaction that restored them
+//! was filled to its limit. `--resume` accepts only that pattern.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -279,7 +279,7 @@ fn is_restored(changed: &ChangedKey) -> bool {
     changed.is_as_before && !changed.has_more_changes
 }
 
-/// Returns the lease that the revision has taken from a key.
+/// Returns the key's earlier lease, if the revision has detached the key from it.
 fn lease_to_attach(difference: &Difference<'_>) -> Option<u64> {
     let lease = difference.wanted?.lease;
     let is_attached = difference.found.as_ref().is_some_and(|found| found.lease == lease);

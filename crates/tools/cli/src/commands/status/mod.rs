@@ -117,8 +117,9 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
     Ok(responses)
 }
 
-/// Returns the response to show. It has a problem if any has one. Among those, it comes from the
-/// side of a partition that still works, because the other side cannot see the whole cluster.
+/// Returns the response to show. Responses that report a problem are preferred. Among those, it
+/// prefers one from the side of a partition that still works, because the other side cannot see the
+/// whole cluster.
 fn response_to_show(responses: &[Response]) -> Option<&Response> {
     // Of equal elements, `max_by_key` returns the last.
     responses.iter().rev().max_by_key(|Response { verdict, .. }| {
