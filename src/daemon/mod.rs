@@ -1,5 +1,5 @@
-//! What a library must leave to its host: signals, logging, resource limits, the allocator, stdout,
-//! and the reports to systemd. The `raftkv` program adds these to a [`Server`].
+//! Process-wide setup that does not belong in a library: signals, logging, resource limits, the
+//! allocator, stdout, and the reports to systemd. The `raftkv` program adds these to a [`Server`].
 
 pub mod readiness;
 pub mod signals;
@@ -26,7 +26,7 @@ pub fn set_up_process(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Logs what parsing the settings has found.
+/// Logs the notices that were collected while the settings were parsed.
 pub fn log_notices(notices: Vec<Notice>) {
     for notice in notices {
         match notice {

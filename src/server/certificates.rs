@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Each renewal warns about a certificate that ends within this time.
+/// Each renewal warns about a certificate that expires within this time.
 const WARNING_PERIOD: Duration = RENEWAL_INTERVAL.saturating_mul(14);
 
 /// A short-lived certificate is a problem only in the last sixth of its lifetime. Tools such as
@@ -102,8 +102,9 @@ impl Reloader {
         }
     }
 
-    /// Keeps the verdict informed. Open connections outlast a certificate and its file, so nothing
-    /// else would show a fault before the next restart.
+    /// Starts to report certificate problems to `service`, so that `raftkv status` shows them. Open
+    /// connections keep working after a certificate expires or its file breaks, so the fault would
+    /// otherwise stay hidden until the next restart.
     pub async fn report_to(self, service: Service) {
         self.with(|publisher| {
             publisher.service = Some(service);
@@ -124,24 +125,24 @@ impl Reloader {
     }
 }
 
-/// Returns the problem of a certificate of member `id` that has expired, or is about to.
+/// Returns a problem if this certificate of member `id` has expired or expires soon.
 fn expiry_problem(id: u64, expiry: &Expiry, now: SystemTime) -> Option<Problem> {
     // An expired CA still verifies, and may be left over in a bundle.
     if expiry.certificate.ends_with("-ca") {
         return None;
     }
     let period = WARNING_PERIOD.min(Duration::from_secs(expiry.lifetime_seconds / LIFETIME_DIVISOR));
-    let (kind, verb) = match end_of(expiry).duration_since(now) {
+    let (kind, verb) = match expires_at(expiry).duration_since(now) {
         Ok(left) if left > period => return None,
         Ok(_) => (ProblemKind::CertificateExpiring, "expires"),
         Err(_) => (ProblemKind::CertificateExpired, "expired"),
     };
-    let end = humantime::format_rfc3339_seconds(end_of(expiry));
+    let end = humantime::format_rfc3339_seconds(expires_at(expiry));
     let cause = format!("the {} certificate of member {id} {verb} at {end}", expiry.certificate);
     Some(kind.problem(Some(id), cause, "replace its file now. The member needs no restart"))
 }
 
-fn end_of(expiry: &Expiry) -> SystemTime {
+fn expires_at(expiry: &Expiry) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(expiry.unix_seconds.try_into().unwrap_or(0))
 }
 
@@ -220,7 +221,7 @@ impl Publisher {
 
     fn warn_about_expiry(&self) {
         for expiry in &self.sender.borrow().expiries {
-            let end = end_of(expiry);
+            let end = expires_at(expiry);
             let verb = match end.duration_since(SystemTime::now()) {
                 Ok(left) if left > WARNING_PERIOD => continue,
                 Ok(_) => "expires",

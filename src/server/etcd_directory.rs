@@ -1,7 +1,13 @@
-//! Chooses the place of the store, and keeps raftkv and etcd from ignoring each other's data.
+//! Chooses where the store lives in the data directory, and keeps raftkv and etcd from ignoring
+//! each other's data.
 //!
-//! With an empty store, clients would conclude that all keys were deleted. Kubernetes, for example,
-//! would stop all pods. With an old store, an operator's restore would silently have no effect.
+//! If a member ignored etcd's data and served an empty store, clients would conclude that all keys
+//! were deleted. Kubernetes, for example, would stop all pods. If it ignored restored data and
+//! served its old store, the operator's restore would silently have no effect.
+//!
+//! etcd keeps its data in the subdirectory `member`, which its runbooks copy, move and delete. So
+//! `raftkv etcd`, the *drop-in* replacement, uses a *nested* store in `member/raftkv`.
+//! `raftkv serve` creates a *flat* store directly in the data directory, as version 0.3 did.
 
 use std::path::{Path, PathBuf};
 
@@ -65,7 +71,8 @@ impl Directory {
         Ok(Directory { path, layout, is_drop_in, has_store, only_joins: earlier.is_some() })
     }
 
-    /// Writes the marker, converts the directory if that is due, and returns the path of the store.
+    /// Returns the path of the store. For a nested store, it first writes the marker that keeps
+    /// etcd from starting, and moves a flat store into place if necessary.
     pub fn prepare(&self) -> Result<PathBuf, StartError> {
         let nested = nested_store(&self.path);
         match self.layout {
@@ -87,7 +94,8 @@ impl Directory {
             }
             let member = quote(&self.path.join(MEMBER));
             let nested = quote(&nested_store(&self.path));
-            // With `wal`, a copy from before the next start never bootstraps an empty store.
+            // The command also creates `member/wal`, which shows that there has been a store. A
+            // copy taken before the next start then never bootstraps an empty store.
             warn!(
                 "this data directory has the layout of 0.3, so copying or deleting {member} does not affect the \
                  store. Once all members are upgraded, convert it: stop this member, run `rm {member} && mkdir -p \
@@ -100,6 +108,7 @@ impl Directory {
 
 fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
     let member = data_dir.join(MEMBER);
+    // A flat store has a plain file named `member`, which keeps etcd from starting.
     if member.is_file() {
         return Ok(Layout::Flat);
     }
@@ -108,10 +117,12 @@ fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
     }
 
     let nested = nested_store(data_dir);
-    // Only `raftkv serve` may leave `member` to etcd.
+    // There is a flat store. `raftkv serve` can ignore a `member` directory that belongs to etcd,
+    // but `raftkv etcd` cannot.
     let uses_member = nested.exists() || (is_drop_in && member.is_dir());
     if !uses_member {
-        // A restore cannot know which command will serve its store, and has no version to roll back to.
+        // A newly restored store is converted automatically. The restore could not know which
+        // command would serve it, and there is no earlier version to roll back to.
         let is_new = is_drop_in && member_directory::is_movable(data_dir) && offline::is_newly_restored(data_dir);
         return Ok(if is_new { Layout::Converting } else { Layout::Flat });
     }
@@ -128,7 +139,8 @@ fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
     Ok(Layout::Converting)
 }
 
-/// Returns the commands that put away either a flat store, or the directory `member` beside it.
+/// Returns the error for a directory with both a flat store and data in `member`. The message has
+/// the shell commands to move either one aside.
 fn two_stores_error(data_dir: &Path) -> Error {
     let files = match member_directory::flat_files(data_dir) {
         Ok(files) => Vec::from_iter(files.iter().map(|file| quote(file))).join(" "),
@@ -145,7 +157,8 @@ fn two_stores_error(data_dir: &Path) -> Error {
     ))
 }
 
-/// Returns the commands that restore etcd's directory `member`, or put it away.
+/// Returns the error for etcd data in `member`. The message has the shell commands to restore that
+/// data, or to move it aside.
 fn etcd_data_error(data_dir: &Path, member: &Path) -> Error {
     if let Err(error) = member.read_dir() {
         let member = member.display();

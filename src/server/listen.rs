@@ -20,14 +20,15 @@ use tracing::{info, warn};
 
 use super::error::Error;
 
-/// The client ports during a start.
+/// The client ports while the member starts up.
 ///
-/// Clients do not notice a quick start. Once it takes longer than the request timeout, the ports
-/// are bound, and clients and probes get a rejection.
+/// Clients do not notice a quick startup. Once startup takes longer than the request timeout, the
+/// member binds the ports, and answers clients and probes with an error.
 pub struct StartingPorts<'a> {
     config: &'a Config,
     tls: &'a Tls,
-    /// Whether the settings put this member on loopback. Its log may have other URLs.
+    /// Whether the settings put this member on loopback. This is only a guess, because the log may
+    /// record different peer URLs.
     expects_local: bool,
     /// When the start counts as slow.
     slow_at: Instant,
@@ -52,7 +53,8 @@ impl<'a> StartingPorts<'a> {
         Ok(self.bound.insert(ports))
     }
 
-    /// Waits for a step of the start. `doing` describes it in the log if it makes the start slow.
+    /// Awaits one startup step. If startup becomes slow meanwhile, logs `doing` as the reason and
+    /// begins to reject clients.
     ///
     /// Fails only if the ports cannot be bound or served. The step's own result is in `T`.
     pub async fn during<T>(&mut self, doing: &str, step: impl Future<Output = T>) -> Result<T, Error> {
@@ -79,8 +81,8 @@ impl<'a> StartingPorts<'a> {
         step_result.map_err(Into::into)
     }
 
-    /// Returns the ports for a member with these peer URLs. It binds them again if the URLs call
-    /// for other interfaces than expected.
+    /// Returns the ports for a member with these peer URLs. Rebinds them if `expects_local` has
+    /// turned out to be wrong.
     pub async fn finish(mut self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {
         drop(self.rejecting);
         let is_local = is_local(own_urls);

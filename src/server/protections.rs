@@ -1,8 +1,8 @@
-//! Guards against plain ports that the operator did not intend.
+//! Keeps a member from serving without TLS by accident.
 //!
-//! The file `secured` in the data directory lists the protections that the member has had. A unit
-//! file that loses its secret then stops the member instead of opening it to unauthenticated
-//! clients.
+//! A *protection* is TLS between members, TLS for clients, or a client CA. The file `secured` in
+//! the data directory lists those that the member has used. If an operator later drops the secret
+//! from a systemd unit, the member refuses to start instead of accepting unauthenticated clients.
 
 use std::net::SocketAddr;
 use std::path::Path;

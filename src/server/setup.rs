@@ -33,12 +33,13 @@ use crate::logging;
 const READING: &str = "reading the data directory";
 const WRITING: &str = "writing to the data directory";
 
-/// What the steps of a start share. It lives on the runtime for clients.
+/// The state that the startup steps share. It lives on the client runtime.
 pub struct Setup {
     config: Config,
     started: Instant,
     shares: Shares,
-    /// `None` for a member that is embedded in another program, whose memory would count, too.
+    /// `None` if the member is embedded in another program, because the measurements would include
+    /// that program's memory.
     meter: Option<Arc<Meter>>,
     metrics: Arc<Metrics>,
     backup_metrics: Arc<backup::Metrics>,
@@ -78,7 +79,8 @@ impl Setup {
 
         let _warning_task = self.meter.clone().map(memory::warn_during_start);
         let replay_hook = self.meter.clone().map(memory::defragment_during_replay);
-        // The log keeps the runtime on which it was opened for raft and the peer connections.
+        // Open the log on the raft runtime. Raft and the peer connections stay on whichever runtime
+        // opened it.
         let opening = self.raft_runtime.spawn(internal::prepare(options, self.metrics.log.clone(), replay_hook));
         let mut log =
             ports.try_during("opening the WAL or waiting for the cluster", blocking::finished(opening)).await?;
@@ -118,8 +120,8 @@ impl Setup {
         let is_new_member = internal::is_new_member(&log);
         let service = Service::new(log.id(), log, config.max_value_bytes as usize)
             .lacks_users(is_new_member)
-            // Password hashes must fit into the headroom. They allocate memory faster than closing
-            // connections can free it.
+            // Password hashing must fit into the headroom, the part of the memory limit that stays
+            // free. Hashing allocates memory faster than closing connections can free it.
             .logins(
                 config.etcd.drop_in.map(|drop_in| drop_in.logins).unwrap_or_default(),
                 shares.memory_bytes / HEADROOM_DIVISOR,

@@ -27,12 +27,13 @@ use super::temporary::TemporaryDir;
 /// hangs on the disk. Such a thread keeps the data directory locked until it ends.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a drop waits for the supervisor, which may itself hang on a temporary directory.
+/// How long a drop waits for the supervisor, which may itself hang while it accesses a temporary
+/// directory.
 const DROP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most I/O events that a thread takes from one poll of the kernel. Their requests reach the
-/// node as one batch. With hundreds, committed writes wait behind new requests, and their
-/// connections leave the CPU cache.
+/// node as one batch. With hundreds of events per poll, committed writes would wait behind new
+/// requests, and their connections would drop out of the CPU cache.
 const READY_SOCKETS_MAX: usize = 56;
 
 /// The handle to a supervisor thread. Dropping it aborts the member, and waits for the thread.
@@ -156,7 +157,8 @@ where
     let task = clients.spawn(member(config, raft.handle().clone()));
     let ended = clients.block_on(abort.run_until_cancelled(task));
 
-    // Raft goes first. Its node has timers of the other runtime, which panic after its shutdown.
+    // Shut down raft first. Its node uses timers of the client runtime, which panic once that
+    // runtime is gone.
     raft.shutdown_timeout(SHUTDOWN_TIMEOUT);
     clients.shutdown_timeout(SHUTDOWN_TIMEOUT);
     let deleted = match temporary_dir {

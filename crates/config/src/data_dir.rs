@@ -1,11 +1,13 @@
 //! Chooses the default data directory.
 //!
 //! A start without `--id`, `--cluster` and `--join` uses `raftkv-default`, and any other start uses
-//! `raftkv-ID`. So `cargo run` leaves `raftkv-1` to raftexample's commands.
+//! `raftkv-ID`. So a plain `cargo run` does not occupy `raftkv-1`, which raftexample's commands
+//! need.
 //!
 //! Two exceptions keep a member from serving an empty store. Version 0.3 used `raftkv-1` for both
-//! kinds of start, so `raftkv-default` is never created beside it. And a single member gets more
-//! flags when it grows into a cluster, so it keeps `raftkv-default` while they fit that member.
+//! kinds of start, so `raftkv-default` is never created beside it. And when a single member grows
+//! into a cluster, the operator adds flags such as `--cluster`. The member keeps using
+//! `raftkv-default` as long as the new flags can still describe it.
 
 use std::path::{Path, PathBuf};
 
@@ -31,8 +33,8 @@ impl Config {
         if uses_default { DEFAULT_DIR.into() } else { numbered }
     }
 
-    /// Returns whether the flags fit a member that has begun in `raftkv-default`. It has the ID 1,
-    /// and the default peer port unless it advertises another one.
+    /// Returns whether the flags can describe the member that first started in `raftkv-default`.
+    /// That member has ID 1, and uses the default peer port unless it advertises another one.
     fn may_be_default_member(&self) -> bool {
         let mut listed_urls =
             self.cluster.iter().flat_map(|member| &member.urls).chain(self.moved_from.iter().flatten());

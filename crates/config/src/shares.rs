@@ -55,8 +55,9 @@ impl Shares {
     /// has a cap: the largest value that this member's memory allows.
     pub fn shared_settings(&self, config: &Config) -> MemberSettings {
         let quota = Setting {
-            // The cap lowers a larger flag. A value within the cap would tell the log that the
-            // operator accepts that quota, even if the data exceeds it.
+            // Report the flag unchanged even if it exceeds the cap, which then limits it. Reporting
+            // the lowered value would tell the log that the operator accepts that quota, even if
+            // the data exceeds it.
             value: config.quota_bytes.unwrap_or(self.quota_bytes),
             cap: Some(safe_quota_bytes(self.memory_bytes)),
             is_derived: config.quota_bytes.is_none(),
@@ -71,8 +72,8 @@ impl Shares {
 
     /// Returns the largest history: half of a safe quota.
     ///
-    /// Only the memory counts. If a flag could raise this cap, then omitting that flag on one
-    /// member would shorten the history of all.
+    /// The cap depends only on the memory limit. If a flag could raise this cap, then omitting that
+    /// flag on one member would shorten the history of all.
     fn history_cap_bytes(&self) -> u64 {
         (safe_quota_bytes(self.memory_bytes) / 2).max(HISTORY_BYTES_MIN.get())
     }

@@ -108,8 +108,8 @@ impl TlsFlags {
         Some(PeerFiles { own, ca: self.peer_tls_ca.clone()? })
     }
 
-    /// Returns what the client ports demand of a handshake. In etcd, and so in its drop-in
-    /// replacement, a peer certificate from a file gives no rights there.
+    /// Returns the TLS handshake policy of the client ports. As in etcd, the drop-in replacement
+    /// grants no client access to a peer certificate that comes from a file.
     pub fn client_policy(&self, is_drop_in: bool) -> ClientPolicy {
         ClientPolicy {
             requires_certificate: self.tls_require_client_cert,

@@ -11,15 +11,15 @@ const PREFIX: &str = "RAFTKV_";
 /// A variable is similar to a setting if it has at most one typo for this many characters.
 const CHARS_PER_TYPO: usize = 4;
 
-/// The end of a setting's name identifies it from this length on: RECIPIENTS does, VERSION does
-/// not.
+/// A variable also resembles a setting if it matches the end of the setting's name, and has at
+/// least this length. For example, RECIPIENTS is long enough, but VERSION is not.
 const SUFFIX_CHARS_MIN: usize = 9;
 
 /// The environment, by name.
 pub type Variables = HashMap<OsString, OsString>;
 
-/// Fails if a variable resembles one of a command's `settings`, and is none of those that are
-/// `known` to any command.
+/// Fails if a variable looks like a misspelling of one of this command's `settings`. `known` lists
+/// the variables of all commands, which are always accepted.
 pub fn reject_typos(variables: &Variables, settings: &[String], known: &[String]) -> Result<(), String> {
     for (name, value) in variables {
         let name = name.to_string_lossy().into_owned();

@@ -48,8 +48,8 @@ impl Etcd {
         let id = self.membership().await?.add_member(urls, is_learner).await.map_err(failed)?.value;
         let (header, members) = self.changed_members().await?;
         let mut member = members.iter().find(|member| member.id == id).cloned();
-        // Scripts parse what etcdctl prints for this field. So it has the role that the member is
-        // going to have, while the list has the current one.
+        // Scripts parse what etcdctl prints for this field. So `member` shows the role that the new
+        // member will eventually have, while `members` shows its current role.
         if self.api.limits.is_drop_in {
             member = member.map(|member| Member { is_learner, ..member });
         }

@@ -134,7 +134,7 @@ impl Etcd {
 
     async fn begin_snapshot(&self) -> raftkv_store::Result<Backup> {
         let Some(encoder) = self.api.limits.etcd_snapshot_encoder else { return self.kv().backup().await };
-        // As in etcd, the survivor of a lost cluster sends what it has.
+        // As in etcd, a member that has lost its quorum still sends its local state.
         let is_current = self.api.wait_for_leader().await && self.api.service.caught_up().await.is_ok();
         let backup = self.kv().export(encoder).await?;
         if !is_current {

@@ -34,7 +34,8 @@ const IDLE_CHECKS: u32 = 10;
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
 
-/// A stream remembers this many more ended watchers than it has running watchers.
+/// A stream remembers the IDs of ended watchers: as many as it has running watchers, plus this
+/// number.
 const ENDED_MAX: usize = 256;
 
 /// Memory for an event in a response, besides its key and values.
@@ -198,11 +199,12 @@ impl WatchStream {
         mut request: WatchCreateRequest,
         arrived_at: Option<u64>,
     ) -> Result<WatchResponse, Status> {
-        // As in etcd, an expired token keeps its watchers, but gets no new one.
+        // As in etcd, a client with an expired token keeps its watchers, but cannot create more.
         if self.etcd.kv().has_expired_token() {
             return Err(ask_for_login(Denial::InvalidCredentials));
         }
-        // A member that has just started would report all changes since it stopped as new.
+        // A restarted member must catch up first. Otherwise it would report the changes that it
+        // missed while it was down as new events.
         if request.start_revision == 0 && arrived_at.is_none() {
             self.wait_for_start().await?;
         }
@@ -229,9 +231,7 @@ impl WatchStream {
 
         let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         // A client may send any number of filters, so only one of each kind stays in memory.
-        let has_filter = |filter: &i32| request.filters.contains(filter);
-        request.filters =
-            [FilterType::Noput as i32, FilterType::Nodelete as i32].into_iter().filter(has_filter).collect();
+        request.filters = distinct_filters(&request.filters);
         let last_sent = Instant::now();
         if request.progress_notify {
             self.idle_check.get_or_insert(last_sent + self.etcd.api.limits.etcd_progress_interval);
@@ -305,8 +305,9 @@ impl WatchStream {
     /// Begins to serve the next waiting progress request, if possible.
     fn start_progress(&mut self) {
         let revision = self.etcd.api.service.position().revision;
-        // The response waits for watchers that start in the future. For example, after a progress
-        // of 5, a client would resume at 6 a watcher that should start at 10.
+        // Delay the response while a watcher starts at a future revision. For example, if a watcher
+        // starts at 10 and the response reports revision 5, a reconnecting client would resume that
+        // watcher at 6.
         if self.waiting_progress > 0 && self.watches.values().all(|watch| watch.has_started(revision)) {
             self.waiting_progress -= 1;
             self.progress = Some(Progress { revision, behind: self.watches.keys().copied().collect() });
@@ -424,7 +425,7 @@ impl WatchStream {
     }
 
     /// Ends a watcher, and tells the client the oldest revision that it can watch. `oldest` is 0 if
-    /// the client must not take the end for a compaction.
+    /// the client must not interpret the cancellation as a compaction.
     fn end(&mut self, id: i64, oldest: u64) -> WatchResponse {
         self.watches.remove(&id);
         // Clients need not cancel an ended watcher, so the set could grow without bound.
@@ -441,15 +442,21 @@ impl WatchStream {
     }
 }
 
-/// Returns the error that ends a stream without a valid login. clientv3 would close a canceled
-/// watch without an error. After `Unavailable`, it logs in for a new stream and resumes all its
-/// watches.
+/// Returns the known filters among `requested`, without duplicates.
+fn distinct_filters(requested: &[i32]) -> Vec<i32> {
+    let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
+    known.into_iter().filter(|filter| requested.contains(filter)).collect()
+}
+
+/// Returns the error that ends a stream without a valid login. If the server only canceled the
+/// watcher, clientv3 would close it without an error. After `Unavailable`, clientv3 logs in again,
+/// opens a new stream and resumes all its watches.
 fn ask_for_login(denial: Denial) -> Status {
     Status::unavailable(error::status(ApplyError::Denied(denial).into()).message())
 }
 
-/// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in
-/// again.
+/// Turns `response` into a cancellation. The reason has Go's format for a gRPC error, because
+/// clientv3 compares that text to decide whether to log in again.
 fn canceled(failure: store::Error, response: WatchResponse) -> WatchResponse {
     let status = error::status(failure);
     let cancel_reason = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());

@@ -1,4 +1,4 @@
-//! What the front ends of raftkv share: the limits, the metrics, and the way to a [`Session`].
+//! What the front ends of raftkv share: the limits, the metrics, and access to a [`Session`].
 //!
 //! ```text
 //!   client port ─┬─▶ raftkv_http ───┐

@@ -15,14 +15,15 @@ use super::resp::{ErrorCode, Frame, Protocol};
 use super::sentinel::Sentinel;
 use super::subscriptions::Subscriptions;
 
-/// Length of a client name.
+/// Maximum length of a client name.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Size of the queued commands, and of the watched keys. The log accepts no larger transaction.
+/// Maximum size of the queued commands, and of the watched keys. The log accepts no larger
+/// transaction.
 pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 
-/// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one
-/// key.
+/// Maximum number of arguments in a transaction. The longest command for one key has seven:
+/// `SET key value NX GET EX 10`.
 const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
 
 /// Memory for an argument besides its bytes, with its share of the operation and the result.

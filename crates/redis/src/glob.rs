@@ -9,8 +9,8 @@ use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};
 
-/// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one
-/// command could keep a thread of the server busy for hours.
+/// Limits the work of a match, in *steps* per byte of the key. A step reads one byte of the
+/// pattern. Without a limit, one command could keep a server thread busy for hours.
 const STEPS_PER_BYTE_MAX: usize = 64;
 /// A shorter key gets as many steps as one of this length.
 const KEY_BYTES_MIN: usize = 16;
@@ -35,8 +35,8 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 pub fn filter(pattern: &[u8], entries: Vec<KeyEntry>, account: &Account) -> Result<Frame, Frame> {
     let bytes = entries.iter().map(KeyEntry::size_bytes).sum();
     let _held = account.charge(bytes);
-    // A pattern such as `user:*` is never long: it costs less than the read that has found the
-    // keys.
+    // A prefix pattern such as `user:*` never counts as a long match, because matching it costs
+    // less than reading the keys did.
     let is_long = bytes > INLINE_BYTES_MAX && pattern[prefix(pattern).len()..] != *b"*";
     let _waiting = if is_long {
         let busy = |_| ErrorCode::TryAgain.reply("too many patterns are being matched");

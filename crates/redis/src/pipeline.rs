@@ -29,7 +29,8 @@ use super::{RedisPort, large_delete, scan, script, transaction};
 /// Replies are sent when they reach this size, or when all commands have run.
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// Arguments of a command that runs as a whole. This is enough for an `MSET` of 10,000 keys.
+/// Maximum number of arguments in a command that runs atomically. This is enough for an `MSET` of
+/// 10,000 keys.
 pub const ATOMIC_ARGUMENTS_MAX: usize = 1 << 15;
 
 /// A connection runs commands for this long before other clients get the thread.
@@ -124,10 +125,11 @@ impl<'a> Runner<'a> {
             let measurement = self.port.api.metrics.requests.measure(Protocol::Redis, operation, started);
 
             let is_public = command.as_ref().is_ok_and(|command| command.has(Flag::Public));
-            // A health check learns without a login that there is no leader.
-            let is_refused = command.is_err() && !self.client.period.is_available;
+            // On a member without a leader, a rejected command skips the login check. A health
+            // check without credentials can then see that there is no leader.
+            let is_rejected_without_leader = command.is_err() && !self.client.period.is_available;
             if !is_public
-                && !is_refused
+                && !is_rejected_without_leader
                 && let Err(denial) = self.check_login().await
             {
                 command = Err(denial);
@@ -136,7 +138,7 @@ impl<'a> Runner<'a> {
             let reply = self.run(command, arguments).await?;
             self.pending.push((reply, measurement));
             count += 1;
-            self.share_thread().await;
+            self.yield_if_due().await;
             // `AUTH`, `HELLO` and `RESET` may have changed the login, and `QUIT` ends the
             // connection.
             if is_public {
@@ -296,8 +298,9 @@ impl<'a> Runner<'a> {
     }
 
     async fn queue_call(&mut self, call: Call) -> io::Result<PendingReply<'a>> {
-        // A conflict repeats the calls of a batch, but does not roll back the script cache. So
-        // `SCRIPT` runs apart from its neighbors, or a call could see the effect of a later one.
+        // After a conflict, all calls of a batch run again, but the script cache is not rolled
+        // back. So `SCRIPT` gets a batch of its own. Otherwise a repeated call could see the effect
+        // of a later `SCRIPT`.
         let needs_new_batch = call.manages_cache || self.calls.last().is_some_and(|last| last.manages_cache);
         if needs_new_batch || !self.pipeline.is_empty() {
             self.drain().await?;
@@ -370,7 +373,7 @@ impl<'a> Runner<'a> {
             if self.output.len() > FLUSH_BYTES {
                 self.flush().await?;
             }
-            self.share_thread().await;
+            self.yield_if_due().await;
         }
         Ok(())
     }
@@ -397,7 +400,7 @@ impl<'a> Runner<'a> {
 
     /// Yields at the end of a time slice. A pipeline of reads never waits, and would keep the
     /// thread.
-    async fn share_thread(&mut self) {
+    async fn yield_if_due(&mut self) {
         if self.last_yield.elapsed() > TIME_SLICE {
             tokio::task::yield_now().await;
             self.last_yield = Instant::now();

@@ -7,13 +7,13 @@ use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Bytes of a command with all its arguments. It is more than any command that the store accepts.
+/// Maximum size of a command with all its arguments. It exceeds any command that the store accepts.
 pub const COMMAND_BYTES_MAX: usize = 5 << 20;
 
-/// Arguments of a command, for a `DEL` of over 100,000 keys.
+/// Maximum number of arguments in a command. This allows a `DEL` of over 100,000 keys.
 const ARGUMENTS_MAX: usize = 1 << 17;
 
-/// A line of words. A header of an array or a string is much shorter.
+/// Maximum length of an inline command. The header of an array or a string is much shorter.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// The first bytes of a request over HTTPS.
@@ -57,7 +57,7 @@ impl BadInput {
 pub struct Parser {
     /// The length of the part that has been checked.
     checked: usize,
-    /// The strings that follow that part, if the command is an array.
+    /// The number of bulk strings after the checked part, if the command is an array.
     strings_left: usize,
 }
 

@@ -3,8 +3,9 @@
 //! A Redis cursor is a number, but a scan must continue after a key. So the member stores the last
 //! key of each page under a random number, and returns that number as the cursor.
 //!
-//! A member that does not know a cursor starts the scan again, since Redis may return a key twice,
-//! too. An error would not do after a failover: phpredis takes it for the end of the scan.
+//! A member that does not know a cursor, for example after a failover, restarts the scan. That is
+//! allowed, because Redis may also return a key twice. An error would be worse: phpredis treats it
+//! as the end of the scan.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use super::glob;
 use super::resp::Frame;
 use super::step::{Parsed, Step, integer, is, names, page, syntax_error};
 
-/// Keys that one `SCAN` looks at.
+/// The default and the maximum number of keys that one `SCAN` examines.
 const COUNT_DEFAULT: u64 = 10;
 const COUNT_MAX: u64 = 1000;
 

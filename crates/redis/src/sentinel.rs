@@ -23,8 +23,8 @@ pub const DEFAULT_NAME: &str = "mymaster";
 /// How often to look at addresses and connections. A new leader is noticed immediately.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Master names of each user that get `+switch-master` messages. A further one replaces the least
-/// recently used.
+/// Maximum number of master names per user that get `+switch-master` messages. Beyond that, a new
+/// name replaces the least recently used one.
 const NAMES_MAX: usize = 32;
 
 /// The address of a Redis port. An IPv6 host has no brackets.
@@ -98,7 +98,8 @@ impl Sentinel {
     fn choose_master(&self, node: &NodeStatus) -> Endpoint {
         let leader = node.members.iter().filter(|member| member.id == node.leader);
         let voters = node.members.iter().filter(|member| member.votes && is_connected(member));
-        // The log has this member's address only some time after its start.
+        // Use the local copy of this member's address, which reaches the log only some time after
+        // startup.
         let own = || self.own.clone();
         let endpoint = |member: &MemberStatus| if member.id == node.id { Some(own()) } else { Endpoint::of(member) };
         leader.chain(voters).find_map(endpoint).unwrap_or_else(own)
@@ -108,8 +109,9 @@ impl Sentinel {
         self.master.subscribe()
     }
 
-    /// Records a master name. Clients ignore messages about other names, and may subscribe on
-    /// another connection than the one on which they ask.
+    /// Records a master name for later `+switch-master` messages, because a client ignores messages
+    /// about other names. All connections of a user share the names, because a client may ask on
+    /// one connection and subscribe on another.
     pub fn remember(&self, account: &Account, name: &[u8]) {
         let mut users = self.names.lock();
         let names = users.entry(account.user().unwrap_or_default().to_owned()).or_default();

@@ -26,7 +26,8 @@ const EVENTS: &str = "switch-master sdown odown tilt slave replica sentinel dup-
     failover-state-select-slave failover-state-send-slaveof-noone failover-state-reconf-slaves slave-reconf-sent \
     slave-reconf-inprog slave-reconf-done replica-reconf-done";
 
-/// Subscriptions of one connection, and the length of a pattern. Beyond these, a command fails.
+/// Maximum number of subscriptions per connection, and maximum length of a pattern. Beyond these, a
+/// command fails.
 const SUBSCRIPTIONS_MAX: usize = 128;
 const PATTERN_BYTES_MAX: usize = 64;
 

@@ -1,12 +1,14 @@
 //! Decides when to defragment the store, and paces the work.
 //!
-//! The *fragmentation ratio* is the measured memory divided by the estimated memory. A pass starts
-//! when it has risen by a quarter, or by 5% if memory is short. The estimate may also be too low,
-//! so while the ratio only stays high, passes back off exponentially.
+//! The *fragmentation ratio* is the measured memory divided by the estimated memory.
+//! Defragmentation starts when the ratio has risen by 25%, or by 5% if memory is short. A ratio
+//! that stays high without rising may only mean that the estimate is too low, so retries back off
+//! exponentially.
 //!
 //! A *pass* moves the store's data into new allocations, so that sparse pages become empty. A
 //! *copy* is a copy-on-write view of the store, held by a snapshot or a long read. A pass cannot
-//! move the data that a copy shares, so it takes turns with the long reads.
+//! move the data that a copy shares, so it alternates with the long reads. Each *turn* pauses them,
+//! works briefly, and lets them continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +25,7 @@ use tracing::debug;
 use super::allocator;
 use super::measurement::Measurement;
 
-/// The memory of a member without data or clients, with the buffers of a recent load.
+/// The memory of a member without data or clients, including buffers left over from recent load.
 const BASE_BYTES: u64 = 16 << 20;
 
 /// The delay between passes doubles within these bounds while the ratio stays high.
@@ -32,7 +34,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// The pause between two turns of a pass. Tokio's timer rounds it up to the next millisecond.
 const PAUSE: Duration = Duration::from_micros(100);
-/// The longest time for which a pass keeps its thread from the clients.
+/// The longest time that a pass runs before it yields its thread to client requests.
 const SLICE_MAX: Duration = Duration::from_millis(5);
 
 /// How eagerly a member defragments.
@@ -42,9 +44,10 @@ struct Effort {
     threshold: f64,
     /// The shortest time between two passes.
     interval: Duration,
-    /// The time that a pass works, as a share of the time that it has just paused.
+    /// The length of a turn, as a fraction of the pause before it.
     work_share: f64,
-    /// How long a pass waits for a copy of the store to end. It then skips what the copy shares.
+    /// How long a pass waits for a copy of the store to be released. After that, the pass skips the
+    /// data that the copy shares.
     copy_timeout: Duration,
 }
 
@@ -77,8 +80,8 @@ struct Schedule {
     /// The time from the last pass to the next, if the ratio stays high without rising.
     retry_delay: Duration,
     backoff: Backoff,
-    /// Whether the last pass had to skip values. It then says nothing about the lowest possible
-    /// ratio.
+    /// Whether the last pass had to skip values. If so, its result does not show how low the ratio
+    /// can get.
     is_incomplete: bool,
 }
 
@@ -88,7 +91,8 @@ impl Schedule {
         Schedule { lowest_ratio: 1.0, retry_delay: backoff.next_delay(), backoff, is_incomplete: false }
     }
 
-    /// Records a ratio, `idle` after the last pass. Returns whether a pass begins now.
+    /// Records a measured ratio, and returns whether to start a pass. `idle` is the time since the
+    /// last pass.
     fn record(&mut self, ratio: f64, idle: Duration, effort: Effort) -> bool {
         // A ratio of 1.0 means no fragmentation. A lower one only shows that the estimate is high.
         self.lowest_ratio = if self.is_incomplete { 1.0 } else { self.lowest_ratio.min(ratio).max(1.0) };

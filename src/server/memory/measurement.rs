@@ -8,8 +8,8 @@ use raftkv_process::cgroup::{Cgroup, Counters};
 use raftkv_process::{MemoryLimit, ProcessMemory, process_memory};
 use raftkv_store::HEADROOM_DIVISOR;
 
-/// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts
-/// as the member's, for its peers and its backups.
+/// The client budget measures only client sockets. Up to this much of the cgroup's remaining socket
+/// memory is attributed to this member, for its peer and backup connections.
 const UNMEASURED_SOCKET_BYTES_MAX: u64 = 16 << 20;
 
 /// Takes measurements.
@@ -24,7 +24,7 @@ pub struct Measurement {
     pub process: Usage,
     /// The cgroup with the lowest limit, if any has one.
     pub cgroup: Option<Usage>,
-    /// The resident size without the program's file.
+    /// The resident size without the pages of the executable.
     pub heap_bytes: u64,
     /// The part of `heap_bytes` that the budget has charged to clients.
     pub clients_bytes: u64,
@@ -80,19 +80,18 @@ impl Measurement {
 }
 
 impl Usage {
-    fn new(limit_bytes: u64, process: ProcessMemory, socket_bytes: u64, cgroup: Option<Counters>) -> Self {
+    fn new(limit_bytes: u64, process: ProcessMemory, client_socket_bytes: u64, cgroup: Option<Counters>) -> Self {
         let Some(cgroup) = cgroup else {
-            return Usage { limit_bytes, own_bytes: process.resident_bytes + socket_bytes, others_bytes: 0 };
+            return Usage { limit_bytes, own_bytes: process.resident_bytes + client_socket_bytes, others_bytes: 0 };
         };
-        // The argument counts only the clients' sockets. From here on, the name covers all sockets
-        // that count as this member's.
-        let socket_bytes = cgroup.socket_bytes.clamp(socket_bytes, socket_bytes + UNMEASURED_SOCKET_BYTES_MAX);
+        let own_socket_bytes =
+            cgroup.socket_bytes.clamp(client_socket_bytes, client_socket_bytes + UNMEASURED_SOCKET_BYTES_MAX);
         Usage {
             limit_bytes,
             // Kernel memory is not reported by process, so all of it counts as this member's.
-            own_bytes: process.anonymous_bytes + socket_bytes + cgroup.kernel_bytes,
+            own_bytes: process.anonymous_bytes + own_socket_bytes + cgroup.kernel_bytes,
             others_bytes: cgroup.user_bytes.saturating_sub(process.anonymous_bytes)
-                + cgroup.socket_bytes.saturating_sub(socket_bytes),
+                + cgroup.socket_bytes.saturating_sub(own_socket_bytes),
         }
     }
 

@@ -98,7 +98,8 @@ pub fn start(
     Ok(())
 }
 
-/// Measures the memory and limits the clients and the copies, for as long as the budget exists.
+/// Measures the memory in a loop, and closes connections or aborts snapshots if it runs short.
+/// Returns once the budget is dropped.
 fn measure(meter: &Meter, budget: &Weak<Budget>, mut copies: CopyLimit, measurements: &watch::Sender<Measurement>) {
     let log_throttle = LogThrottle::default();
     while let Some(budget) = budget.upgrade() {
@@ -114,7 +115,8 @@ fn measure(meter: &Meter, budget: &Weak<Budget>, mut copies: CopyLimit, measurem
 /// Returns when the next measurement is due.
 fn interval(measurement: &Measurement) -> Duration {
     let usage = measurement.tightest();
-    // The room ends at the headroom, or at the limit once the process is within the headroom.
+    // How much the process can grow before it reaches the headroom, which should stay free. If it
+    // is already using the headroom, how much it can grow before it reaches the limit.
     let room_bytes =
         if usage.is_nearly_exhausted() { usage.free_bytes() } else { usage.free_bytes() - usage.headroom_bytes() };
     Duration::from_millis(room_bytes / GROWTH_BYTES_PER_MILLI).clamp(INTERVAL_MIN, INTERVAL_MAX)

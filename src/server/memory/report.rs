@@ -1,4 +1,4 @@
-//! Reports a breakdown of the memory use, and a limit that was lowered under the running member.
+//! Reports a breakdown of the memory use, and a limit that was lowered while the member runs.
 //!
 //! *Overhead* is measured memory that no estimate explains, such as fragmentation.
 
@@ -50,8 +50,8 @@ fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<Proble
     Some(ProblemKind::MemoryTooSmall.problem(Some(id), cause, action))
 }
 
-/// Divides the measured memory. If the estimates exceed it, the history gets less, because it
-/// shares values with the store.
+/// Breaks the measured memory down by purpose. If the estimates add up to more than was measured,
+/// the history's figure is reduced, because the history shares values with the store.
 fn divide(measurement: &Measurement, data: &DataMemory) -> MemoryStatus {
     let usage = measurement.lowest();
     let mut left_bytes = usage.own_bytes;

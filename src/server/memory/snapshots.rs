@@ -1,7 +1,8 @@
 //! Aborts a snapshot or a backup whose copy of the store would exhaust the memory.
 //!
-//! A copy keeps what later writes replace, and a defragmentation cannot move what it shares. That
-//! adds up if the writes are fast, and the disk, the follower or the backup target is slow.
+//! The copy is a copy-on-write view. It keeps overwritten values in memory, and defragmentation
+//! cannot move the data that it shares with the store. This cost grows if writes are fast and the
+//! disk, the follower or the backup target is slow.
 
 use std::sync::Arc;
 

@@ -65,8 +65,9 @@ impl Lexer {
     }
 }
 
-/// Encodes `value` between `prefix` and `suffix`. Returns `None` if the connection was evicted, for
-/// example because escapes make the text six times as large as the data.
+/// Encodes `value` between `prefix` and `suffix`. Returns `None` if the connection was evicted from
+/// the memory budget. The encoding itself can cause that, because escapes can make the text six
+/// times as large as the data.
 pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suffix: &str) -> Option<Bytes> {
     let encode = |out: &mut dyn Write| {
         out.write_all(prefix.as_bytes())?;
@@ -105,7 +106,7 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
 /// Charges the memory for encoding a response of `bytes`.
 ///
 /// The service has already charged a large result at twice its size, half of which is meant for the
-/// encoding. So only the part above half of the account's balance is added.
+/// encoding. So only the part above half of the account's current charges is added.
 pub fn charge_encoding(account: &Account, bytes: usize) -> Charge {
     account.charge(bytes.saturating_sub(account.bytes() / 2))
 }

@@ -1,4 +1,5 @@
-//! The verdict as metrics. The alerts in `deploy/prometheus/` are built on them.
+//! Exports the *verdict*, the health assessment that `raftkv status` shows, as metrics. The alerts
+//! in `deploy/prometheus/` are built on them.
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -8,7 +9,7 @@ use raftkv_store::verdict::Verdict;
 
 use super::gauge;
 
-/// Adds the metrics of a verdict. Without one, nothing shows that the cluster accepts writes.
+/// Adds the metrics of a verdict. Without a verdict, `accepts_writes` is 0.
 pub fn sample(to: &mut Registry, verdict: Option<&Verdict>) {
     let accepts_writes = verdict.is_some_and(|verdict| verdict.accepts_writes);
     let tolerated_failures = verdict.map_or(0, |verdict| verdict.tolerated_failures);

@@ -1,7 +1,7 @@
 //! The metrics port. It serves probes and metrics in plain HTTP/1, and has no route to the keys.
 //!
-//! It has its own connection limit and no part in the client budget, so that clients cannot fail a
-//! probe.
+//! It has its own connection limit and does not use the clients' memory budget, so client load
+//! cannot make a probe fail.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tracing::debug;
 
 use crate::rest;
 
-/// A further connection replaces the oldest one.
+/// At this limit, a new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 64;
 const BUFFER_BYTES_MAX: usize = 16 << 10;
 

@@ -17,7 +17,7 @@ use crate::sentinel::{DEFAULT_NAME, Endpoint};
 use crate::step::{is, wrong_number};
 use crate::subscriptions::Kind;
 
-/// Length of a master name.
+/// Maximum length of a master name.
 const NAME_BYTES_MAX: usize = 128;
 
 const SUBSCRIBER_PING: Command =

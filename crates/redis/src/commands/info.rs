@@ -80,8 +80,9 @@ pub fn stats(api: &Api) -> Fields {
 
 /// Returns the databases that have keys and that the caller may read.
 ///
-/// Every user sees database 0. A user that may not read all keys gets `public` for it: the totals
-/// that the member's status shows anyway. So does every user while the member loads a snapshot.
+/// Every user sees database 0. If the user may not read all keys, or the member is loading a
+/// snapshot, database 0 shows the counts in `public`. These are the totals that the member's status
+/// reveals anyway.
 pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
     let mut fields = Vec::new();
     for (name, prefix) in DATABASES.into_iter().zip(PREFIXES) {

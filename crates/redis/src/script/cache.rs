@@ -13,8 +13,8 @@ const IDLE_INTERPRETERS_MAX: usize = 4;
 pub struct Scripts {
     /// `--redis-scripts`.
     pub is_enabled: bool,
-    /// By user and SHA-1, so that no user learns of the scripts of another. Clients get `NOSCRIPT`
-    /// for a script that the cache has dropped.
+    /// Keyed by user and SHA-1, so that users cannot discover each other's scripts. Clients get
+    /// `NOSCRIPT` for a script that the cache has dropped.
     cache: Mutex<Cache<(String, Vec<u8>), Script>>,
     idle: Mutex<Vec<Interpreter>>,
 }

@@ -11,7 +11,8 @@ use super::Context;
 use crate::resp::{ErrorCode, Frame};
 use crate::step::{integer, is, unknown_subcommand};
 
-/// Compiling cannot be interrupted, so a larger script does not compile while others wait.
+/// The largest script that is compiled in the fast queue. Compilation cannot be interrupted, so a
+/// larger script would delay the others.
 const QUICK_SOURCE_BYTES_MAX: usize = 8 << 10;
 
 /// `EVAL script numkeys [key …] [argument …]`, `EVALSHA` and their read-only forms.

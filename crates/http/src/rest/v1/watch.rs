@@ -57,16 +57,9 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
 
     let id_in_header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes());
     // The header wins: a reconnecting browser reuses the URL, and sends the last event ID.
-    let position = match id_in_header.or(id_in_query.as_deref()).map(parse_id) {
-        Some(Some((position, cluster_id))) => match request.kv.check_cluster_id(cluster_id).await {
-            Ok(_) => Some(position),
-            Err(error) if initial && error.value == store::Error::AnotherCluster => None,
-            Err(error) => return Err(ApiError::read(error)),
-        },
-        Some(None) if !initial => {
-            return Err(ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"));
-        }
-        Some(None) | None => None,
+    let position = match id_in_header.or(id_in_query.as_deref()) {
+        Some(event_id) => resume_position(request.kv, event_id, initial).await?,
+        None => None,
     };
     let watch = match position {
         Some(position) => request.kv.resume(range, position).await,
@@ -91,6 +84,28 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     // Without `initial`, a compacted position fails here, so the client gets an error status.
     let first = stream.next().await.map_err(ApiError::read_failed)?;
     Ok(Success::stream(header, EVENTS, ResponseBody::stream(events(stream, first).map(Ok))))
+}
+
+/// Returns the position at which a client resumes after `event_id`.
+///
+/// An ID that is invalid or from another cluster is an error. With `initial`, it gives `None`
+/// instead, so that the stream starts over.
+async fn resume_position(
+    kv: store::Session<'_>,
+    event_id: &[u8],
+    initial: bool,
+) -> Result<Option<WatchPosition>, ApiError> {
+    let Some((position, cluster_id)) = parse_id(event_id) else {
+        if initial {
+            return Ok(None);
+        }
+        return Err(ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"));
+    };
+    match kv.check_cluster_id(cluster_id).await {
+        Ok(_) => Ok(Some(position)),
+        Err(error) if initial && error.value == store::Error::AnotherCluster => Ok(None),
+        Err(error) => Err(ApiError::read(error)),
+    }
 }
 
 /// A watcher whose events are encoded.
@@ -192,7 +207,8 @@ impl EventStream {
         }
     }
 
-    /// Opens a list of the keys, moves the watcher behind its revision, and returns the `reset`.
+    /// Starts to list the current keys, restarts the watcher just after the revision of that list,
+    /// and returns the `reset` event.
     async fn start_over(&mut self) -> Result<Bytes, store::Error> {
         let Reader { watcher, client, .. } = &mut self.reader;
         let kv = client.api.session(watcher.caller());
@@ -211,8 +227,9 @@ impl EventStream {
 
     /// Returns the text for one read of the watcher.
     ///
-    /// The previous read may have stopped within a revision whose remaining changes are all of
-    /// other keys. No event then brings the end of that revision, so it is added here.
+    /// The previous read may have stopped in the middle of a revision whose remaining changes
+    /// affect only unwatched keys. No further event would then mark the end of that revision, so
+    /// this function adds the `progress` event.
     fn advance(&mut self, found: Option<Encoded>) -> Bytes {
         let mut end = Vec::new();
         if let Phase::Within(revision) = self.phase {
