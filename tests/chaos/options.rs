@@ -150,6 +150,9 @@ pub struct Options {
     /// Give the new binary of the upgrade a command format that only tests use. Needs a debug build
     #[arg(long, requires = "upgrade_from")]
     pub test_format: bool,
+    /// Run the members of the upgrade with `raftkv etcd`
+    #[arg(long, requires = "upgrade_from", conflicts_with = "test_format")]
+    pub etcd_flags: bool,
     /// Keep logs, data and history of a successful run too
     #[arg(long)]
     pub keep: bool,
@@ -260,6 +263,9 @@ impl Options {
         add("only", self.upgrade_from.is_none().then(|| faults.join(",")));
         if self.test_format {
             command.push_str(" --test-format");
+        }
+        if self.etcd_flags {
+            command.push_str(" --etcd-flags");
         }
         command
     }

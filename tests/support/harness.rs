@@ -322,22 +322,24 @@ impl Node {
     }
 
     pub fn start(&mut self) {
-        assert!(self.process.is_none(), "node {} is already running", self.id);
-        let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let id = self.id.to_string();
         let membership = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
         let mut words = self.launcher.iter().chain([&self.program]).map(String::as_str);
-        let child = command(words.next().expect("a program"))
+        let mut server = command(words.next().expect("a program"));
+        server
             .args(words.chain(membership))
             .args(["--port", &self.port.to_string(), "--wal-segment-bytes", "16MiB", "--data-dir"])
             .arg(&self.dir)
             .args(self.secret.iter().map(|file| format!("--secret-file={}", file.display())))
-            .args(&self.extra)
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        self.process = Some(child);
+            .args(&self.extra);
+        self.start_command(server);
+    }
+
+    /// Starts `server` as the process of this member.
+    pub fn start_command(&mut self, mut server: Command) {
+        assert!(self.process.is_none(), "node {} is already running", self.id);
+        let log = File::options().create(true).append(true).open(&self.log).unwrap();
+        self.process = Some(server.stdout(Stdio::null()).stderr(log).spawn().unwrap());
     }
 
     /// Returns the address of the client port.

@@ -2,52 +2,39 @@
 //!
 //! They connect to each other directly, because the proxies in `network` cannot read TLS.
 
-use std::fmt;
+use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use raftkv_client::{Condition, Error};
+use anyhow::{Context as _, ensure};
+use raftkv_client::Error;
 use serde_json::{Value, json};
 
+use super::member::{Member, Startup, Version};
 use crate::cluster::TIMEOUT;
-use crate::harness::{Node, block_on, command, free_port, write_private};
-use crate::run::{Endpoint, poll, poll_every};
+use crate::harness::{block_on, command, write_private};
+use crate::options::Options;
+use crate::run::poll;
 use crate::tools::stdout_of;
 
+/// The IDs at the bootstrap. The test keeps using them for a member that rejoins under a new ID.
 pub const IDS: [u64; 3] = [1, 2, 3];
 /// The `--backup-to` of all members, in the directory of the run.
 pub const BACKUP_TARGET: &str = "backups";
 /// Snapshots and backups are frequent. The election timing is the default, so that the pauses are
-/// those that users see.
-const FLAGS: &[&str] = &["--snapshot-count=500", "--snapshot-log-bytes=8MiB", "--backup-interval=7s"];
+/// those that users see. Both `raftkv serve` and `raftkv etcd` read these variables.
+const VARIABLES: [(&str, &str); 4] = [
+    ("RAFTKV_SNAPSHOT_COUNT", "500"),
+    ("RAFTKV_SNAPSHOT_LOG_BYTES", "8MiB"),
+    ("RAFTKV_WAL_SEGMENT_BYTES", "16MiB"),
+    ("RAFTKV_BACKUP_INTERVAL", "7s"),
+];
 /// A transaction that puts this key needs the test format. The client library sends each put as one.
 const TEST_FORMAT_KEY: &str = "next-format";
 /// The client library repeats a rejected write for this long.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Each status request needs a TLS handshake, so faster polls would slow the clients down.
-const STATUS_PERIOD: Duration = Duration::from_millis(250);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Version {
-    Old,
-    New,
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Version::Old => "old",
-            Version::New => "new",
-        })
-    }
-}
-
-/// How the start of a member has ended.
-pub enum Startup {
-    Ready,
-    Exited { code: Option<i32>, last_line: String },
-}
 
 pub struct Cluster {
     pub members: Vec<Member>,
@@ -58,20 +45,22 @@ pub struct Cluster {
     old_format: u64,
     /// Whether the new binary acts as a later version. See `crates/store/src/command/format.rs`.
     has_test_format: bool,
+    uses_etcd_flags: bool,
 }
 
 impl Cluster {
     /// Starts a cluster of the old version.
-    pub fn start(home: &Path, old_binary: &str, new_binary: &str, has_test_format: bool) -> anyhow::Result<Self> {
+    pub fn start(home: &Path, old_binary: &str, options: &Options) -> anyhow::Result<Self> {
+        let new_binary = options.binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_raftkv"));
         let find = |binary: &str| Path::new(binary).canonicalize().with_context(|| format!("cannot find {binary}"));
-        let peer_urls = IDS.map(|_| format!("https://127.0.0.1:{}", free_port())).join(",");
         let mut cluster = Cluster {
-            members: IDS.map(|id| Member::new(id, &peer_urls, home)).into(),
+            members: IDS.map(|id| Member::new(id, home)).into(),
             home: home.to_owned(),
             old_binary: find(old_binary)?,
             new_binary: find(new_binary)?,
             old_format: 0,
-            has_test_format,
+            has_test_format: options.test_format,
+            uses_etcd_flags: options.etcd_flags,
         };
         write_private(&home.join("secret"), &cluster.cli(Version::Old, "secret new")?);
         for id in IDS {
@@ -113,22 +102,19 @@ impl Cluster {
         }
     }
 
-    /// Returns the `env` command that runs the binary of this version.
-    fn launcher(&self, version: Version) -> Vec<String> {
-        let mut words = vec!["env".to_owned()];
+    /// Returns a command that runs this version with the secret, in the directory of the run.
+    fn raftkv(&self, version: Version) -> Command {
+        let mut raftkv = command(&self.binary(version));
+        raftkv.current_dir(&self.home).env("RAFTKV_SECRET_FILE", "secret");
         if self.has_test_format && version == Version::New {
-            words.push("RAFTKV_TEST_NEXT_FORMAT=1".to_owned());
+            raftkv.env("RAFTKV_TEST_NEXT_FORMAT", "1");
         }
-        words
+        raftkv
     }
 
-    /// Runs a `raftkv` command as root, in the directory of the run. Returns its stdout.
+    /// Runs a `raftkv` command as root. Returns its stdout.
     pub fn cli(&self, version: Version, arguments: &str) -> anyhow::Result<String> {
-        let launcher = self.launcher(version);
-        let mut raftkv = command(&launcher[0]);
-        raftkv.args(&launcher[1..]).arg(self.binary(version));
-        raftkv.env("RAFTKV_ENDPOINTS", self.urls()).env("RAFTKV_SECRET_FILE", "secret");
-        stdout_of(raftkv.current_dir(&self.home).args(arguments.split(' ')))
+        stdout_of(self.raftkv(version).env("RAFTKV_ENDPOINTS", self.urls()).args(arguments.split(' ')))
     }
 
     /// Does what `systemctl restart` does after an installation, and waits for `/readyz`.
@@ -155,13 +141,67 @@ impl Cluster {
     }
 
     fn spawn(&mut self, id: u64, version: Version) -> &mut Member {
-        let (launcher, binary) = (self.launcher(version), self.binary(version));
+        let mut server = self.raftkv(version);
+        server.args(if self.uses_etcd_flags { self.etcd_arguments(id) } else { self.serve_arguments(id) });
+        server.envs(VARIABLES).env("RAFTKV_BACKUP_TO", self.home.join(BACKUP_TARGET));
+
         let member = self.member_mut(id);
+        server.arg("--data-dir").arg(&member.node.dir);
+        server.env("RAFTKV_LISTEN_REDIS", format!("127.0.0.1:{}", member.redis_port));
         member.version = version;
-        member.node.launcher = launcher;
-        member.node.program = binary;
-        member.node.start();
+        member.node.start_command(server);
         member
+    }
+
+    fn serve_arguments(&self, id: u64) -> Vec<String> {
+        let cluster = IDS.map(|id| self.member(id).peer_url.as_str()).join(",");
+        vec![format!("--id={id}"), format!("--cluster={cluster}"), format!("--port={}", self.member(id).node.port)]
+    }
+
+    fn etcd_arguments(&self, id: u64) -> Vec<String> {
+        let member = self.member(id);
+        let cluster = IDS.map(|id| format!("kv{id}={}", self.member(id).peer_url)).join(",");
+        vec![
+            "etcd".to_owned(),
+            format!("--name=kv{id}"),
+            format!("--initial-cluster={cluster}"),
+            format!("--initial-cluster-state={}", member.initial_cluster_state),
+            format!("--listen-peer-urls={}", member.peer_url),
+            format!("--listen-client-urls={}", member.node.endpoint()),
+            // The default cost would take too long in a debug build.
+            "--bcrypt-cost=4".to_owned(),
+        ]
+    }
+
+    /// Converts a data directory that `raftkv etcd` 0.3 has created.
+    pub fn convert_directory(&mut self, id: u64) -> anyhow::Result<()> {
+        self.stop(id)?;
+        let dir = self.member(id).node.dir.clone();
+        fs::remove_file(dir.join("member"))?;
+        fs::create_dir_all(dir.join("member/wal"))?;
+        fs::create_dir_all(dir.join("member/raftkv"))?;
+        self.start_member(id, Version::New)?;
+        let is_moved = dir.join("member/raftkv/identity").exists() && !dir.join("identity").exists();
+        ensure!(is_moved, "member {id} has not moved its store");
+        Ok(())
+    }
+
+    /// Rolls back a member whose directory the old version must refuse. It rejoins under a new ID.
+    pub fn roll_back_by_rejoining(&mut self, id: u64) -> anyhow::Result<()> {
+        self.stop(id)?;
+        let startup = self.try_start(id, Version::Old)?;
+        ensure!(matches!(startup, Startup::Exited { .. }), "the old version runs in a converted directory");
+
+        let member = self.member_mut(id);
+        fs::rename(&member.node.dir, member.node.dir.with_extension("before-rollback"))?;
+        member.initial_cluster_state = "existing";
+        self.start_member(id, Version::Old)?;
+
+        let member = self.member_mut(id);
+        let new_id = member.number("/id")?;
+        ensure!(new_id != member.node.id, "member {id} has kept its ID without its data");
+        member.node.id = new_id;
+        Ok(())
     }
 
     /// Returns whether an upgraded member has a command format that the old version lacks.
@@ -174,10 +214,12 @@ impl Cluster {
     pub fn check_members(&self) -> anyhow::Result<()> {
         for id in IDS {
             let status = self.member(id).status()?;
-            let is_intact = status["id"] == id && status["findings"].is_null() && status["set_aside"].is_null();
+            let is_intact = status["id"] == self.member(id).node.id
+                && status["findings"].is_null()
+                && status["set_aside"].is_null();
             ensure!(is_intact, "member {id} has needed a repair: {status}");
         }
-        let outdated = self.ids(Version::Old);
+        let outdated = BTreeSet::from_iter(self.ids(Version::Old).into_iter().map(|id| self.member(id).node.id));
         for id in self.ids(Version::New) {
             let is_waiting = self.has_new_format(id)? && !outdated.is_empty();
             let expected = if is_waiting { json!(outdated) } else { Value::Null };
@@ -216,93 +258,5 @@ impl Cluster {
         self.cli(Version::New, "status")?;
         print!("chaos: {}", self.cli(Version::New, "verify")?);
         Ok(())
-    }
-}
-
-pub struct Member {
-    pub node: Node,
-    pub version: Version,
-    redis_port: u16,
-}
-
-impl Member {
-    fn new(id: u64, peer_urls: &str, home: &Path) -> Self {
-        let redis_port = free_port();
-        let mut node = Node::at(id, peer_urls, &home.join(format!("member-{id}")), FLAGS);
-        node.secret = Some(home.join("secret"));
-        node.add_flag(&format!("--listen-redis=127.0.0.1:{redis_port}"));
-        node.add_flag(&format!("--backup-to={}", home.join(BACKUP_TARGET).display()));
-        Member { node, version: Version::Old, redis_port }
-    }
-
-    pub fn endpoint(&self) -> Endpoint {
-        Endpoint { id: self.node.id, port: self.node.port, redis_port: self.redis_port }
-    }
-
-    fn last_line(&self) -> String {
-        self.node.log().lines().last().unwrap_or_default().to_owned()
-    }
-
-    fn wait_for_startup(&mut self) -> anyhow::Result<Startup> {
-        let client = self.node.client();
-        poll(&format!("member {} is ready or exits", self.node.id), TIMEOUT, || match self.node.take_exit() {
-            Some(status) => Some(Startup::Exited { code: status.code(), last_line: self.last_line() }),
-            None => block_on(client.ready(0)).is_ok().then_some(Startup::Ready),
-        })
-    }
-
-    fn wait_ready(&mut self) -> anyhow::Result<()> {
-        match self.wait_for_startup()? {
-            Startup::Ready => Ok(()),
-            Startup::Exited { code, last_line } => bail!("member {} exited with {code:?}: {last_line}", self.node.id),
-        }
-    }
-
-    fn status(&self) -> anyhow::Result<Value> {
-        self.node.status().with_context(|| format!("member {} does not respond: {}", self.node.id, self.last_line()))
-    }
-
-    /// Returns the number at a JSON pointer in the status, as soon as there is one.
-    pub fn number(&self, pointer: &str) -> anyhow::Result<u64> {
-        poll(&format!("{pointer} of member {}", self.node.id), TIMEOUT, || self.try_number(pointer))
-    }
-
-    /// Waits until the number at a JSON pointer in the status exceeds `limit`.
-    pub fn wait_above(&self, pointer: &str, limit: u64) -> anyhow::Result<()> {
-        let what = format!("{pointer} of member {} exceeds {limit}", self.node.id);
-        poll_every(STATUS_PERIOD, &what, TIMEOUT, || (self.try_number(pointer)? > limit).then_some(()))
-    }
-
-    fn try_number(&self, pointer: &str) -> Option<u64> {
-        self.node.status()?.pointer(pointer)?.as_u64()
-    }
-
-    fn command_format(&self) -> anyhow::Result<u64> {
-        let pointer = format!("/members/{}/command_format", self.node.id - 1);
-        self.wait_above(&pointer, 0)?;
-        self.number(&pointer)
-    }
-
-    /// Fills the log until this member has taken a snapshot, and has dropped all entries so far.
-    pub fn roll_log_over(&self) -> anyhow::Result<()> {
-        /// More entries than the clients have in flight.
-        const UNCOMMITTED_MAX: u64 = 100;
-        const FILLER_BYTES: usize = 1 << 20;
-        let last_index = self.number("/commit")? + UNCOMMITTED_MAX;
-        let client = self.node.client();
-        poll(&format!("member {} compacts its log", self.node.id), TIMEOUT, || {
-            // The condition fails, so this write grows the log, but not the store.
-            block_on(client.put("missing", vec![0; FILLER_BYTES]).when(Condition::Exists)).ok();
-            (self.try_number("/snapshot/log_from")? > last_index).then_some(())
-        })
-    }
-
-    /// Transfers leadership to this member, and returns its term.
-    pub fn lead(&self) -> anyhow::Result<u64> {
-        poll(&format!("member {} leads", self.node.id), TIMEOUT, || {
-            block_on(self.node.client().transfer_leadership(self.node.id)).ok()?;
-            let status = self.node.status()?;
-            status["term"].as_u64().filter(|_| status["role"] == "leader")
-        })
     }
 }

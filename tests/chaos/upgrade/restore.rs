@@ -5,7 +5,8 @@ use std::fs;
 use anyhow::{Context as _, ensure};
 use raftkv_client::{Client, Entry, Range, Role, User};
 
-use super::cluster::{BACKUP_TARGET, Cluster, IDS, Member, Version};
+use super::cluster::{BACKUP_TARGET, Cluster, IDS};
+use super::member::{Member, Version};
 use super::users::Users;
 use crate::harness::block_on;
 use crate::run::Run;

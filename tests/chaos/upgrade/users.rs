@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, ensure};
 use raftkv_client::{Client, ClientSettings, Credentials, Error, KeyFiles};
 
-use super::cluster::{Cluster, Version};
+use super::cluster::Cluster;
+use super::member::Version;
 use crate::harness::block_on;
 use crate::run::Login;
 
