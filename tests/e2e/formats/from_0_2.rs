@@ -1,4 +1,4 @@
-//! Tests the move from version 0.2, as `docs/compatibility.md` describes it.
+//! Tests the move from version 0.2, as `docs/upgrade-from-0.2.md` describes it.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
