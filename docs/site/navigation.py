@@ -33,11 +33,11 @@ def read():
 
 
 def children_of(parent):
-    """Returns the pages in the directory NAME that NAME.md or NAME/README.md links to."""
+    """Returns the pages below the directory NAME that NAME.md or NAME/README.md links to."""
     directory = parent.parent if parent.name == "README.md" else parent.with_suffix("")
     children = []
     for path in repository.linked_files(parent):
-        if path.suffix == ".md" and path.parent == directory and path != parent:
+        if path.suffix == ".md" and directory in path.parents and path != parent:
             first_line = repository.read(path).partition("\n")[0]
             title = first_line.removeprefix("# ").replace("`", "")
             children.append(Page(title, path))
