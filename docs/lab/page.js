@@ -1,4 +1,5 @@
-// Finds the experiments in the rendered docs/lab.md. docs/design/tools/lab.md describes its conventions.
+// Finds the experiments in the rendered docs/lab.md. docs/design/tools/lab.md describes its
+// conventions.
 
 /* exported findExperiments, contentOf */
 'use strict';

@@ -1,7 +1,7 @@
 //! Carries raft messages, snapshots and calls between the members of a cluster.
 //!
-//! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/transport/peer-protocol.md` describes
-//! the protocol. The node calls a [`Transport`] through the trait [`Peers`], and receives
+//! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/transport/peer-protocol.md`
+//! describes the protocol. The node calls a [`Transport`] through the trait [`Peers`], and receives
 //! [`Event`]s.
 //!
 //! ```text

@@ -1,7 +1,7 @@
 //! Counts how often each row of the startup decision and each reason to stop is reached.
 //!
-//! The names come from the tables in `docs/design/log/startup.md`, so a new row fails the tests until a
-//! fault leads to it.
+//! The names come from the tables in `docs/design/log/startup.md`, so a new row fails the tests
+//! until a fault leads to it.
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_log::testing::startup::decision::WaitsFor;

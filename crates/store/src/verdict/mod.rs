@@ -1,7 +1,8 @@
 //! The verdict: whether the cluster accepts writes, how many failures it tolerates, and its problems.
 //!
 //! Any member computes it from a [`HealthReport`] of each member that it reaches. `raftkv status`,
-//! the console, the metrics and the alerts only display it. `docs/design/store/verdict.md` has the reasons.
+//! the console, the metrics and the alerts only display it. `docs/design/store/verdict.md` has the
+//! reasons.
 
 mod advice;
 mod problem;

@@ -1,7 +1,8 @@
 //! Derives `components.schemas` of `openapi.json` from the types, and compares it with the file.
 //!
 //! With `RAFTKV_RECORD_OPENAPI=1`, as in `scripts/fix`, it updates the file instead. The transforms
-//! rewrite what code generators handle badly. `docs/design/front-end/json-types.md` has the reasons.
+//! rewrite what code generators handle badly. `docs/design/front-end/json-types.md` has the
+//! reasons.
 
 #![cfg(test)]
 

@@ -1,8 +1,8 @@
 //! Certificates and TLS configurations, derived from a cluster [`Secret`] or read from PEM files.
 //!
 //! A client builds its configuration from [`ClientSettings`]. A member loads its [`Sources`] into a
-//! [`Keyring`], which turns them into [`MemberCredentials`] for its ports. `docs/design/transport/tls.md`
-//! gives the reasons for the design.
+//! [`Keyring`], which turns them into [`MemberCredentials`] for its ports.
+//! `docs/design/transport/tls.md` gives the reasons for the design.
 //!
 //! This crate opens no connections. `raftkv-net` does.
 

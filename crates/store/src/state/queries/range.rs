@@ -1,4 +1,5 @@
-//! Range reads and historical reads. `docs/design/store/state-tree.md` lists what each of them costs.
+//! Range reads and historical reads. `docs/design/store/state-tree.md` lists what each of them
+//! costs.
 //!
 //! The key map has only the newest version of each key. A read at an older revision starts there,
 //! or at the key's deletion, and follows the key's changes back through the history.
