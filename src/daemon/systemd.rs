@@ -52,6 +52,6 @@ pub fn report_stopping() {
 /// Does nothing unless `NOTIFY_SOCKET` is set.
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        warn!(%error, "cannot notify the service manager");
+        warn!(%error, "cannot notify the service manager; check NOTIFY_SOCKET");
     }
 }

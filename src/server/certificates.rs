@@ -184,7 +184,7 @@ impl Publisher {
             Ok(()) => info!("refreshed the certificates"),
             Err(error) => {
                 if !known_failures.contains(&error.to_string()) {
-                    error!(%error, "cannot renew the certificates; the previous ones stay in use");
+                    error!(%error, "cannot renew the certificates; retrying, and the previous ones stay in use");
                 }
                 self.failures.push(error.to_string());
                 // The renewal stays due until it succeeds.

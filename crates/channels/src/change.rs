@@ -133,7 +133,8 @@ pub enum Conflict {
     #[error("member {0} was removed, and member IDs cannot be reused; choose a new ID")]
     RemovedId(u64),
     #[error(
-        "{url} is the address of member {id}; if that machine has lost its data, just start it, and it will rejoin"
+        "{url} is the address of member {id}; if that machine has lost its data, just start the member, and it \
+         will rejoin"
     )]
     AddressInUse { url: PeerUrl, id: u64 },
     #[error("the cluster cannot reach the member at its new peer URL: {0}")]
@@ -167,8 +168,8 @@ pub enum Conflict {
     #[error("cannot {change}: that would leave no quorum, because {}", describe_unhealthy(unhealthy))]
     NoQuorum { change: Box<Change>, unhealthy: Vec<(u64, MemberHealth)> },
     #[error(
-        "the new member runs a version that is too old for the cluster (it supports command format {newest}, but the \
-         cluster uses {used}); upgrade it"
+        "the new member runs a version that is too old for the cluster (it supports command format {newest}, but \
+         the cluster uses {used}); upgrade the new member"
     )]
     TooOld { newest: u32, used: u32 },
     #[error("member {id} has too little memory to become a voter: {why}")]

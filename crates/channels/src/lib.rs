@@ -204,8 +204,8 @@ pub enum Rejection {
     /// The command is invalid, or the member's version is too old for it. The version of a member
     /// that has never started is unknown.
     #[error(
-        "member {member} cannot apply this command, because its version is too old or unknown; upgrade it, or start it \
-         if it is new"
+        "member {member} cannot apply this command, because its version is too old or unknown; upgrade that \
+         member, or start it if it is new"
     )]
     NotUnderstood { member: u64 },
     #[error("the member is stopping")]

@@ -152,7 +152,7 @@ impl<T: Replicated> Handle<Typed<T>> {
     /// [`Rejection::NotSerializable`].
     pub async fn propose(&self, command: T::Command) -> Result<T::Output, Failure> {
         let bytes = encode_command::<T>(command).map_err(|error| {
-            error!(%error, "a command cannot be serialized and deserialized");
+            error!(%error, "a command cannot be serialized and deserialized; check its serde attributes");
             Failure::Rejected(Rejection::NotSerializable)
         })?;
         Ok(self.write(bytes.into()).await?.output)

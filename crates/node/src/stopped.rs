@@ -61,7 +61,10 @@ pub enum Stopped {
          with its member list or a join URL"
     )]
     Displaced { by: PeerUrl },
-    #[error("this member began to bootstrap a cluster, but {by} already has one; start it again to join that cluster")]
+    #[error(
+        "this member began to bootstrap a cluster, but {by} already has one; start this member again to join \
+         that cluster"
+    )]
     Preempted { by: PeerUrl },
     #[error(
         "this member was restored, but has stopped because {at} belongs to a working cluster, which may have newer data"

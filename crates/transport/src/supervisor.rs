@@ -118,7 +118,11 @@ impl Supervisor {
         let discover = async |url| discover(&self.shared.tls, &url).await;
         let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
         if peer.log_throttles.superseded.is_due() {
-            tracing::warn!(peer = id, "rejected a peer that uses a copy of the data directory of the member at {url}");
+            tracing::warn!(
+                peer = id,
+                "rejected a peer that uses a copy of the data directory of the member at {url}; stop the process \
+                 that uses the copy"
+            );
         }
         Err(PeerRejection::Superseded)
     }

@@ -30,8 +30,8 @@ pub enum Error {
     )]
     DirectoryReplaced { dir: PathBuf },
     #[error(
-        "{} belongs to another data directory: files were copied or mounted here while the member was running. It may \
-         have modified them, so copy them again while it is stopped",
+        "{} belongs to another data directory: files were copied or mounted here while the member was running. \
+         The member may have modified them, so stop it and copy them again",
         path.display()
     )]
     ForeignFiles { path: PathBuf },

@@ -175,7 +175,10 @@ impl Wal {
         // new sync alone would skip them.
         disk.sync_dir(&options.dir)?;
         if found.cut_bytes > 0 {
-            tracing::warn!(bytes = found.cut_bytes, "discarded a torn write at the end of the WAL");
+            tracing::warn!(
+                bytes = found.cut_bytes,
+                "discarded a torn write at the end of the WAL; this is expected after a crash or a power failure"
+            );
         }
         let (offset, sectors) = &found.last_frame;
         found.active.rewrite(*offset, sectors)?;
@@ -267,7 +270,10 @@ impl Wal {
             let retired = match wal.rotate(None) {
                 Ok(retired) => retired,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot start a new WAL segment");
+                    tracing::warn!(
+                        %error,
+                        "cannot start a new WAL segment; continuing in the current one. Check the disk"
+                    );
                     return Ok(wal.disk.remove_if_exists(&segment::draft_path(&wal.options.dir))?);
                 }
             };

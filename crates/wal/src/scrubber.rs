@@ -99,7 +99,10 @@ impl Scrubber {
     fn repair_identity(&self, dirs: &[PathBuf]) {
         let saved = dirs.iter().try_for_each(|dir| self.identity.save(self.disk.as_ref(), dir));
         if let Err(error) = saved {
-            warn!(%error, "cannot repair the `identity` file in the data directory");
+            warn!(
+                %error,
+                "cannot repair the `identity` file in the data directory; retrying at the next integrity check"
+            );
         }
     }
 
@@ -118,7 +121,11 @@ impl Scrubber {
 
     fn keep_copy(&self, path: &Path) -> Result<(), DiskError> {
         if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.data_dir, path)? {
-            warn!(file = %path.display(), copy = %copy.display(), "saved a copy of a corrupt file before repairing it");
+            warn!(
+                file = %path.display(),
+                copy = %copy.display(),
+                "saved a copy of a corrupt file before repairing it; check the disk"
+            );
         }
         Ok(())
     }

@@ -145,7 +145,10 @@ pub fn mount_point(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
 /// Frees the preallocated but unused disk space of the log in `dir`. Its content stays the same.
 pub fn release_reserved_space(disk: &dyn Disk, dir: &Path) {
     if let Err(error) = trim_log(disk, dir) {
-        warn!(%error, "cannot free the preallocated disk space of the old WAL files");
+        warn!(
+            %error,
+            "cannot free the preallocated disk space of the old WAL files; delete them once you no longer need them"
+        );
     }
 }
 

@@ -22,7 +22,11 @@ pub fn enforce(usage: Usage, budget: &Budget, log_throttle: &LogThrottle) {
         && log_throttle.is_due()
     {
         let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = usage;
-        let remedy = if clients_bytes > allowed_bytes { "closing connections" } else { "clients are not the cause" };
+        let remedy = if clients_bytes > allowed_bytes {
+            "closing connections"
+        } else {
+            "clients are not the cause; give this member more memory"
+        };
         warn!(limit_bytes, used_bytes, clients_bytes, others_bytes, "memory is nearly exhausted: {remedy}");
     }
 }

@@ -34,7 +34,7 @@ impl CopyLimit {
         if self.copies.is_empty() {
             self.baseline_bytes = without_clients(measurement);
         } else if must_abort(measurement, self.baseline_bytes) {
-            warn!("aborting a snapshot or a backup: {REASON}");
+            warn!("aborting a snapshot or a backup: {REASON}; give this member more memory");
             self.copies.abort_oldest(REASON);
         }
     }

@@ -39,8 +39,8 @@ pub enum Error {
     #[error("cannot write to {url}: the disk has too few free inodes; shorten --backup-retention to keep fewer files")]
     NoInodes { url: String },
     #[error(
-        "cannot check {url}: backup files are missing or damaged in more than {breaks} places; run `raftkv inspect` on \
-         it"
+        "cannot check {url}: backup files are missing or damaged in more than {breaks} places; run `raftkv \
+         inspect` on that URL"
     )]
     Fragmented { url: String, breaks: usize },
     #[error("a backup file older than {0} has disappeared while the backups were being read; try again")]
@@ -66,7 +66,7 @@ pub enum Error {
     Unreadable(String),
     #[error("{} is a single backup; to choose a revision or a time, pass the URL of --backup-to", .0.display())]
     OneMoment(PathBuf),
-    #[error("{} is not encrypted, but --identity is set; if you trust it, add --allow-plaintext", .0.display())]
+    #[error("{} is not encrypted, but --identity is set; if you trust the file, add --allow-plaintext", .0.display())]
     Plaintext(PathBuf),
     #[error(
         "the time is ambiguous, because the cluster's clock jumped back and the changes from that period are missing \

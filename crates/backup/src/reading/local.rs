@@ -123,9 +123,9 @@ impl LocalBackup {
         // The backup was chosen for the time in its name, so its last revision must not be later
         // than the wanted time.
         if self.archives.is_empty() && matches!(self.until, Some(Moment::UnixMillis(at)) if at < end.revision_millis) {
-            return Err(self
-                .file
-                .unusable("its timestamp is wrong, and it contains later changes; restore by revision"));
+            return Err(self.file.unusable(
+                "its timestamp is wrong, and it contains later changes; restore to a revision instead of a time",
+            ));
         }
         Ok(())
     }

@@ -71,14 +71,14 @@ pub enum Error {
     )]
     HasQuorum(u64),
     #[error(
-        "member {0} is running, and has a newer log than this directory. Stop it, and recover from its directory \
-         instead, or its newer writes will be lost"
+        "member {0} is running, and has a newer log than this directory. Stop that member, and recover from its \
+         directory instead, or its newer writes will be lost"
     )]
     NewerMember(u64),
     #[error(
-        "the former peer {0} belongs to another cluster with a leader, so the cluster may already have been recovered. \
-         To join it, move this data directory aside and start this member. If that cluster is obsolete, stop its \
-         members first"
+        "the former peer {0} belongs to another cluster with a leader, so the cluster may already have been \
+         recovered. To join that cluster, move this data directory aside and start this member. If that cluster \
+         is obsolete, stop its members first"
     )]
     OtherCluster(PeerUrl),
     #[error(

@@ -97,7 +97,9 @@ impl Directory {
             (Presence::Missing | Presence::Empty, Some(seen)) if seen.device != device => {
                 "its file system is no longer mounted; mount it again"
             }
-            (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => "it has disappeared",
+            (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => {
+                "the directory has disappeared; check that its volume is mounted"
+            }
             (Presence::Missing, _) => return Ok(()),
             (Presence::Empty | Presence::HasFiles, _) => {
                 *last_seen = Some(LastSeen { device, time: Instant::now() });

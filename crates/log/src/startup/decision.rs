@@ -127,9 +127,9 @@ impl Startup {
         let seeds = self.seeds();
         if let Some((url, _)) = survey.clusters_expecting(&seeds, own_urls).next() {
             let why = format!(
-                "this member was restored, but {url} belongs to a working cluster, which may have newer data. Check \
-                 its keys, and stop its members only if it is empty or obsolete. To join it instead, move this data \
-                 directory aside and start again"
+                "this member was restored, but {url} belongs to a working cluster, which may have newer data. \
+                 Check its keys, and stop its members only if it is empty or obsolete. To join that cluster \
+                 instead, move this data directory aside and start again"
             );
             return wait(OtherCluster, why);
         }
@@ -236,8 +236,8 @@ impl Startup {
             Standing::Unknown if self.rejoins_manually && old.cluster_id == view.cluster_id => {}
             Standing::Unknown => {
                 let why = format!(
-                    "{marked}. The cluster of {url} does not list this member; to join it, move the data directory \
-                     aside and start again"
+                    "{marked}. The cluster of {url} does not list this member; to join that cluster, move the \
+                     data directory aside and start again"
                 );
                 return wait(OwnCluster, why);
             }
@@ -531,8 +531,8 @@ impl Startup {
                 Ok(Report::Loading { .. }) => return wait(PeerWithData, format!("{url} is loading its data")),
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => {
                     let why = format!(
-                        "{url} belongs to an existing cluster; add it to the member list to join that cluster. If that \
-                         cluster is obsolete, stop it and use a new data directory"
+                        "{url} belongs to an existing cluster; add that URL to the member list to join that \
+                         cluster. If that cluster is obsolete, stop it and use a new data directory"
                     );
                     return wait(PeerWithData, why);
                 }
@@ -540,8 +540,8 @@ impl Startup {
                     if view.directories.get(&own.id).is_some_and(|id| *id != directory.directory_id) =>
                 {
                     let why = format!(
-                        "{url} reports that member {} used a different data directory before; it cannot rejoin while \
-                         that cluster has no leader",
+                        "{url} reports that member {} used a different data directory before; the member cannot \
+                         rejoin while that cluster has no leader",
                         own.id
                     );
                     return wait(PeerWithData, why);
@@ -566,8 +566,8 @@ impl Startup {
         let mut former_peers = empty.iter().flat_map(|empty| &empty.former_peers);
         if let Some(url) = former_peers.find(|url| !survey.is_reachable(url, &own.urls)) {
             let why = format!(
-                "{url} has data from an existing cluster, but is unreachable; start it. If that cluster is obsolete, \
-                 restart this member instead"
+                "{url} has data from an existing cluster, but is unreachable; start that member. If that cluster \
+                 is obsolete, restart this member instead"
             );
             return wait(PeerWithData, why);
         }

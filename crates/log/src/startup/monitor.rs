@@ -269,7 +269,7 @@ impl Move {
         if error != self.last_error {
             warn!(
                 error,
-                "cannot change this member's peer URL to {}; it keeps its old URL for now",
+                "cannot change this member's peer URL to {}; keeping the old URL and retrying",
                 format_urls(&own.urls)
             );
             self.last_error = error;

@@ -208,7 +208,7 @@ impl Core {
     pub(crate) fn apply_change(&mut self, data: &[u8]) -> Option<ConfChangeV2> {
         let mut change = ConfChangeV2::default();
         if let Err(error) = change.merge_from_bytes(data) {
-            tracing::error!(%error, "skipped a malformed membership change");
+            tracing::error!(%error, "skipped a malformed membership change; the membership is unchanged");
             return None;
         }
 
@@ -227,7 +227,7 @@ impl Core {
                 Some(change)
             }
             Err(error) => {
-                tracing::error!(%error, "skipped an invalid membership change");
+                tracing::error!(%error, "skipped an invalid membership change; the membership is unchanged");
                 None
             }
         }

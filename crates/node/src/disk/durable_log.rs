@@ -182,7 +182,10 @@ impl DurableLog {
         }
         match free_space {
             FreeSpace::Full => {
-                error!("the disk is full: only writes that free space are accepted")
+                error!(
+                    "the disk is full: only writes that free space are accepted; enlarge the volume or move \
+                     other files away"
+                )
             }
             FreeSpace::Ok => info!("disk space is available again: accepting writes"),
         }
@@ -199,7 +202,10 @@ impl DurableLog {
         let healthy = voters.len() - members.len() - unreachable;
         let needs_full_followers = !members.is_empty() && healthy < quorum(voters.len());
         if needs_full_followers && self.needed_full_follower.is_none() {
-            error!(?members, "the disks of these members are full: only writes that free space are accepted");
+            error!(
+                ?members,
+                "the disks of these members are full: only writes that free space are accepted; enlarge their volumes"
+            );
         }
         self.needed_full_follower = needs_full_followers.then(|| *members[0]);
     }

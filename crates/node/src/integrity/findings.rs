@@ -41,7 +41,10 @@ impl Findings {
             let open = self.all.get_mut(&(member, kind)).filter(|record| record.finding.is_open);
             match (open, faults.get(&kind).cloned()) {
                 (None, Some(detail)) => {
-                    error!(kind = kind.name(), "member {member} has failed an integrity check: {detail}");
+                    error!(
+                        kind = kind.name(),
+                        "member {member} has failed an integrity check: {detail}; see `raftkv status`"
+                    );
                     self.metrics.integrity_findings.get_or_create(&Kind { kind: kind.name() }).inc();
                     self.metrics.integrity_open_findings.inc();
                     let unix_millis = self.clock.now().unix_millis;

@@ -439,7 +439,11 @@ impl<A: Send + 'static> Node<A> {
         let is_valid =
             |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
         if !writes.iter().all(is_valid) {
-            warn!(from, "rejected writes forwarded by a peer: they are too large, or have another member's request ID");
+            warn!(
+                from,
+                "rejected writes forwarded by a peer: they are too large, or have another member's request ID; \
+                 check that peer's version"
+            );
             self.count_rejected("forwarded command");
             return reject_all(not_understood);
         }

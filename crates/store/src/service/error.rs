@@ -33,7 +33,7 @@ pub enum Error {
     /// any.
     #[error(
         "not applied: this member lacks the memory for such a large deletion; delete at most {keys_max} keys at \
-         once, or give it more memory"
+         once, or give the member more memory"
     )]
     DeletionTooLarge { keys_max: u64 },
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]

@@ -231,7 +231,9 @@ impl<'a> Evidence<'a> {
     fn no_leader(&self, id: u64) -> Problem {
         let cause = match self.reports[&id].leader {
             0 => format!("member {id} has no leader, although a majority of the voters is running"),
-            leader => format!("member {id} follows member {leader}, but cannot confirm that it is still the leader"),
+            leader => format!(
+                "member {id} follows member {leader}, but cannot confirm that member {leader} is still the leader"
+            ),
         };
         let action = "if this lasts longer than an election, check the members' disks and the links between them";
         ProblemKind::NoLeader.problem(Some(id), cause, action)

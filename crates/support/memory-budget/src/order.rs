@@ -182,7 +182,13 @@ impl Connection {
             let bytes = self.bytes;
             let budget_bytes = budget.bytes_max;
             let address = self.account.socket_buffers().peer_address().map(tracing::field::display);
-            warn!(user, address, bytes, budget_bytes, "clients use too much memory: closing a connection that {why}");
+            warn!(
+                user,
+                address,
+                bytes,
+                budget_bytes,
+                "clients use too much memory: closing a connection that {why}; see --client-memory-bytes"
+            );
         }
         self.account.evict();
     }

@@ -176,7 +176,12 @@ impl<P: Protocol> Connections<P> {
     fn remove(&mut self, ended: Result<u64, JoinError>) {
         match ended {
             Ok(id) => self.served.remove(id),
-            Err(error) => error!(%error, "internal error while serving a connection"),
+            Err(error) => {
+                error!(
+                    %error,
+                    "internal error while serving a connection; the connection was closed. Please report this bug"
+                )
+            }
         }
     }
 }

@@ -16,6 +16,6 @@ pub fn raise_open_files_limit() {
         (None, None) => None,
     };
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
-        warn!(%error, "cannot raise the open file limit");
+        warn!(%error, "cannot raise the open file limit; set it with `ulimit -n` or LimitNOFILE");
     }
 }

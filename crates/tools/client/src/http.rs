@@ -96,7 +96,7 @@ impl Client {
         let endpoints = parse_endpoints(endpoints, "https")?;
         if !is_https(&endpoints[0]) && (tls.secrets.is_some() || tls.ca.is_some() || tls.identity.is_some()) {
             return Err(Error::InvalidEndpoint(format!(
-                "{} has no TLS, so it cannot use a secret or a certificate; use https://, or remove them",
+                "{} has no TLS, so it cannot use a secret or a certificate; use https://, or remove those credentials",
                 endpoints[0]
             )));
         }
@@ -285,7 +285,7 @@ impl Client {
         let code = error_code(&head.headers);
         if code == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
-            let why = format!("{endpoint} does not support this request; upgrade it");
+            let why = format!("{endpoint} does not support this request; upgrade that member");
             return Err(Failure::Unsupported(request.not_sent(&why)));
         }
         Err(Failure::Rejection(to_error(request, head.status, code, &body)))

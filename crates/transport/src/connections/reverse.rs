@@ -63,7 +63,7 @@ async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result
     if buffered.is_empty() {
         let received = timeout(IDLE_TIMEOUT, connection.read_ahead()).await??;
         if received.is_empty() {
-            return Err("the peer closed it".into());
+            return Err("the peer closed the connection".into());
         }
     }
     connection.unread(&buffered);

@@ -86,7 +86,8 @@ impl Protocol for Port {
         match why {
             ConnectionRejection::TooManyConnections => {
                 tracing::warn!(
-                    "rejected a connection to the peer port: the limit of {CONNECTIONS_MAX} connections is reached"
+                    "rejected a connection to the peer port: the limit of {CONNECTIONS_MAX} connections is \
+                     reached; check what else connects to this port"
                 )
             }
             ConnectionRejection::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,

@@ -411,8 +411,8 @@ impl Peer {
         let error = health.last_error.as_deref().unwrap_or_default();
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
-            StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),
-            StreamState::TlsFailed => tracing::warn!(peer, error, "cannot establish TLS with peer"),
+            StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable; retrying"),
+            StreamState::TlsFailed => tracing::warn!(peer, error, "cannot establish TLS with peer; retrying"),
             StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer rejected this member: {rejection}"),
         }
     }

@@ -67,7 +67,7 @@ impl LogThread {
         let (batch_bytes, next) = self.collect_batch(work);
         let written = self.write_batch(batch_bytes).and_then(|()| self.release_segments(next.as_ref()));
         if let Err(error) = written {
-            tracing::error!(%error, "cannot write the WAL");
+            tracing::error!(%error, "cannot write the WAL; stopping this member");
             (self.events)(Event::Failed(error));
             return false;
         }

@@ -232,7 +232,8 @@ impl Loader {
                 self.warnings.push(format!("the NOSPACE alarm of member {member:x} is not copied"));
             }
             AlarmType::Corrupt => {
-                self.problems.push(format!("member {member:x} has a CORRUPT alarm; replace it, and disarm the alarm"));
+                self.problems
+                    .push(format!("member {member:x} has a CORRUPT alarm; replace that member, and disarm the alarm"));
             }
         }
     }

@@ -189,7 +189,7 @@ impl Fetch<'_> {
     /// next plan avoids that file. Returns any other error unchanged.
     async fn avoid_damage(&self, catalog: &mut Catalog<'_>, error: Error) -> Result<(), Error> {
         let Error::Damaged { name, damage } = error else { return Err(error) };
-        (self.notify)(format!("{} {damage}; trying without it", catalog.scan.target.url_of(*name)));
+        (self.notify)(format!("{} {damage}; trying without that file", catalog.scan.target.url_of(*name)));
         catalog.add_damage(*name, damage);
         catalog.list().await
     }

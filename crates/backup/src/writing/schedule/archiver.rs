@@ -179,7 +179,10 @@ impl<'a> Archiver<'a> {
             };
             self.leader.open_gap(reason);
             match self.leader.replicate(JOURNAL_OFF).await {
-                Ok(()) => warn!("dropped changes from the backup queue: {reason}"),
+                Ok(()) => warn!(
+                    "dropped changes from the backup queue: {reason}; the backups have a gap until the next full \
+                     backup"
+                ),
                 Err(error) => debug!(%error, "cannot clear the backup queue; retrying"),
             }
         }

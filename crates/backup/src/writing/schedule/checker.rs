@@ -165,7 +165,7 @@ impl Checker<'_> {
             leader.needs_backup.set();
         }
         for loss in record.apply_check(before, coverage) {
-            warn!("the backups are damaged: {loss}");
+            warn!("the backups are damaged: {loss}; run `raftkv inspect` with the --backup-to URL");
             record.last_loss = Some(leader.now());
         }
     }

@@ -72,7 +72,7 @@ impl FullBackups<'_> {
             let outcome = self.ensure_backup().await;
             if let Err(error) = &outcome {
                 leader.needs_backup.set();
-                warn!(%error, "scheduled backup failed");
+                warn!(%error, "scheduled backup failed; retrying");
             }
             // Back off after a gap as after a failure. If the target cannot keep up with the
             // writes, one gap follows the other, and each would start a full backup at once.
@@ -142,7 +142,9 @@ impl FullBackups<'_> {
             let _guard = self.archiver.lock_uploads().await;
             match target.discard(name).await {
                 Ok(()) => info!(url = target.url_of(name), "removed an unfinished backup"),
-                Err(error) => warn!(%error, "cannot remove an unfinished backup"),
+                Err(error) => {
+                    warn!(%error, "cannot remove an unfinished backup; check that the backup storage allows deletions")
+                }
             }
         }
         Ok(())

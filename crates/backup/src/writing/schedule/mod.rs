@@ -216,7 +216,7 @@ async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), S
         return Ok(());
     }
     let member = source.member();
-    let message = format!("member {member} is the leader, but has no --backup-to; set that flag on it");
+    let message = format!("member {member} is the leader, but has no --backup-to; set that flag on all voters");
     let mut record = Record::parse(&source.record());
     if record.error.as_ref().is_some_and(|error| error.message == message) {
         return Ok(());

@@ -139,7 +139,7 @@ pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile)
     let url = target.url_of(file.name);
     match (file.damage(), damage) {
         (None, Some(Damage::Corrupt)) => {
-            warn!(url, "marking a backup as corrupt");
+            warn!(url, "marking a backup as corrupt; `raftkv inspect` shows what can still be restored");
             leader.scheduler.check_room(target, Space { bytes: 0, files: 1 }).await?;
             target.add_marker(file.name, Marker::Corrupt).await?;
         }

@@ -48,7 +48,7 @@ impl DataMemory {
 fn problem(status: &MemoryStatus, id: u64) -> Option<Problem> {
     status.is_nearly_exhausted.then(|| {
         let cause = format!("the memory of member {id} is nearly exhausted");
-        let action = "run `raftkv status` at that member to see what uses it, or give it more memory";
+        let action = "run `raftkv status` at that member to see what uses the memory, or add memory";
         ProblemKind::MemoryHigh.problem(Some(id), cause, action)
     })
 }

@@ -101,7 +101,7 @@ impl Inspect {
         if undecryptable_files > 0 {
             let files = counted(undecryptable_files, "file");
             lines.push(format!(
-                "--identity lacks the key for {files}; add it, or some points in time cannot be restored"
+                "--identity lacks the key for {files}; add that key, or some points in time cannot be restored"
             ));
         }
         if unverified_files > 0 {

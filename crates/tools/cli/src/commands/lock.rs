@@ -91,7 +91,9 @@ impl Request for Lock {
         let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
         let acquired = tokio::select! {
             biased;
-            error = &mut lost => Err(Error::NotApplied(format!("the lease was lost while waiting for the lock: {error}")).into()),
+            error = &mut lost => Err(Error::NotApplied(format!(
+                "the lease was lost while waiting for the lock: {error}; the command did not run"
+            )).into()),
             // As in a shell, the exit code for a signal is 128 plus its number.
             signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
             lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {

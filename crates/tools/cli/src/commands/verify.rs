@@ -28,7 +28,9 @@ impl Request for Verify {
             problems.push(format!("member {}: {}", finding.member, finding.detail));
         }
         for member in unreachable {
-            problems.push(format!("member {member} is unreachable or cannot read its files, and was not verified"));
+            problems.push(format!(
+                "member {member} is unreachable or cannot read its files, and was not verified; see `raftkv status`"
+            ));
         }
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }

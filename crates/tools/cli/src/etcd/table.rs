@@ -120,7 +120,7 @@ pub const SETTINGS: &[Setting] = &[
     ignore("compact-hash-check-enabled", INTEGRITY).boolean(),
     ignore("compact-hash-check-time", INTEGRITY),
     ignore("corrupt-check-time", INTEGRITY),
-    ignore("downgrade-check-time", "it applies only to etcd's internals"),
+    ignore("downgrade-check-time", "this setting applies only to etcd's internals"),
     // Monitoring.
     translate("log-level", "to --log-level"),
     translate("log-format", "to --log-format"),

@@ -166,7 +166,7 @@ impl<'a> Reconcile<'a> {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
             summarize(out, "dry run: ", Counts::of(&plan.writes), plan.leased.len(), plan.revision)?;
             plan.check_proven()?;
-            check_equal(plan.oversized.len(), "they are too large to write")?;
+            check_equal(plan.oversized.len(), "they are too large to write; see --max-value-bytes")?;
             return Ok(None);
         }
         Ok(Some(plan))
@@ -369,9 +369,9 @@ fn warn_if_source_may_be_compacted(source_revision: Option<u64>, writes: &[Diffe
         && added_bytes > limits.room_bytes
     {
         warn(format_args!(
-            "warning: these writes may cause revision {revision} to be compacted, so an interrupted revert could not \
-             be resumed. First save it with `raftkv export --at {revision} > FILE`, which `revert --from FILE` can \
-             read"
+            "warning: these writes may cause revision {revision} to be compacted, so an interrupted revert could \
+             not be resumed. First save that revision with `raftkv export --at {revision} > FILE`, which `revert \
+             --from FILE` can read"
         ));
     }
 }

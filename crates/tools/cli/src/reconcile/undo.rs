@@ -183,7 +183,7 @@ impl<'r> Plan<'r> {
     async fn write(&self, client: &Client, out: &mut Printer, mut revision: u64) -> Result<()> {
         let batches = batches(&self.pending);
         if batches.len() > 1 {
-            warn("this takes several transactions; if it is interrupted, run it again with --resume");
+            warn("the undo takes several transactions; if it is interrupted, run it again with --resume");
         }
         let mut counts = Counts::default();
         let progress = write_progress(self.pending.len());

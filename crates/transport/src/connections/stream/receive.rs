@@ -157,8 +157,8 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
         Route::Reverse => {
             tracing::warn!(
                 peer = peer.id,
-                "cannot connect to the peer, so using its inbound connections instead; check the firewall and its peer \
-                 URL"
+                "cannot connect to the peer; using the connections that the peer opens instead. Check the \
+                 firewall and the peer's URL"
             );
             reading.await
         }
