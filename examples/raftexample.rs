@@ -17,7 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, header, http};
 use hyper_util::rt::TokioIo;
-use raftkv_log::{Change, ChangeFailure, Failure, Handle, Member, Options, PeerUrl};
+use raftkv_log::{ChangeFailure, ClusterChange, Failure, Handle, Member, Options, PeerUrl};
 use raftkv_log::{Replica, Replicated, Startup, Timestamp, Typed};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream};
@@ -135,7 +135,7 @@ async fn route(log: &Log, request: Request<Incoming>) -> Result<(StatusCode, Byt
             log.add_member(Member { id, urls: vec![url] }).await.map_err(change_failed)?;
         }
         Method::DELETE => {
-            log.reconfigure(Change::Remove(member_id(path)?)).await.map_err(change_failed)?;
+            log.reconfigure(ClusterChange::Remove(member_id(path)?)).await.map_err(change_failed)?;
         }
         method => return Err((StatusCode::METHOD_NOT_ALLOWED, format!("{method} is not allowed"))),
     }

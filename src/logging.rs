@@ -43,7 +43,7 @@ pub fn init(format: LogFormat, level: Level) -> Result<(), String> {
     let targets = filter(level)?.with_target(AUDIT_TARGET, LevelFilter::INFO);
     let text = Text::new(&targets);
     let registry = tracing_subscriber::registry().with(targets);
-    let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
+    let (queue, worker) = LineQueue::new(Stderr { reported_drops: 0 });
     *WORKER.lock() = Some(worker);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone());
     match format {
@@ -112,16 +112,16 @@ where
 
 /// The sending end of the queue. Each write is one line.
 #[derive(Clone)]
-struct Queue(NonBlocking);
+struct LineQueue(NonBlocking);
 
-impl Queue {
+impl LineQueue {
     fn new(output: impl Write + Send + 'static) -> (Self, WorkerGuard) {
         let (lines, worker) = NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES_MAX).finish(output);
-        (Queue(lines), worker)
+        (LineQueue(lines), worker)
     }
 }
 
-impl Write for Queue {
+impl Write for LineQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if line.len() <= LINE_BYTES_MAX {
             self.0.write_all(line)?;
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn truncated_json_line_is_valid_json() {
         let (reader, writer) = io::pipe().unwrap();
-        let (mut queue, _worker) = Queue::new(writer);
+        let (mut queue, _worker) = LineQueue::new(writer);
         queue.write_all(format!("{{\"message\":\"{}\"}}\n", "x".repeat(LINE_BYTES_MAX)).as_bytes()).unwrap();
         let line = BufReader::new(reader).lines().next().unwrap().unwrap();
         assert!(serde_json::from_str::<serde_json::Value>(&line).unwrap()["message"].is_string());
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn huge_line_is_truncated_and_logging_continues() {
         let (reader, writer) = io::pipe().unwrap();
-        let (mut queue, _worker) = Queue::new(writer);
+        let (mut queue, _worker) = LineQueue::new(writer);
         queue.write_all("€".repeat(1 << 20).as_bytes()).unwrap();
         queue.write_all(b"next\n").unwrap();
         let lines: Vec<String> = BufReader::new(reader).lines().take(2).map(Result::unwrap).collect();
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn stalled_reader_loses_only_counted_lines() {
         let (reader, writer) = io::pipe().unwrap();
-        let (mut queue, worker) = Queue::new(writer);
+        let (mut queue, worker) = LineQueue::new(writer);
         let line = "x".repeat(1023) + "\n";
         let sent = 2 * QUEUED_LINES_MAX;
         (0..sent).for_each(|_| queue.write_all(line.as_bytes()).unwrap());

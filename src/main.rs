@@ -6,7 +6,7 @@ use std::env;
 use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
-use raftkv::config::Notice;
+use raftkv::config::DeferredLogLine;
 use raftkv::daemon::{self, readiness, signals, systemd};
 use raftkv::{Config, Error, Server, logging};
 use raftkv_cli::Next;
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
 
 /// Runs a member until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
 /// immediately.
-fn run(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
+fn run(config: Config, notices: Vec<DeferredLogLine>) -> Result<(), Error> {
     daemon::set_up_process(&config)?;
     // Signals have their own thread, so that they work whatever the member waits for.
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
@@ -48,7 +48,7 @@ fn run(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
 }
 
 /// Starts the member, and shuts it down at a signal.
-async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
+async fn serve(config: Config, notices: Vec<DeferredLogLine>) -> Result<(), Error> {
     let stop = CancellationToken::new();
     let stop_signals = Signals::listen().map_err(Error::Runtime)?;
     tokio::spawn(signals::stop_then_exit(stop_signals, stop.clone()));

@@ -8,7 +8,7 @@ pub mod systemd;
 use std::io::{self, Write};
 use std::process;
 
-use raftkv_config::{Notice, Shares};
+use raftkv_config::{DeferredLogLine, Shares};
 use raftkv_process::raise_open_files_limit;
 use tracing::{info, warn};
 
@@ -27,11 +27,11 @@ pub fn set_up_process(config: &Config) -> Result<(), Error> {
 }
 
 /// Logs the notices that were collected while the settings were parsed.
-pub fn log_notices(notices: Vec<Notice>) {
+pub fn log_notices(notices: Vec<DeferredLogLine>) {
     for notice in notices {
         match notice {
-            Notice::Info(text) => info!("{text}"),
-            Notice::Warning(text) => warn!("{text}"),
+            DeferredLogLine::Info(text) => info!("{text}"),
+            DeferredLogLine::Warning(text) => warn!("{text}"),
         }
     }
 }

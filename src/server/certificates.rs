@@ -14,7 +14,7 @@ use raftkv_config::Config;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_net::Tls;
 use raftkv_store::Service;
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use raftkv_tls::{Expiry, Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -126,7 +126,7 @@ impl Reloader {
 }
 
 /// Returns a problem if this certificate of member `id` has expired or expires soon.
-fn expiry_problem(id: u64, expiry: &Expiry, now: SystemTime) -> Option<Problem> {
+fn expiry_problem(id: u64, expiry: &Expiry, now: SystemTime) -> Option<ClusterProblem> {
     // An expired CA still verifies, and may be left over in a bundle.
     if expiry.certificate.ends_with("-ca") {
         return None;
@@ -235,7 +235,7 @@ impl Publisher {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_tls::{Secret, SecretSource, Sources};
+    use raftkv_tls::{Secret, SecretSource, TlsSources};
 
     use super::*;
 
@@ -261,7 +261,7 @@ mod tests {
     fn certificate_is_renewed_when_its_day_is_over() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, Secret::generate().unwrap().to_string()).unwrap();
-        let sources = Sources { secret: Some(SecretSource::File(file.path().into())), ..Sources::default() };
+        let sources = TlsSources { secret: Some(SecretSource::File(file.path().into())), ..TlsSources::default() };
         let keyring = Keyring::load(sources, Arc::default()).unwrap();
         let (sender, mut credentials) = watch::channel(Arc::default());
         let now = SystemTime::now();

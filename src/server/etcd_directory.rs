@@ -21,7 +21,7 @@ use super::error::Error;
 
 /// Where a data directory has its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Layout {
+enum DirectoryLayout {
     /// Directly in the data directory.
     Flat,
     /// In `member/raftkv`.
@@ -32,21 +32,21 @@ enum Layout {
 
 /// A data directory that a member may use.
 #[derive(Debug, Clone)]
-pub(super) struct Directory {
+pub(super) struct UsableDirectory {
     path: PathBuf,
-    layout: Layout,
+    layout: DirectoryLayout,
     is_drop_in: bool,
     pub has_store: bool,
     /// An earlier store was moved aside, so this member must not bootstrap an empty one.
     pub only_joins: bool,
 }
 
-impl Directory {
+impl UsableDirectory {
     /// Fails if the member would ignore data in the directory. This changes no file.
     pub fn check(path: PathBuf, is_drop_in: bool) -> Result<Self, Error> {
         member_directory::check_is_outside(&path).map_err(Error::Usage)?;
         let layout = choose_layout(&path, is_drop_in)?;
-        let store = if layout == Layout::Nested { nested_store(&path) } else { path.clone() };
+        let store = if layout == DirectoryLayout::Nested { nested_store(&path) } else { path.clone() };
         // An unreadable directory counts as a store. The log reports the error when it opens.
         let has_store = !matches!(raftkv_log::owner(&store), Ok(None));
 
@@ -68,7 +68,7 @@ impl Directory {
                 earlier.display()
             );
         }
-        Ok(Directory { path, layout, is_drop_in, has_store, only_joins: earlier.is_some() })
+        Ok(UsableDirectory { path, layout, is_drop_in, has_store, only_joins: earlier.is_some() })
     }
 
     /// Returns the path of the store. For a nested store, it first writes the marker that keeps
@@ -76,9 +76,9 @@ impl Directory {
     pub fn prepare(&self) -> Result<PathBuf, StartError> {
         let nested = nested_store(&self.path);
         match self.layout {
-            Layout::Flat => return Ok(self.path.clone()),
-            Layout::Nested => member_directory::create(&self.path).map_err(WalError::from)?,
-            Layout::Converting => {
+            DirectoryLayout::Flat => return Ok(self.path.clone()),
+            DirectoryLayout::Nested => member_directory::create(&self.path).map_err(WalError::from)?,
+            DirectoryLayout::Converting => {
                 member_directory::convert(&self.path)?;
                 info!("moved the store to {}", nested.display());
             }
@@ -88,7 +88,7 @@ impl Directory {
 
     /// Records that the log has opened a store, and warns if etcd's runbooks would miss it.
     pub fn record_store(&self) -> Result<(), StartError> {
-        if self.layout == Layout::Flat {
+        if self.layout == DirectoryLayout::Flat {
             if !self.is_drop_in {
                 return Ok(());
             }
@@ -106,14 +106,14 @@ impl Directory {
     }
 }
 
-fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
+fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<DirectoryLayout, Error> {
     let member = data_dir.join(MEMBER);
     // A flat store has a plain file named `member`, which keeps etcd from starting.
     if member.is_file() {
-        return Ok(Layout::Flat);
+        return Ok(DirectoryLayout::Flat);
     }
     if !has_flat_store(data_dir) {
-        return Ok(if is_drop_in || member.is_dir() { Layout::Nested } else { Layout::Flat });
+        return Ok(if is_drop_in || member.is_dir() { DirectoryLayout::Nested } else { DirectoryLayout::Flat });
     }
 
     let nested = nested_store(data_dir);
@@ -124,7 +124,7 @@ fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
         // A newly restored store is converted automatically. The restore could not know which
         // command would serve it, and there is no earlier version to roll back to.
         let is_new = is_drop_in && member_directory::is_movable(data_dir) && offline::is_newly_restored(data_dir);
-        return Ok(if is_new { Layout::Converting } else { Layout::Flat });
+        return Ok(if is_new { DirectoryLayout::Converting } else { DirectoryLayout::Flat });
     }
     if nested.join(IDENTITY).exists() || etcd_directory::has_data(&member) {
         return Err(two_stores_error(data_dir));
@@ -136,7 +136,7 @@ fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<Layout, Error> {
             nested.display()
         )));
     }
-    Ok(Layout::Converting)
+    Ok(DirectoryLayout::Converting)
 }
 
 /// Returns the error for a directory with both a flat store and data in `member`. The message has
@@ -235,8 +235,8 @@ mod tests {
         ] {
             let root = tree(files);
             for (is_drop_in, expected) in [(false, with_serve), (true, with_etcd)] {
-                match Directory::check(root.path().to_owned(), is_drop_in) {
-                    Ok(Directory { layout, only_joins, .. }) => {
+                match UsableDirectory::check(root.path().to_owned(), is_drop_in) {
+                    Ok(UsableDirectory { layout, only_joins, .. }) => {
                         let suffix = if only_joins { " joins" } else { "" };
                         assert_eq!(format!("{layout:?}{suffix}"), expected, "{files}");
                     }
@@ -251,7 +251,7 @@ mod tests {
         let rest = "secured reloaded mark.removed set-aside/identity old-cluster-1/identity wal/1.wal identity";
         let root = tree(&format!("config member/raftkv/snap/1.snap {rest}"));
         assert!(member_directory::find_store(root.path()).is_err());
-        let store = Directory::check(root.path().to_owned(), true).unwrap().prepare().unwrap();
+        let store = UsableDirectory::check(root.path().to_owned(), true).unwrap().prepare().unwrap();
         for name in rest.split(' ').chain(["snap/1.snap", "../../config"]) {
             assert!(store.join(name).exists(), "{name}");
         }
@@ -262,14 +262,14 @@ mod tests {
     fn conversion_breaks_no_link() {
         let root = tree("identity member/raftkv/ log/1.wal");
         std::os::unix::fs::symlink("log", root.path().join("wal")).unwrap();
-        let error = Directory::check(root.path().to_owned(), true).unwrap_err();
+        let error = UsableDirectory::check(root.path().to_owned(), true).unwrap_err();
         assert!(error.to_string().contains("relative link"), "{error}");
     }
 
     #[test]
     fn marker_never_overwrites_a_database() {
         let root = tree("member/snap/");
-        let directory = Directory::check(root.path().to_owned(), true).unwrap();
+        let directory = UsableDirectory::check(root.path().to_owned(), true).unwrap();
         let database = root.path().join("member/snap/db");
         fs::write(&database, "data").unwrap();
         assert!(directory.prepare().is_err());

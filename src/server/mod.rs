@@ -50,11 +50,11 @@ const READY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::
 /// lost. The drop blocks until the ports are closed, for at most 3 s.
 pub struct Server {
     supervisor: Supervisor,
-    member: Member,
+    member: RunningMember,
 }
 
 /// The parts of a running member that the methods of [`Server`] use.
-struct Member {
+struct RunningMember {
     api: Arc<Api>,
     addresses: Addresses,
     data_dir: PathBuf,

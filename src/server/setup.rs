@@ -22,12 +22,12 @@ use tracing::{debug, info};
 use super::advertise::Advertised;
 use super::certificates::Reloader;
 use super::error::Error;
-use super::etcd_directory::Directory;
+use super::etcd_directory::UsableDirectory;
 use super::listen::{Clients, Ports, StartingPorts};
 use super::memory::Meter;
 use super::parts::StopBackups;
 use super::protections::{self, Protections};
-use super::{Member, memory, resources, temporary};
+use super::{RunningMember, memory, resources, temporary};
 use crate::logging;
 
 const READING: &str = "reading the data directory";
@@ -95,11 +95,15 @@ impl Setup {
     }
 
     /// Checks that this member may use its data directory, and points `options` at the store in it.
-    async fn prepare_data_dir(&self, options: &mut Options, ports: &mut StartingPorts<'_>) -> Result<Directory, Error> {
+    async fn prepare_data_dir(
+        &self,
+        options: &mut Options,
+        ports: &mut StartingPorts<'_>,
+    ) -> Result<UsableDirectory, Error> {
         let data_dir = options.data_dir.clone();
         let is_drop_in = self.config.etcd.drop_in.is_some();
         let directory =
-            ports.try_during(READING, blocking::run(move || Directory::check(data_dir, is_drop_in))).await?;
+            ports.try_during(READING, blocking::run(move || UsableDirectory::check(data_dir, is_drop_in))).await?;
         // A member that has seen a cluster never bootstraps one.
         options.startup.has_seen_cluster = directory.only_joins;
 
@@ -156,7 +160,7 @@ impl Setup {
         ports: Ports,
         advertised: Advertised,
         store: Service,
-    ) -> Result<(Clients, Member), Error> {
+    ) -> Result<(Clients, RunningMember), Error> {
         let addresses = advertised.addresses(&self.tls);
         let listening = ports.http_addresses().map_err(Error::Runtime)?;
         let redis = ports.redis_address().map_err(Error::Runtime)?.map(tracing::field::display);
@@ -180,7 +184,7 @@ impl Setup {
         let clients = ports.serve(api.clone(), options, self.tls, addresses.redis_address.clone());
 
         let runtime = runtime::Handle::current();
-        Ok((clients, Member { api, addresses, data_dir, certificates: self.certificates, runtime }))
+        Ok((clients, RunningMember { api, addresses, data_dir, certificates: self.certificates, runtime }))
     }
 
     fn log_options(&self) -> Options {

@@ -11,7 +11,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use raftkv_store::verdict::{Problem, ProblemKind, Verdict};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind, Verdict};
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::network::{Link, LinkFault, LinkFaults};
@@ -80,8 +80,9 @@ fn wait_until_healthy(cluster: &mut Cluster<'_>) -> anyhow::Result<()> {
     let ports = Vec::from_iter(cluster.members.iter().map(|member| member.port));
     let mut last = None;
     // The members' own disks are small on purpose, so that they fill quickly.
-    let is_expected =
-        |problem: &Problem| problem.name == ProblemKind::DiskFilling.name() && problem.cause.contains("MiB free");
+    let is_expected = |problem: &ClusterProblem| {
+        problem.name == ProblemKind::DiskFilling.name() && problem.cause.contains("MiB free")
+    };
     let mut is_healthy = |port: &u16| {
         last = verdict(*port);
         last.as_ref().is_some_and(|verdict| verdict.problems.iter().all(is_expected) && verdict.accepts_writes)

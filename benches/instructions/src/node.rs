@@ -13,7 +13,7 @@ use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_
 use raftkv_log::StateMachine;
 use raftkv_log::status::PeerStatus;
 use raftkv_log::testing::{DataDir, Opened, WireOptions, Wired, wire};
-use raftkv_node::Policy;
+use raftkv_node::SnapshotPolicy;
 use raftkv_store::testing::caller;
 use raftkv_store::{Service, Store};
 use raftkv_transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
@@ -104,7 +104,7 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
         segment_bytes: SEGMENT_BYTES_MIN,
         // No snapshots: a separate thread writes them, and would run while instructions are
         // counted.
-        policy: Policy { writes: u64::MAX, log_bytes: 1 << 30, ..Policy::default() },
+        policy: SnapshotPolicy { writes: u64::MAX, log_bytes: 1 << 30, ..SnapshotPolicy::default() },
         metrics: Arc::default(),
     };
     let opened: Opened<Store> = data_dir
@@ -134,7 +134,7 @@ async fn write_log(mut writer: ManualWriter) {
 /// The transport of a member without peers.
 struct NoPeers {
     /// Keeps the channel open: the node expects peer events while it has a transport.
-    _events: mpsc::Sender<raftkv_transport::Event>,
+    _events: mpsc::Sender<raftkv_transport::PeerEvent>,
 }
 
 impl Peers for NoPeers {

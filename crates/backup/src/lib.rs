@@ -56,14 +56,14 @@ pub use self::error::{Error, LeaderError};
 pub use self::files::checksum::Checksum;
 pub use self::files::cluster_timeline::ClusterTimeline;
 pub use self::files::file::{Damage, ListedFile};
-pub use self::files::name::{Kind, Name, is_hour_directory};
+pub use self::files::name::{FileKind, FileName, is_hour_directory};
 pub use self::files::timeline_id::TimelineId;
 pub use self::formats::encryption::{Identities, Recipients};
 pub use self::formats::{etcd_directory, etcd_snapshot, member_directory};
 pub use self::listing::Listing;
 pub use self::listing::coverage::{Coverage, DamagedFiles, Gap, Span};
 pub use self::listing::restore_point::RestorePoint;
-pub use self::listing::scan::Scan;
+pub use self::listing::scan::TargetScan;
 pub use self::reading::catalog::Catalog;
 pub use self::reading::local::{LocalBackup, LocalChain};
 pub use self::reading::{fetch, inspect, restore, timelines};
@@ -74,9 +74,9 @@ pub use self::storage::retry::Retries;
 pub use self::storage::target::Target;
 pub use self::writing::deletion::{Deleted, delete_timeline};
 pub use self::writing::metrics::Metrics;
-pub use self::writing::policy::Policy;
+pub use self::writing::policy::BackupPolicy;
 pub use self::writing::schedule::{Schedule, VerifyInterval, run_without_schedule};
-pub use self::writing::status::{BackupStatus, Record};
+pub use self::writing::status::{BackupStatus, StatusRecord};
 
 /// In a directory, a file has this suffix until it is complete and verified.
 const PARTIAL: &str = ".partial";
@@ -102,12 +102,12 @@ fn explain_flat_target() -> String {
 }
 
 /// The content of a backup. An error ends it.
-pub trait Parts: Stream<Item = io::Result<Bytes>> + Unpin {}
+pub trait BackupParts: Stream<Item = io::Result<Bytes>> + Unpin {}
 
-impl<S: Stream<Item = io::Result<Bytes>> + Unpin> Parts for S {}
+impl<S: Stream<Item = io::Result<Bytes>> + Unpin> BackupParts for S {}
 
 /// Returns the content of a file. Polling the stream blocks on the disk.
-pub fn read_parts(file: impl Read + Unpin) -> impl Parts {
+pub fn read_parts(file: impl Read + Unpin) -> impl BackupParts {
     stream::iter(read_chunks(file))
 }
 

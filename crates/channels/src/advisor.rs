@@ -3,11 +3,11 @@
 use std::fmt;
 
 use parking_lot::Mutex;
-use raftkv_cluster::health::{Problem, Symptom};
+use raftkv_cluster::health::{ClusterProblem, Symptom};
 
 /// Returns all problems of a member, given its node's symptoms. The node calls it for each health
 /// report, so it must not block.
-pub type Advise = Box<dyn Fn(Vec<Symptom>) -> Vec<Problem> + Send>;
+pub type Advise = Box<dyn Fn(Vec<Symptom>) -> Vec<ClusterProblem> + Send>;
 
 /// Holds the service's [`Advise`]. Without one, health reports list no problems.
 #[derive(Default)]
@@ -18,7 +18,7 @@ impl Advisor {
         *self.0.lock() = Some(advise);
     }
 
-    pub fn problems(&self, symptoms: Vec<Symptom>) -> Vec<Problem> {
+    pub fn problems(&self, symptoms: Vec<Symptom>) -> Vec<ClusterProblem> {
         self.0.lock().as_ref().map(|advise| advise(symptoms)).unwrap_or_default()
     }
 }

@@ -16,7 +16,7 @@ use crate::Rejection;
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Change {
+pub enum ClusterChange {
     /// Adds a learner, which becomes a voter when it has caught up.
     ///
     /// For a known ID, this changes the member's URLs, unlike `Handle::add_member`.
@@ -46,55 +46,55 @@ pub struct JoinRequest {
     /// Whether the member stays a learner until an operator promotes it.
     pub stays_learner: bool,
     /// The data directory. `None` if an operator adds the member before its first start.
-    pub directory: Option<Directory>,
+    pub directory: Option<JoinerDirectory>,
     /// The unreachable member at these URLs that has lost its data. The same log entry removes it.
     pub replaces: Option<u64>,
 }
 
 /// Identifies a joining member before it has an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Directory {
+pub struct JoinerDirectory {
     /// Identifies the data directory.
     pub directory_id: u64,
     /// The newest command format that the member can apply.
     pub command_format: u32,
 }
 
-impl Change {
+impl ClusterChange {
     /// Returns the ID of the affected member, or 0 if none is assigned yet.
     pub fn member(&self) -> u64 {
         match self {
-            Change::Add(Member { id, .. })
-            | Change::Move(Member { id, .. })
-            | Change::Join(JoinRequest { id, .. })
-            | Change::Remove(id)
-            | Change::Promote(id)
-            | Change::Lead(id) => *id,
+            ClusterChange::Add(Member { id, .. })
+            | ClusterChange::Move(Member { id, .. })
+            | ClusterChange::Join(JoinRequest { id, .. })
+            | ClusterChange::Remove(id)
+            | ClusterChange::Promote(id)
+            | ClusterChange::Lead(id) => *id,
         }
     }
 
     /// Returns the ID of the member that this change removes.
     pub fn removed(&self) -> Option<u64> {
         match self {
-            Change::Remove(id) => Some(*id),
-            Change::Join(request) => request.replaces,
-            Change::Add(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => None,
+            ClusterChange::Remove(id) => Some(*id),
+            ClusterChange::Join(request) => request.replaces,
+            ClusterChange::Add(_) | ClusterChange::Move(_) | ClusterChange::Promote(_) | ClusterChange::Lead(_) => None,
         }
     }
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for ClusterChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Change::Add(Member { id, urls }) => write!(f, "add member {id} at {}", list(urls)),
-            Change::Move(Member { id, urls }) => write!(f, "move member {id} to {}", list(urls)),
-            Change::Join(JoinRequest { urls, replaces: Some(id), .. }) => {
+            ClusterChange::Add(Member { id, urls }) => write!(f, "add member {id} at {}", list(urls)),
+            ClusterChange::Move(Member { id, urls }) => write!(f, "move member {id} to {}", list(urls)),
+            ClusterChange::Join(JoinRequest { urls, replaces: Some(id), .. }) => {
                 write!(f, "replace member {id} at {}", list(urls))
             }
-            Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
-            Change::Remove(id) => write!(f, "remove member {id}"),
-            Change::Promote(id) => write!(f, "promote member {id} to voter"),
-            Change::Lead(id) => write!(f, "make member {id} the leader"),
+            ClusterChange::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
+            ClusterChange::Remove(id) => write!(f, "remove member {id}"),
+            ClusterChange::Promote(id) => write!(f, "promote member {id} to voter"),
+            ClusterChange::Lead(id) => write!(f, "make member {id} the leader"),
         }
     }
 }
@@ -166,7 +166,7 @@ pub enum Conflict {
         preferred: u64,
     },
     #[error("cannot {change}: that would leave no quorum, because {}", describe_unhealthy(unhealthy))]
-    NoQuorum { change: Box<Change>, unhealthy: Vec<(u64, MemberHealth)> },
+    NoQuorum { change: Box<ClusterChange>, unhealthy: Vec<(u64, MemberHealth)> },
     #[error(
         "the new member runs a version that is too old for the cluster (it supports command format {newest}, but \
          the cluster uses {used}); upgrade the new member"
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn lost_quorum_names_all_unhealthy_members() {
         let unhealthy = vec![(4, MemberHealth::Unreachable), (5, MemberHealth::FullDisk)];
-        let message = Conflict::NoQuorum { change: Box::new(Change::Remove(1)), unhealthy }.to_string();
+        let message = Conflict::NoQuorum { change: Box::new(ClusterChange::Remove(1)), unhealthy }.to_string();
         assert!(message.contains("because member 4 does not respond and member 5 has a full disk"), "{message}");
     }
 }

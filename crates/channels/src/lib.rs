@@ -33,7 +33,9 @@ use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
 use raftkv_cluster::{ClusterId, Member};
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, JoinRequest, LeaderPriority};
+pub use self::change::{
+    ChangeFailure, ChangeReply, ClusterChange, Conflict, JoinRequest, JoinerDirectory, LeaderPriority,
+};
 pub use self::writes::{SHARED_COMMAND_BYTES_MAX, Writes};
 
 /// The largest command in bytes.
@@ -97,14 +99,14 @@ pub enum Space {
 #[derive(Debug)]
 pub enum Request<A> {
     /// Replicates `command`. Completes when this node has applied it, or when it fails.
-    Write { command: Bytes, reply: Responder<A> },
+    Write { command: Bytes, reply: WriteReply<A> },
     /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },
     /// Concurrent reads and writes, which wake the node only once. Each has its own outcome.
     Batch(Vec<Request<A>>),
     /// Changes the membership or the leader. Completes when this node knows the outcome.
-    Reconfigure { change: Change, reply: ChangeReply },
+    Reconfigure { change: ClusterChange, reply: ChangeReply },
     /// Asks for the node's status.
     Status { reply: oneshot::Sender<NodeStatus> },
     /// Asks for the node's view of the cluster.
@@ -150,7 +152,7 @@ pub struct Leadership {
     pub is_transferred: bool,
 }
 
-pub type Responder<A> = oneshot::Sender<Result<Applied<A>, Failure>>;
+pub type WriteReply<A> = oneshot::Sender<Result<Applied<A>, Failure>>;
 pub type ReadReply = oneshot::Sender<Result<(), Rejection>>;
 
 /// Sends a response, or drops it if the client has stopped waiting.
@@ -225,7 +227,7 @@ pub enum Commit<A> {
     /// Apply the writes of an entry.
     ///
     /// `replies` has one element for each write: `Some` if its client waits at this node.
-    Apply { index: u64, term: u64, writes: Writes, replies: Vec<Option<Responder<A>>> },
+    Apply { index: u64, term: u64, writes: Writes, replies: Vec<Option<WriteReply<A>>> },
     /// Advance the applied index. The entry contains nothing for the service.
     Skip { index: u64, term: u64 },
     /// Advance the applied index and set the cluster ID. This comes once, before the first write.

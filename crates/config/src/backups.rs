@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_backup::{Location, Policy, Recipients, Schedule, VerifyInterval};
+use raftkv_backup::{BackupPolicy, Location, Recipients, Schedule, VerifyInterval};
 use raftkv_store::settings::MemberSettings;
 
 use crate::kind::Declare;
@@ -84,7 +84,7 @@ impl BackupFlags {
     ///
     /// Panics if [`BackupFlags::schedule`] rejects the public keys.
     pub fn shared_settings(&self) -> MemberSettings {
-        let policy = Policy { retention: self.backup_retention, allows_plaintext: self.backup_allow_plaintext };
+        let policy = BackupPolicy { retention: self.backup_retention, allows_plaintext: self.backup_allow_plaintext };
         policy.to_settings(self.backup_to.is_some(), &self.recipients().expect("the flags were checked"))
     }
 

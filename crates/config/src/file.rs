@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::{Arg, Command};
 use toml::de::{DeTable, DeValue};
 
-use crate::kind::Kind;
+use crate::kind::FlagKind;
 
 /// The name and the ID of the flag that names the file.
 pub const FLAG: &str = "config";
@@ -63,7 +63,7 @@ fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>
     if !flag.get_action().takes_values() {
         return Err(command_line_only(name));
     }
-    let kind = Kind::of(flag);
+    let kind = FlagKind::of(flag);
     let text = match (value, kind.list_separator) {
         // An empty array unsets a flag. If the flag protects data or restricts access, the next arm
         // yields an empty text instead, which `sources` rejects.

@@ -9,15 +9,15 @@ use clap::{Arg, ArgAction};
 
 /// What a flag has declared. [`Declare`] explains each field.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Kind {
+pub struct FlagKind {
     pub is_protective: bool,
     pub is_boolean: bool,
     pub list_separator: Option<&'static str>,
 }
 
-impl ArgExt for Kind {}
+impl ArgExt for FlagKind {}
 
-impl Kind {
+impl FlagKind {
     pub fn of(flag: &Arg) -> Self {
         flag.get().copied().unwrap_or_default()
     }
@@ -41,17 +41,17 @@ pub trait Declare {
 
 impl Declare for Arg {
     fn protective(self) -> Self {
-        let kind = Kind { is_protective: true, ..Kind::of(&self) };
+        let kind = FlagKind { is_protective: true, ..FlagKind::of(&self) };
         self.add(kind)
     }
 
     fn list(self, separator: &'static str) -> Self {
-        let kind = Kind { list_separator: Some(separator), ..Kind::of(&self) };
+        let kind = FlagKind { list_separator: Some(separator), ..FlagKind::of(&self) };
         self.add(kind)
     }
 
     fn boolean(self) -> Self {
-        let kind = Kind { is_boolean: true, ..Kind::of(&self) };
+        let kind = FlagKind { is_boolean: true, ..FlagKind::of(&self) };
         self.add(kind).action(ArgAction::Set)
     }
 

@@ -28,7 +28,7 @@ use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 pub use self::backups::BackupFlags;
 pub use self::etcd::{DropIn, EtcdFlags};
 use self::kind::Declare;
-pub use self::logging::{LogFormat, Notice};
+pub use self::logging::{DeferredLogLine, LogFormat};
 pub use self::shares::Shares;
 pub use self::tls::TlsFlags;
 pub use self::values::Join;
@@ -51,8 +51,8 @@ pub const MEMORY_BYTES_MIN: u64 = 128 << 20;
 pub const CLUSTER_DEFAULT: &str = "http://127.0.0.1:9021";
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
-type Addresses = Vec<String>;
-type Members = Vec<Member>;
+type AddressList = Vec<String>;
+type InitialMemberList = Vec<Member>;
 type PeerUrls = Vec<PeerUrl>;
 type ClientUrls = Vec<ClientUrl>;
 type Origins = Vec<Origin>;
@@ -92,7 +92,7 @@ pub struct Config {
     /// data takes the membership from its directory.
     #[arg(long, list(","), value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
     #[arg(help_heading = "Membership")]
-    pub cluster: Members,
+    pub cluster: InitialMemberList,
 
     /// Join an existing cluster through any of these members, and never bootstrap one
     ///
@@ -144,15 +144,15 @@ pub struct Config {
 
     /// Addresses to listen on for clients, instead of --port, for example 0.0.0.0:9121
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
-    pub listen: Option<Addresses>,
+    pub listen: Option<AddressList>,
 
     /// Additional client addresses that never use TLS, for example 127.0.0.1:9122
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
-    pub listen_plain: Option<Addresses>,
+    pub listen_plain: Option<AddressList>,
 
     /// Addresses that serve only /metrics, /health, /livez, /readyz and /version, without TLS
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
-    pub listen_metrics: Option<Addresses>,
+    pub listen_metrics: Option<AddressList>,
 
     /// Address to listen on for Redis clients, for example 127.0.0.1:6379 [default: none]
     #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
@@ -180,7 +180,7 @@ pub struct Config {
     /// Addresses to listen on for peers [default: this member's peer URLs]
     #[arg(long, protective(), list(","), value_name = "HOST:PORT", value_parser = value(host_ports))]
     #[arg(help_heading = "Addresses")]
-    pub listen_peer: Option<Addresses>,
+    pub listen_peer: Option<AddressList>,
 
     /// Client URLs to advertise in the member list [default: the listen address]
     ///

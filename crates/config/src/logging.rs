@@ -10,7 +10,7 @@ pub enum LogFormat {
 
 /// A log line about the settings, which are parsed before logging starts.
 #[derive(Debug)]
-pub enum Notice {
+pub enum DeferredLogLine {
     Info(String),
     Warning(String),
 }

@@ -13,7 +13,7 @@ use raftkv_tls::SECRET_VARIABLE;
 
 use crate::file;
 use crate::file::FileSetting;
-use crate::kind::{Kind, reject_empty};
+use crate::kind::{FlagKind, reject_empty};
 pub use crate::variables::Variables;
 use crate::variables::{is_service_link, reject_typos};
 
@@ -25,19 +25,19 @@ const TEMPORARY: &str = "temporary";
 
 /// One setting as the operator wrote it.
 #[derive(Debug, Clone)]
-pub struct Setting {
+pub struct RawSetting {
     /// The name of the flag, without dashes.
     pub name: String,
     /// `None` if the setting is unset and has no fixed default.
     pub value: Option<String>,
     /// Whether the file takes the value as a TOML boolean.
     pub is_boolean: bool,
-    pub source: Source,
+    pub source: SettingSource,
 }
 
 /// Where a value comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Source {
+pub enum SettingSource {
     Flag,
     Variable(String),
     /// The path and the line.
@@ -45,23 +45,23 @@ pub enum Source {
     Default,
 }
 
-impl Display for Source {
+impl Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Source::Flag => write!(f, "flag"),
-            Source::Variable(place) | Source::File(place) => write!(f, "{place}"),
-            Source::Default => write!(f, "default"),
+            SettingSource::Flag => write!(f, "flag"),
+            SettingSource::Variable(place) | SettingSource::File(place) => write!(f, "{place}"),
+            SettingSource::Default => write!(f, "default"),
         }
     }
 }
 
-impl Source {
+impl SettingSource {
     /// Names the place of a flag's value in an error.
     fn place(&self, flag: &str) -> String {
         match self {
-            Source::Flag | Source::Default => format!("--{flag}"),
-            Source::Variable(variable) => variable.clone(),
-            Source::File(line) => format!("{flag} in {line}"),
+            SettingSource::Flag | SettingSource::Default => format!("--{flag}"),
+            SettingSource::Variable(variable) => variable.clone(),
+            SettingSource::File(line) => format!("{flag} in {line}"),
         }
     }
 }
@@ -72,11 +72,11 @@ pub fn parse(
     declared: Command,
     mut args: Vec<OsString>,
     variables: &Variables,
-) -> Result<(ArgMatches, Vec<Setting>), clap::Error> {
+) -> Result<(ArgMatches, Vec<RawSetting>), clap::Error> {
     let command = declared.find_subcommand(&args[1]).cloned();
     let known = Vec::from_iter(declared.get_subcommands().flat_map(variables_of));
     let definition = declared.mut_subcommands(without_variables);
-    let sources = command.as_ref().and_then(|command| Sources::new(command, &args, variables));
+    let sources = command.as_ref().and_then(|command| SettingSources::new(command, &args, variables));
     let Some(mut sources) = sources else { return Ok((definition.try_get_matches_from(args)?, Vec::new())) };
 
     let invalid = |message| clap::Error::raw(ErrorKind::InvalidValue, format!("{message}\n"));
@@ -92,17 +92,17 @@ pub fn parse(
         let Some(name) = flag.get_long() else { continue };
         let (source, value) = sources.find(flag, name).map_err(invalid)?;
         if let Some(value) = value
-            && source != Source::Flag
+            && source != SettingSource::Flag
         {
             let mut argument = OsString::from(format!("--{name}="));
             argument.push(value);
             args.insert(2, argument);
         }
-        let is_unused_test_flag = flag.is_hide_set() && source == Source::Default;
+        let is_unused_test_flag = flag.is_hide_set() && source == SettingSource::Default;
         if ![file::FLAG, TEMPORARY].contains(&name) && !is_unused_test_flag {
-            let is_boolean = Kind::of(flag).is_boolean;
+            let is_boolean = FlagKind::of(flag).is_boolean;
             flags.push(flag);
-            settings.push(Setting { name: name.to_owned(), value: None, is_boolean, source });
+            settings.push(RawSetting { name: name.to_owned(), value: None, is_boolean, source });
         }
     }
 
@@ -116,7 +116,7 @@ pub fn parse(
 }
 
 /// The unchecked values for the flags of one command.
-struct Sources<'a> {
+struct SettingSources<'a> {
     command: &'a Command,
     command_line: ArgMatches,
     /// `None` if the command ignores the environment.
@@ -124,7 +124,7 @@ struct Sources<'a> {
     file: Vec<FileSetting>,
 }
 
-impl<'a> Sources<'a> {
+impl<'a> SettingSources<'a> {
     /// Returns `None` if the arguments ask for help, which must work despite an invalid variable.
     fn new(command: &'a Command, args: &[OsString], variables: &'a Variables) -> Option<Self> {
         // The flags may be incomplete without the other sources, so `parse` reports errors later.
@@ -134,7 +134,7 @@ impl<'a> Sources<'a> {
         let command_line = lenient.try_get_matches_from(&args[1..]).ok()?;
         let ignores_variables = is_server(command) && !reads_variables(args);
         let variables = if ignores_variables { None } else { Some(variables) };
-        Some(Sources { command, command_line, variables, file: Vec::new() })
+        Some(SettingSources { command, command_line, variables, file: Vec::new() })
     }
 
     /// Reads the file in `--config`, if there is one.
@@ -151,22 +151,22 @@ impl<'a> Sources<'a> {
 
     /// Returns the source that decides a flag, and its value. Fails if a *protective* flag is
     /// empty: one that protects data or restricts access, such as `--secret-file`.
-    fn find(&self, flag: &Arg, name: &str) -> Result<(Source, Option<&OsStr>), String> {
+    fn find(&self, flag: &Arg, name: &str) -> Result<(SettingSource, Option<&OsStr>), String> {
         let is_typed = self.command_line.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
         let (source, value) = if is_typed {
-            (Source::Flag, raw_value(&self.command_line, flag))
+            (SettingSource::Flag, raw_value(&self.command_line, flag))
         } else if let Some((variable, value)) = self.variable(flag) {
             if !flag.get_action().takes_values() {
                 return Err(format!("{variable}: {}", file::command_line_only(name)));
             }
-            (Source::Variable(variable), Some(value))
+            (SettingSource::Variable(variable), Some(value))
         } else if let Some(entry) = self.file.iter().find(|entry| entry.name == name) {
-            (Source::File(entry.line.clone()), entry.value.as_deref().map(OsStr::new))
+            (SettingSource::File(entry.line.clone()), entry.value.as_deref().map(OsStr::new))
         } else {
-            (Source::Default, None)
+            (SettingSource::Default, None)
         };
         if let Some(value) = value
-            && Kind::of(flag).is_protective
+            && FlagKind::of(flag).is_protective
         {
             reject_empty(&source.place(name), value)?;
         }
@@ -179,7 +179,7 @@ impl<'a> Sources<'a> {
         let value = self.variables?.get(OsStr::new(&variable))?;
         // An empty variable counts as unset, as in etcd. A container has no other way to unset a
         // variable of its image.
-        let is_unset = value.is_empty() && !Kind::of(flag).is_protective;
+        let is_unset = value.is_empty() && !FlagKind::of(flag).is_protective;
         if is_unset || is_service_link(&variable, value) { None } else { Some((variable, value)) }
     }
 }
@@ -223,12 +223,12 @@ fn without_variables(command: Command) -> Command {
 
 /// Makes an error name the variable or the line that holds the invalid value. clap would name a
 /// flag that the operator never passed.
-fn name_source(mut error: clap::Error, settings: &[Setting]) -> clap::Error {
+fn name_source(mut error: clap::Error, settings: &[RawSetting]) -> clap::Error {
     if let Some(ContextValue::String(arg)) = error.get(ContextKind::InvalidArg)
         // clap describes a flag as `--tick <TIME>` or `--allow-plain[=<BOOL>]`.
         && let Some(name) = arg.trim_start_matches('-').split([' ', '[']).next()
         && let Some(setting) = settings.iter().find(|setting| setting.name == name)
-        && matches!(setting.source, Source::Variable(_) | Source::File(_))
+        && matches!(setting.source, SettingSource::Variable(_) | SettingSource::File(_))
     {
         error.insert(ContextKind::InvalidArg, ContextValue::String(setting.source.place(&setting.name)));
     }

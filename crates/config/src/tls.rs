@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raftkv_tls::{ClientPolicy, KeyFiles, NamePattern, PeerFiles, SecretSource, Sources, Tls12Suite};
+use raftkv_tls::{ClientPolicy, KeyFiles, NamePattern, PeerFiles, SecretSource, Tls12Suite, TlsSources};
 
 use crate::kind::Declare;
 use crate::values::{cipher_suites, hosts, patterns, value};
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
-type Hosts = Vec<String>;
+type HostList = Vec<String>;
 type Suites = Vec<Tls12Suite>;
 type Patterns = Vec<NamePattern>;
 
@@ -28,7 +28,7 @@ pub struct TlsFlags {
     /// Additional host names or IP addresses for the server certificate that is generated from the
     /// secret, such as a load balancer's
     #[arg(long, list(","), value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
-    pub tls_name: Option<Hosts>,
+    pub tls_name: Option<HostList>,
 
     /// Also accept connections without TLS, and connect to members without TLS. Use it while
     /// enabling TLS in a running cluster
@@ -90,13 +90,18 @@ pub struct TlsFlags {
 
 impl TlsFlags {
     /// Returns where the secrets and certificates come from.
-    pub fn sources(&self) -> Sources {
+    pub fn sources(&self) -> TlsSources {
         let secret = if self.reads_secret_variable {
             SecretSource::find(self.secret_file.as_deref())
         } else {
             self.secret_file.clone().map(SecretSource::File)
         };
-        Sources { secret, server: self.server_files(), client_ca: self.tls_client_ca.clone(), peer: self.peer_files() }
+        TlsSources {
+            secret,
+            server: self.server_files(),
+            client_ca: self.tls_client_ca.clone(),
+            peer: self.peer_files(),
+        }
     }
 
     fn server_files(&self) -> Option<KeyFiles> {
@@ -131,7 +136,7 @@ impl TlsFlags {
             return Err("--peer-tls-cert, --peer-tls-key and --peer-tls-ca must be set together".to_owned());
         }
 
-        let Sources { secret, server, client_ca, peer } = self.sources();
+        let TlsSources { secret, server, client_ca, peer } = self.sources();
         // A secret provides every certificate and CA that the other flags need.
         if secret.is_some() {
             return Ok(());

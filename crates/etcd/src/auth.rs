@@ -9,9 +9,9 @@ use raftkv_store::{
 };
 use tonic::Status;
 
-use crate::{Etcd, convert, error};
+use crate::{EtcdServices, convert, error};
 
-impl Etcd {
+impl EtcdServices {
     async fn change(&self, change: AuthChange) -> Result<Option<ResponseHeader>, Status> {
         let changed = self.kv().change_auth(change).await.map_err(error::of)?;
         Ok(self.header(changed.header))

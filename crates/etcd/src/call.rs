@@ -1,7 +1,7 @@
 //! Runs one call of the etcd API, as gRPC or as JSON: decodes its requests, calls the handler, and
 //! encodes the responses.
 //!
-//! [`Call`] has a method for each shape of a call, such as unary or bidirectional. The table in
+//! [`GrpcCall`] has a method for each shape of a call, such as unary or bidirectional. The table in
 //! `methods.rs` pairs each handler with one of them.
 
 use std::future::pending;
@@ -16,18 +16,18 @@ use raftkv_front_end::http::body::BufferedBody;
 use raftkv_front_end::http::json;
 use raftkv_front_end::metrics::Operation;
 use raftkv_memory_budget::{Account, Charge};
-use raftkv_store::Parts;
+use raftkv_store::ListParts;
 use tonic::Status;
 
 use crate::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use crate::kv::RangeResult;
-use crate::{Etcd, Messages, Queued, convert, error};
+use crate::{EtcdServices, Messages, Queued, convert, error};
 
 /// A call before its requests are decoded.
-pub struct Call<'a> {
-    pub etcd: Etcd,
+pub struct GrpcCall<'a> {
+    pub etcd: EtcdServices,
     pub encoding: Encoding,
-    pub input: Input<'a>,
+    pub input: CallInput<'a>,
     /// The limit for a request after its decompression.
     pub request_bytes_max: usize,
     /// Whether the request is a `TxnRequest`, whose nested operations need memory too.
@@ -36,7 +36,7 @@ pub struct Call<'a> {
     pub needs_leader: bool,
 }
 
-pub enum Input<'a> {
+pub enum CallInput<'a> {
     /// A single request. The body is borrowed, so its memory stays charged until the call has its
     /// reply.
     Request(&'a mut BufferedBody),
@@ -44,34 +44,34 @@ pub enum Input<'a> {
 }
 
 /// The encoded result of a call.
-pub enum Reply {
+pub enum CallResponse {
     Response(Bytes),
     /// A stream of responses, or the chunks of one long response.
     Stream(Messages<Bytes>),
 }
 
-impl Call<'_> {
+impl GrpcCall<'_> {
     /// Runs a call with one request and one response.
     pub async fn unary<Req: Message, Resp: Message, F>(
         mut self,
-        handler: impl FnOnce(Etcd, Req) -> F,
-    ) -> Result<Reply, Status>
+        handler: impl FnOnce(EtcdServices, Req) -> F,
+    ) -> Result<CallResponse, Status>
     where
         F: Future<Output = Result<Resp, Status>>,
     {
         let request = self.request().await?;
         let account = self.etcd.caller.account.clone();
         let response = handler(self.etcd, request).await?;
-        self.encoding.encode(&account, &response, false).map(Reply::Response)
+        self.encoding.encode(&account, &response, false).map(CallResponse::Response)
     }
 
-    /// Like [`Call::unary`], but sends a long range while it is read. Changes `operation`, the
+    /// Like [`GrpcCall::unary`], but sends a long range while it is read. Changes `operation`, the
     /// label in the metrics, to `List` if the request is for more than one key.
     pub async fn range<F>(
         mut self,
-        handler: impl FnOnce(Etcd, RangeRequest) -> F,
+        handler: impl FnOnce(EtcdServices, RangeRequest) -> F,
         operation: &mut Operation,
-    ) -> Result<Reply, Status>
+    ) -> Result<CallResponse, Status>
     where
         F: Future<Output = Result<RangeResult, Status>>,
     {
@@ -81,8 +81,10 @@ impl Call<'_> {
         }
         let account = self.etcd.caller.account.clone();
         match handler(self.etcd, request).await? {
-            RangeResult { first, rest: None } => self.encoding.encode(&account, &first, false).map(Reply::Response),
-            RangeResult { first, rest: Some(rest) } => Ok(Reply::Stream(match self.encoding {
+            RangeResult { first, rest: None } => {
+                self.encoding.encode(&account, &first, false).map(CallResponse::Response)
+            }
+            RangeResult { first, rest: Some(rest) } => Ok(CallResponse::Stream(match self.encoding {
                 Encoding::Grpc => long_grpc_range(first, rest).await?,
                 Encoding::Json => long_json_range(first, rest, account).boxed(),
             })),
@@ -92,14 +94,14 @@ impl Call<'_> {
     /// Runs a call with one request and a stream of responses.
     pub async fn server_streaming<Req: Message, Resp: Message, F>(
         mut self,
-        handler: impl FnOnce(Etcd, Req) -> F,
-    ) -> Result<Reply, Status>
+        handler: impl FnOnce(EtcdServices, Req) -> F,
+    ) -> Result<CallResponse, Status>
     where
         F: Future<Output = Result<Messages<Resp>, Status>>,
     {
         let request = self.request().await?;
         let responses = handler(self.etcd.clone(), request).await?;
-        let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
+        let CallInput::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let charge = std::mem::replace(&mut body.charge, self.etcd.caller.account.charge(0));
         Ok(self.stream(responses, charge))
     }
@@ -107,10 +109,10 @@ impl Call<'_> {
     /// Runs a call with a stream of requests and a stream of responses.
     pub async fn bidirectional<Req: Message, Resp: Message>(
         mut self,
-        handler: impl FnOnce(Etcd, Messages<Queued<Req>>) -> Messages<Resp>,
-    ) -> Result<Reply, Status> {
+        handler: impl FnOnce(EtcdServices, Messages<Queued<Req>>) -> Messages<Resp>,
+    ) -> Result<CallResponse, Status> {
         self.check_leader().await?;
-        let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
+        let CallInput::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
         let requests = std::mem::replace(requests, empty().boxed());
         let encoding = self.encoding;
         let account = self.etcd.caller.account.clone();
@@ -130,7 +132,7 @@ impl Call<'_> {
     /// Decodes the only request. The body's charge covers its memory.
     async fn request<Req: Message>(&mut self) -> Result<Req, Status> {
         self.check_leader().await?;
-        let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
+        let CallInput::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let request = std::mem::take(&mut body.bytes);
         let request = self.encoding.decompress(&mut body.charge, request, self.request_bytes_max).await?;
         self.encoding.reserve(&mut body.charge, &request, self.is_txn).await?;
@@ -147,10 +149,10 @@ impl Call<'_> {
     }
 
     /// Encodes responses until they end, the server stops, or a required leader is missing.
-    fn stream<Resp: Message>(self, mut responses: Messages<Resp>, request_charge: Charge) -> Reply {
-        let Call { etcd, encoding, needs_leader, .. } = self;
+    fn stream<Resp: Message>(self, mut responses: Messages<Resp>, request_charge: Charge) -> CallResponse {
+        let GrpcCall { etcd, encoding, needs_leader, .. } = self;
         let period = etcd.api.availability.period();
-        Reply::Stream(Box::pin(stream! {
+        CallResponse::Stream(Box::pin(stream! {
             // The request's memory stays charged until the stream ends.
             let _request_charge = request_charge;
             let mut closing = pin!(etcd.client.closing.cancelled());
@@ -179,14 +181,14 @@ impl Call<'_> {
 
 /// Returns the next keys of a range. Only the last part can have `more`, which says that the
 /// request's limit has cut the range short.
-async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
+async fn next_part(rest: &mut ListParts) -> Option<Result<RangeResponse, Status>> {
     let page = rest.next().await?.map_err(error::status);
     Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
 }
 
 /// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their
 /// lists joined. The length comes first, so the range is read twice.
-async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messages<Bytes>, Status> {
+async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<Messages<Bytes>, Status> {
     let mut length = first.encoded_len();
     let mut measured = rest.preview();
     while let Some(part) = next_part(&mut measured).await {
@@ -207,7 +209,7 @@ async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messag
 /// of all parts.
 fn long_json_range(
     first: RangeResponse,
-    mut rest: Parts,
+    mut rest: ListParts,
     account: Account,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     try_stream! {

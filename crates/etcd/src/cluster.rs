@@ -4,7 +4,7 @@ use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::{self as store, ChangeFailure, Consistency, Membership, PeerUrl, Revisioned};
 use tonic::Status;
 
-use crate::{Etcd, error};
+use crate::{EtcdServices, error};
 
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
     let invalid = || error::invalid("given member URLs are invalid");
@@ -18,7 +18,7 @@ fn failed(failure: Revisioned<ChangeFailure>) -> Status {
     error::change(failure.value)
 }
 
-impl Etcd {
+impl EtcdServices {
     pub(crate) async fn membership(&self) -> Result<Membership<'_>, Status> {
         self.kv().membership().await.map_err(error::of)
     }

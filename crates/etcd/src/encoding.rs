@@ -10,7 +10,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use raftkv_base::blocking::offload;
 use raftkv_front_end::Api;
 use raftkv_front_end::http::body::BODY_COPIES;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::json;
 use raftkv_front_end::http::json::ITEMS_MAX;
 use raftkv_front_end::http::request_body::RequestBody;
@@ -141,7 +141,7 @@ impl Encoding {
     /// A task reads the body even while the call is busy, because many small frames would take far
     /// more memory in h2's buffers. Each queued request is charged to the memory budget, which
     /// bounds the queue.
-    pub fn split(self, client: &Client, mut body: RequestBody) -> Messages<Queued<Bytes>> {
+    pub fn split(self, client: &ConnectedClient, mut body: RequestBody) -> Messages<Queued<Bytes>> {
         let api = client.api.clone();
         let account = client.account().clone();
         let (queue, mut requests) = mpsc::unbounded_channel();
@@ -211,7 +211,7 @@ pub struct Splitter {
     scanned: usize,
     /// The number of JSON objects that are open after those bytes.
     depth: usize,
-    lexer: json::Lexer,
+    lexer: json::StringTracker,
 }
 
 impl Splitter {

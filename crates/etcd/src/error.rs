@@ -5,7 +5,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 
 use raftkv_front_end::http::error::{ApiError, SEPARATED_HINT};
-use raftkv_front_end::metrics::Outcome;
+use raftkv_front_end::metrics::OutcomeLabel;
 use raftkv_store::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
 
@@ -53,11 +53,15 @@ pub fn stopped() -> Status {
 
 /// Returns the outcome of a failed call, for the metrics. Some of etcd's codes stand for several
 /// outcomes, so this prefers the original error that [`status`] has attached.
-pub fn outcome(error: &Status) -> Outcome {
+pub fn outcome(error: &Status) -> OutcomeLabel {
     if let Some(cause) = error.source().and_then(|source| source.downcast_ref::<Error>()) {
         return cause.outcome().into();
     }
-    if matches!(error.code(), Code::Unavailable | Code::Internal) { Outcome::ServerError } else { Outcome::ClientError }
+    if matches!(error.code(), Code::Unavailable | Code::Internal) {
+        OutcomeLabel::ServerError
+    } else {
+        OutcomeLabel::ClientError
+    }
 }
 
 /// Like `status`, for an error that comes with a revision. etcd's errors have no place for that.

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use hyper::{HeaderMap, Request, StatusCode};
 use raftkv_front_end::http::body;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
-use raftkv_front_end::metrics::{Measurement, Operation};
+use raftkv_front_end::metrics::{Operation, RequestMeasurement};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use crate::call::{Call, Input, Reply};
+use crate::call::{CallInput, CallResponse, GrpcCall};
 use crate::encoding::Encoding;
 use crate::methods::Method;
 use crate::metrics::CallCounter;
@@ -58,12 +58,12 @@ pub fn may_stay_unread(request: &Request<RequestBody>) -> bool {
 /// A client-streaming call, such as a watch, goes on reading requests after this function returns.
 /// So it takes `body`, and leaves an empty one in its place.
 pub async fn respond(
-    client: &Arc<Client>,
+    client: &Arc<ConnectedClient>,
     request: GatewayRequest,
     authorization: Option<Authorization>,
     body: &mut RequestBody,
     builder: ResponseBuilder,
-    measurement: &mut Measurement<'_>,
+    measurement: &mut RequestMeasurement<'_>,
 ) -> HttpResponse {
     let GatewayRequest { method: Some(method), needs_leader } = request else {
         return builder.content(StatusCode::NOT_FOUND, TEXT, "Not Found\n");
@@ -78,7 +78,7 @@ pub async fn respond(
     // Declared here, so that its memory stays charged during the call.
     let mut whole_body;
     let input = if method.is_client_streaming {
-        Input::Stream(Encoding::Json.split(client, mem::take(body)))
+        CallInput::Stream(Encoding::Json.split(client, mem::take(body)))
     } else {
         whole_body = match body::read(client, body, request_bytes_max, error::body_too_large).await {
             Ok(whole_body) => whole_body,
@@ -88,13 +88,14 @@ pub async fn respond(
                 return response;
             }
         };
-        Input::Request(&mut whole_body)
+        CallInput::Request(&mut whole_body)
     };
     let input = counter.receive(input);
 
-    let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
+    let call =
+        GrpcCall { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let reply = match counter.reply(method.start(call, measurement).await) {
-        Ok(Reply::Stream(lines)) if method.is_client_streaming => wait_for_first_line(lines).await,
+        Ok(CallResponse::Stream(lines)) if method.is_client_streaming => wait_for_first_line(lines).await,
         reply => reply,
     };
     match reply {
@@ -104,16 +105,16 @@ pub async fn respond(
 }
 
 /// Returns the response with status 200. A stream can still fail after that status is sent.
-fn success(method: &Method, reply: Reply, builder: ResponseBuilder) -> HttpResponse {
+fn success(method: &Method, reply: CallResponse, builder: ResponseBuilder) -> HttpResponse {
     match reply {
-        Reply::Response(json) => builder.content(StatusCode::OK, JSON, json),
+        CallResponse::Response(json) => builder.content(StatusCode::OK, JSON, json),
         // A stream of responses reports an error in its last line.
-        Reply::Stream(lines) if method.is_server_streaming => {
+        CallResponse::Stream(lines) if method.is_server_streaming => {
             let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
         }
         // One long response has no place for an error once it has begun, so an error aborts it.
-        Reply::Stream(chunks) => {
+        CallResponse::Stream(chunks) => {
             let chunks = chunks.map_err(|error| StreamAborted(error.to_string()));
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(chunks))
         }
@@ -125,7 +126,7 @@ fn failure(
     method: &Method,
     error: &Status,
     builder: ResponseBuilder,
-    measurement: &mut Measurement<'_>,
+    measurement: &mut RequestMeasurement<'_>,
 ) -> HttpResponse {
     measurement.conclude(error::outcome(error));
     let json = if method.is_server_streaming {
@@ -138,9 +139,9 @@ fn failure(
 }
 
 /// Waits for the first line, so that an error in its place sets the HTTP status.
-async fn wait_for_first_line(mut lines: Messages<Bytes>) -> Result<Reply, Status> {
-    let Some(first) = lines.try_next().await? else { return Ok(Reply::Response(Bytes::new())) };
-    Ok(Reply::Stream(stream::iter([Ok(first)]).chain(lines).boxed()))
+async fn wait_for_first_line(mut lines: Messages<Bytes>) -> Result<CallResponse, Status> {
+    let Some(first) = lines.try_next().await? else { return Ok(CallResponse::Response(Bytes::new())) };
+    Ok(CallResponse::Stream(stream::iter([Ok(first)]).chain(lines).boxed()))
 }
 
 /// Returns the last line of a stream that has failed.

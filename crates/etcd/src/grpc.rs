@@ -10,16 +10,16 @@ use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use raftkv_front_end::http::body;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{HttpResponse, ResponseBody, StreamAborted};
-use raftkv_front_end::metrics::{Measurement, Outcome};
+use raftkv_front_end::metrics::{OutcomeLabel, RequestMeasurement};
 use raftkv_memory_budget::Account;
 use tonic::Status;
 
-use crate::call::{Call, Input, Reply};
+use crate::call::{CallInput, CallResponse, GrpcCall};
 use crate::encoding::{Encoding, grpc_length};
 use crate::methods::Method;
 use crate::metrics::CallCounter;
@@ -33,10 +33,10 @@ const FRAME_BYTES: usize = 16 << 10;
 /// Serves a call: authorizes the client, reads the request, and runs the method. `method` is `None`
 /// for an unknown path.
 pub async fn respond(
-    client: &Arc<Client>,
+    client: &Arc<ConnectedClient>,
     method: Option<&'static Method>,
     request: Request<RequestBody>,
-    measurement: &mut Measurement<'_>,
+    measurement: &mut RequestMeasurement<'_>,
 ) -> HttpResponse {
     let (head, mut body) = request.into_parts();
     let Some(method) = method else {
@@ -55,15 +55,15 @@ pub async fn respond(
     // Owns the body that `input` borrows, so its memory stays charged during the call.
     let mut buffered = None;
     let input = if method.is_client_streaming {
-        Input::Stream(Encoding::Grpc.split(client, body))
+        CallInput::Stream(Encoding::Grpc.split(client, body))
     } else {
         match body::read_framed(client, &mut body, request_bytes_max, error::body_too_large, grpc_length).await {
-            Ok(whole) => Input::Request(buffered.insert(whole)),
+            Ok(whole) => CallInput::Request(buffered.insert(whole)),
             Err(rejection) => {
                 // gRPC has no code for a slow or broken request, so the client sees an overload.
                 // The metrics must still count a client error.
                 if rejection.status.is_client_error() {
-                    measurement.conclude(Outcome::ClientError);
+                    measurement.conclude(OutcomeLabel::ClientError);
                 }
                 return reject(client, body, counter.reject(status(rejection)), measurement).await;
             }
@@ -71,11 +71,14 @@ pub async fn respond(
     };
     let input = counter.receive(input);
 
-    let call = Call { etcd, encoding: Encoding::Grpc, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
+    let call =
+        GrpcCall { etcd, encoding: Encoding::Grpc, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let body = match counter.reply(method.start(call, measurement).await) {
-        Ok(Reply::Response(first)) => ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) },
-        Ok(Reply::Stream(responses)) => {
-            let frames = Frames { responses, account: client.account().clone(), state: State::Open };
+        Ok(CallResponse::Response(first)) => {
+            ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) }
+        }
+        Ok(CallResponse::Stream(responses)) => {
+            let frames = Frames { responses, account: client.account().clone(), state: BodyState::Open };
             ResponseBody { first: Bytes::new(), rest: Some(frames.boxed()) }
         }
         Err(error) => {
@@ -83,7 +86,7 @@ pub async fn respond(
             return error.into_http();
         }
     };
-    measurement.conclude(Outcome::Ok);
+    measurement.conclude(OutcomeLabel::Ok);
 
     // Reusing the request's header map saves an allocation.
     let mut response = Response::new(body);
@@ -101,10 +104,10 @@ pub async fn respond(
 struct Frames {
     responses: Messages<Bytes>,
     account: Account,
-    state: State,
+    state: BodyState,
 }
 
-enum State {
+enum BodyState {
     /// More responses may follow.
     Open,
     /// This large response has ended a batch, and is the next frame.
@@ -119,7 +122,7 @@ impl Frames {
     /// stops the batch, and becomes the new state.
     fn take_batch(&mut self, cx: &mut Context<'_>) -> Vec<u8> {
         let mut batch = Vec::new();
-        while matches!(self.state, State::Open) && batch.len() < FRAME_BYTES {
+        while matches!(self.state, BodyState::Open) && batch.len() < FRAME_BYTES {
             let Poll::Ready(next) = self.responses.poll_next_unpin(cx) else { break };
             match next {
                 Some(Ok(small)) if small.len() < FRAME_BYTES => batch.extend_from_slice(&small),
@@ -128,10 +131,10 @@ impl Frames {
                         // The response stays in memory until the client has read the batch.
                         large = self.account.charge(large.len()).attach(large);
                     }
-                    self.state = State::Large(large);
+                    self.state = BodyState::Large(large);
                 }
-                Some(Err(error)) => self.state = State::Trailers(Some(error)),
-                None => self.state = State::Trailers(None),
+                Some(Err(error)) => self.state = BodyState::Trailers(Some(error)),
+                None => self.state = BodyState::Trailers(None),
             }
         }
         batch
@@ -148,18 +151,18 @@ impl Stream for Frames {
         }
 
         match &mut self.state {
-            State::Open => Poll::Pending,
-            State::Large(response) => {
+            BodyState::Open => Poll::Pending,
+            BodyState::Large(response) => {
                 let frame = Frame::data(std::mem::take(response));
-                self.state = State::Open;
+                self.state = BodyState::Open;
                 Poll::Ready(Some(Ok(frame)))
             }
-            State::Trailers(error) => {
+            BodyState::Trailers(error) => {
                 let frame = trailers(error.take());
-                self.state = State::Done;
+                self.state = BodyState::Done;
                 Poll::Ready(Some(Ok(frame)))
             }
-            State::Done => Poll::Ready(None),
+            BodyState::Done => Poll::Ready(None),
         }
     }
 }
@@ -178,10 +181,10 @@ fn trailers(error: Option<Status>) -> Frame<Bytes> {
 
 /// Rejects a call before it reaches its handler.
 pub async fn reject(
-    client: &Client,
+    client: &ConnectedClient,
     mut body: RequestBody,
     status: Status,
-    measurement: &mut Measurement<'_>,
+    measurement: &mut RequestMeasurement<'_>,
 ) -> HttpResponse {
     measurement.conclude(error::outcome(&status));
     body::read_rest(&client.api, &hyper::Method::POST, &mut body).await;

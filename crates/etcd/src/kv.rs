@@ -5,21 +5,22 @@ use futures_util::stream;
 use raftkv_etcd_proto::etcdserverpb::range_request::SortOrder;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::{
-    ApplyError, Block, Consistency, Error, KeyEntry, Op, OpResult, Order, Page, Parts, Query, Revisioned, rest_after,
+    ApplyError, Block, Consistency, Error, KeyEntry, ListParts, Op, OpResult, Order, Page, Query, Revisioned,
+    rest_after,
 };
 use tonic::{Code, Status};
 
 use crate::convert::{consistency, delete, key_value, put, query, range_response};
-use crate::{Etcd, Messages, error, txn};
+use crate::{EtcdServices, Messages, error, txn};
 
 /// The response to a range request. For a long range, `first` has only the header and the count,
 /// and `rest` yields all keys in *parts*: pages that are read one at a time, at the same revision.
 pub struct RangeResult {
     pub first: RangeResponse,
-    pub rest: Option<Parts>,
+    pub rest: Option<ListParts>,
 }
 
-impl Etcd {
+impl EtcdServices {
     /// Runs one operation.
     async fn run(&self, op: Op<'_>) -> Result<Revisioned<OpResult>, Status> {
         let block = Block { then: vec![op], ..Block::default() };

@@ -6,7 +6,7 @@ use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::Revisioned;
 use tonic::{Code, Status};
 
-use crate::{Etcd, Messages, Queued, error};
+use crate::{EtcdServices, Messages, Queued, error};
 
 /// etcd's default minimum TTL, and its maximum.
 const TTL_SECONDS_MIN: i64 = 2;
@@ -19,7 +19,7 @@ fn seconds(millis: u64) -> i64 {
     (millis / 1000).cast_signed()
 }
 
-impl Etcd {
+impl EtcdServices {
     pub async fn lease_grant(self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
         let LeaseGrantRequest { ttl, id } = request;
         if ttl > TTL_SECONDS_MAX {

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use raftkv_etcd_proto::etcdserverpb::ResponseHeader;
 use raftkv_front_end::Api;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_store::{Caller, Header, Session};
 use tonic::Status;
 
@@ -55,16 +55,16 @@ struct Queued<T> {
 
 /// The etcd services for one call.
 #[derive(Clone)]
-struct Etcd {
+struct EtcdServices {
     api: Arc<Api>,
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     caller: Caller,
 }
 
-impl Etcd {
-    fn new(client: &Arc<Client>, caller: Caller) -> Self {
+impl EtcdServices {
+    fn new(client: &Arc<ConnectedClient>, caller: Caller) -> Self {
         let caller = Caller { protocol: "the etcd API", ..caller };
-        Etcd { api: client.api.clone(), client: client.clone(), caller }
+        EtcdServices { api: client.api.clone(), client: client.clone(), caller }
     }
 
     fn kv(&self) -> Session<'_> {

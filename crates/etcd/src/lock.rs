@@ -11,7 +11,7 @@ use raftkv_store::{Error, Revisioned};
 use tonic::{Code, Status};
 
 use crate::convert::key_value;
-use crate::{Etcd, Messages, error};
+use crate::{EtcdServices, Messages, error};
 
 /// Replaces some codes with `Unknown`, as etcd does for locks and elections.
 fn failed(rejection: Revisioned<Error>) -> Status {
@@ -26,7 +26,7 @@ fn leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
 }
 
-impl Etcd {
+impl EtcdServices {
     pub async fn lock(self, request: LockRequest) -> Result<LockResponse, Status> {
         let LockRequest { name, lease } = request;
         let Revisioned { header, value } =

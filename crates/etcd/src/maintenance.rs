@@ -9,14 +9,14 @@ use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use raftkv_etcd_proto::snapshot_trailer::padding_bytes;
 use raftkv_front_end::EtcdVersion;
-use raftkv_store::{Backup, Change, ChangeFailure, Revisioned};
+use raftkv_store::{Backup, ChangeFailure, ClusterChange, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 use tracing::warn;
 
-use crate::{Etcd, Messages, error};
+use crate::{EtcdServices, Messages, error};
 
-impl Etcd {
+impl EtcdServices {
     /// Lists, raises or clears the `NOSPACE` alarm. The alarm of a store above its quota cannot be
     /// cleared: it ends once there is space.
     pub async fn alarm(self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
@@ -149,7 +149,7 @@ impl Etcd {
         if self.api.service.leadership().leader != self.api.service.id() {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
-        let changed = self.membership().await?.reconfigure(Change::Lead(target)).await;
+        let changed = self.membership().await?.reconfigure(ClusterChange::Lead(target)).await;
         changed.map_err(|rejection| match rejection.value {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure @ (ChangeFailure::Invalid(_) | ChangeFailure::Rejected(_) | ChangeFailure::Unknown) => {
@@ -184,7 +184,7 @@ fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     Some((major, minor))
 }
 
-impl Etcd {
+impl EtcdServices {
     pub async fn check_health(self, request: HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
         // In gRPC's health protocol, the empty name stands for the whole server.
         match &request.service[..] {

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
-use raftkv_front_end::metrics::{Measurement, Operation};
+use raftkv_front_end::metrics::{Operation, RequestMeasurement};
 use raftkv_store::Requirement;
 use tonic::Status;
 
-use crate::call::{Call, Reply};
+use crate::call::{CallResponse, GrpcCall};
 use crate::encoding::REQUEST_BYTES_MAX;
-use crate::{Etcd, error};
+use crate::{EtcdServices, error};
 
 /// Which clients may start a call. The store then checks what the request itself needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,11 +36,12 @@ pub struct Method {
     rule: Rule,
     pub(crate) is_client_streaming: bool,
     pub(crate) is_server_streaming: bool,
-    pub(crate) run: for<'a> fn(Call<'a>, &'a mut Operation) -> BoxFuture<'a, Result<Reply, Status>>,
+    pub(crate) run: for<'a> fn(GrpcCall<'a>, &'a mut Operation) -> BoxFuture<'a, Result<CallResponse, Status>>,
 }
 
 /// Builds the table. Each row has the gRPC path, the gateway paths, the [`Operation`] in the
-/// metrics, the access [`Rule`], the method of [`Call`] that drives the exchange, and the handler.
+/// metrics, the access [`Rule`], the method of [`GrpcCall`] that drives the exchange, and the
+/// handler.
 ///
 /// For example, `=> Put User unary(put)` counts as `Operation::Put`, needs `Rule::User`, and runs
 /// `call.unary(Etcd::put)`.
@@ -56,8 +57,8 @@ macro_rules! methods {
             run: methods!(@run $kind $handler),
         }),*]
     };
-    (@run range $handler:ident) => { |call, operation| Box::pin(call.range(Etcd::$handler, operation)) };
-    (@run $kind:ident $handler:ident) => { |call, _| Box::pin(call.$kind(Etcd::$handler)) };
+    (@run range $handler:ident) => { |call, operation| Box::pin(call.range(EtcdServices::$handler, operation)) };
+    (@run $kind:ident $handler:ident) => { |call, _| Box::pin(call.$kind(EtcdServices::$handler)) };
     (@client_streams bidirectional) => { true };
     (@client_streams $other:ident) => { false };
     (@server_streams server_streaming) => { true };
@@ -137,9 +138,9 @@ impl Method {
     /// Applies the method's access rule, before any request is read.
     pub(crate) async fn authorize(
         &self,
-        client: &Arc<Client>,
+        client: &Arc<ConnectedClient>,
         authorization: Option<Authorization>,
-    ) -> Result<Etcd, Status> {
+    ) -> Result<EtcdServices, Status> {
         let caller = match self.rule {
             Rule::Anyone => client.identify(None).await,
             Rule::PerRequest => {
@@ -153,15 +154,15 @@ impl Method {
             Rule::User => client.authorize(authorization, Requirement::User).await,
             Rule::Root => client.authorize(authorization, Requirement::Root).await,
         };
-        Ok(Etcd::new(client, caller.map_err(error::status)?.into_owned()))
+        Ok(EtcdServices::new(client, caller.map_err(error::status)?.into_owned()))
     }
 
     /// Starts a call. A stream has no latency, because it lasts as long as its client wants.
     pub(crate) fn start<'a>(
         &self,
-        call: Call<'a>,
-        measurement: &'a mut Measurement<'_>,
-    ) -> BoxFuture<'a, Result<Reply, Status>> {
+        call: GrpcCall<'a>,
+        measurement: &'a mut RequestMeasurement<'_>,
+    ) -> BoxFuture<'a, Result<CallResponse, Status>> {
         if self.is_server_streaming {
             measurement.skip_latency();
         }

@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::stream::{StreamExt, TryStreamExt, poll_fn};
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::metrics::{GrpcMethod, Operation};
 use tonic::{Code, Status};
 
 use crate::Messages;
-use crate::call::{Input, Reply};
+use crate::call::{CallInput, CallResponse};
 use crate::methods::{METHODS, Method};
 
 /// Returns new metrics for each method of the etcd API.
@@ -33,7 +33,7 @@ pub fn grpc_methods() -> impl Iterator<Item = GrpcMethod> {
 pub struct CallCounter(Option<OpenCall>);
 
 impl CallCounter {
-    pub fn start(client: &Arc<Client>, method: &Method) -> Self {
+    pub fn start(client: &Arc<ConnectedClient>, method: &Method) -> Self {
         let metrics = client.api.metrics.grpc.as_ref().and_then(|grpc| grpc.method(method.grpc_path));
         CallCounter(metrics.map(|metrics| {
             metrics.started.inc();
@@ -48,7 +48,7 @@ impl CallCounter {
     }
 
     /// Counts the requests.
-    pub fn receive<'a>(&self, input: Input<'a>) -> Input<'a> {
+    pub fn receive<'a>(&self, input: CallInput<'a>) -> CallInput<'a> {
         let Some(call) = &self.0 else { return input };
         let metrics = call.metrics.clone();
         let count = move |request: &Bytes| {
@@ -56,11 +56,13 @@ impl CallCounter {
             metrics.received_bytes.inc_by(request.len() as u64);
         };
         match input {
-            Input::Request(body) => {
+            CallInput::Request(body) => {
                 count(&body.bytes);
-                Input::Request(body)
+                CallInput::Request(body)
             }
-            Input::Stream(requests) => Input::Stream(requests.inspect_ok(move |queued| count(&queued.request)).boxed()),
+            CallInput::Stream(requests) => {
+                CallInput::Stream(requests.inspect_ok(move |queued| count(&queued.request)).boxed())
+            }
         }
     }
 
@@ -73,26 +75,26 @@ impl CallCounter {
     }
 
     /// Counts the responses, and ends the call after the last one.
-    pub fn reply(self, reply: Result<Reply, Status>) -> Result<Reply, Status> {
+    pub fn reply(self, reply: Result<CallResponse, Status>) -> Result<CallResponse, Status> {
         let Some(mut call) = self.0 else { return reply };
         if let Err(error) = &reply {
             call.fail(error);
         }
         match reply? {
-            Reply::Response(response) => {
+            CallResponse::Response(response) => {
                 call.metrics.sent.inc();
                 call.metrics.sent_bytes.inc_by(response.len() as u64);
                 call.code = Some(Code::Ok);
-                Ok(Reply::Response(response))
+                Ok(CallResponse::Response(response))
             }
-            Reply::Stream(responses) => Ok(Reply::Stream(call.stream(responses))),
+            CallResponse::Stream(responses) => Ok(CallResponse::Stream(call.stream(responses))),
         }
     }
 }
 
 /// A call in progress. Dropping it records its status code and its duration.
 struct OpenCall {
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     metrics: Arc<GrpcMethod>,
     is_server_streaming: bool,
     started: Instant,

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::convert::{key_value, keys};
-use crate::{Etcd, Messages, Queued, error};
+use crate::{EtcdServices, Messages, Queued, error};
 
 /// How often per progress interval a stream looks for idle watchers.
 const IDLE_CHECKS: u32 = 10;
@@ -44,7 +44,7 @@ const EVENT_BYTES: usize = 256;
 /// The ID in a response that belongs to no watcher.
 const NO_WATCH_ID: i64 = -1;
 
-impl Etcd {
+impl EtcdServices {
     pub fn watch(self, requests: Messages<Queued<WatchRequest>>) -> Messages<WatchResponse> {
         let (ready_sender, ready) = mpsc::unbounded_channel();
         let stream = WatchStream {
@@ -67,7 +67,7 @@ impl Etcd {
 
 /// The watchers of one stream.
 struct WatchStream {
-    etcd: Etcd,
+    etcd: EtcdServices,
     /// `None` after the last request.
     requests: Option<Messages<Queued<WatchRequest>>>,
     watches: HashMap<i64, Watch>,
@@ -80,7 +80,7 @@ struct WatchStream {
     /// The watcher that has sent a fragment. It continues first, as clientv3 expects.
     fragmented: Option<i64>,
     /// The progress request that is being served.
-    progress: Option<Progress>,
+    progress: Option<PendingProgress>,
     /// Progress requests that wait until the store reaches the start of all watchers.
     waiting_progress: usize,
     /// The watchers that are due for a progress notification.
@@ -92,7 +92,7 @@ struct WatchStream {
 /// A progress request. Its response follows all events up to `revision`, and precedes all later
 /// ones: a reconnecting client resumes after that revision, and would otherwise miss or repeat
 /// events.
-struct Progress {
+struct PendingProgress {
     revision: u64,
     /// The watchers that may not have reached the revision.
     behind: Vec<i64>,
@@ -310,13 +310,13 @@ impl WatchStream {
         // watcher at 6.
         if self.waiting_progress > 0 && self.watches.values().all(|watch| watch.has_started(revision)) {
             self.waiting_progress -= 1;
-            self.progress = Some(Progress { revision, behind: self.watches.keys().copied().collect() });
+            self.progress = Some(PendingProgress { revision, behind: self.watches.keys().copied().collect() });
         }
     }
 
     /// Returns the next events that must precede the progress response, or that response.
     async fn advance_progress(&mut self) -> Result<Option<WatchResponse>, Status> {
-        let Progress { revision, behind } = self.progress.as_mut().expect("a progress request is pending");
+        let PendingProgress { revision, behind } = self.progress.as_mut().expect("a progress request is pending");
         let revision = *revision;
         let Some(&id) = behind.last() else {
             self.progress = None;

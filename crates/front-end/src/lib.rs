@@ -23,11 +23,11 @@ use std::time::{Duration, Instant};
 use raftkv_log::Rejection;
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Connection, PortLimits};
-use raftkv_store::{Caller, Encoder, Login, Service, Session};
+use raftkv_store::{BackupEncoder, Caller, Login, Service, Session};
 
 pub use self::availability::{Availability, Period};
 pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};
-use self::metrics::{Measurement, Metrics, Operation, Protocol};
+use self::metrics::{Metrics, Operation, ProtocolLabel, RequestMeasurement};
 
 /// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
 pub const TXN_OPS_MAX: usize = raftkv_store::OPS_MAX;
@@ -95,7 +95,7 @@ impl Api {
     }
 
     /// Starts to measure a request.
-    pub fn measure(&self, protocol: Protocol, operation: Operation) -> Measurement<'_> {
+    pub fn measure(&self, protocol: ProtocolLabel, operation: Operation) -> RequestMeasurement<'_> {
         self.metrics.requests.measure(protocol, operation, Instant::now())
     }
 }
@@ -122,7 +122,7 @@ pub struct Limits {
     /// Whether the member runs as `raftkv etcd`.
     pub is_drop_in: bool,
     /// Encodes the snapshots that etcd clients download. With `None`, they get a raftkv backup.
-    pub etcd_snapshot_encoder: Option<Encoder>,
+    pub etcd_snapshot_encoder: Option<BackupEncoder>,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
     /// is closed.
     pub header_timeout: Duration,

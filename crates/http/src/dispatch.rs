@@ -12,13 +12,13 @@ use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use raftkv_etcd as etcd;
 use raftkv_etcd::{gateway, grpc};
 use raftkv_front_end::http::body;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::origin::{OriginError, is_from_browser};
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
-use raftkv_front_end::metrics::{Operation, Protocol};
+use raftkv_front_end::metrics::{Operation, ProtocolLabel};
 use raftkv_store::KEY_BYTES_MAX;
 
 use super::console;
@@ -44,7 +44,7 @@ static X_REQUESTED_WITH: HeaderName = HeaderName::from_static("x-requested-with"
 
 /// Serves an HTTP request. Also returns whether the client may still be sending the request body.
 pub async fn http(
-    client: &Arc<Client>,
+    client: &Arc<ConnectedClient>,
     events: &Arc<SharedEvents>,
     request: Request<RequestBody>,
 ) -> (HttpResponse, bool) {
@@ -58,8 +58,8 @@ pub async fn http(
 
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let mut measurement = match &gateway_call {
-        Some(call) => client.api.measure(Protocol::Etcd, call.operation()),
-        None => client.api.measure(Protocol::Http, rest::operation(&method, uri.path())),
+        Some(call) => client.api.measure(ProtocolLabel::Etcd, call.operation()),
+        None => client.api.measure(ProtocolLabel::Http, rest::operation(&method, uri.path())),
     };
     let request_headers = Headers::take(&method, &mut headers);
     // The gateway has no preconditions, and must not ignore one.
@@ -134,12 +134,12 @@ pub async fn http(
 
 /// Serves a gRPC call. A stream is counted when it opens.
 pub async fn grpc(
-    client: &Arc<Client>,
+    client: &Arc<ConnectedClient>,
     method: Option<&'static etcd::Method>,
     request: Request<RequestBody>,
 ) -> HttpResponse {
     let mut measurement =
-        client.api.measure(Protocol::Etcd, method.map_or(Operation::Other, |method| method.operation));
+        client.api.measure(ProtocolLabel::Etcd, method.map_or(Operation::Other, |method| method.operation));
     // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
     // fails, because a browser sends `Origin` with every request that has a body.
     let check_host = false;
@@ -157,7 +157,7 @@ pub fn header_bytes(headers: &HeaderMap) -> usize {
 
 /// Checks the header limits and the origin. Returns the origin if the response needs CORS headers.
 fn check_head(
-    client: &Client,
+    client: &ConnectedClient,
     headers: &HeaderMap,
     uri: &Uri,
     check_host: bool,

@@ -17,7 +17,7 @@ use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
-use raftkv_channels::{Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
+use raftkv_channels::{Applied, Commit, CommitReceiver, ReadReply, WriteReply, WriteSnapshot, Writes};
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
 
@@ -262,7 +262,7 @@ impl<S: StateMachine> Applier<S> {
         state: &mut S,
         seen: &mut SeenRequests,
         commit: Commit<S::Output>,
-        responses: &mut Vec<Response<S::Output>>,
+        responses: &mut Vec<PendingResponse<S::Output>>,
         copy_for: fn(&S, &Entry<'_>, &[S::Command<'_>]) -> Option<S>,
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
         // The state machine also sees the position of an entry without commands.
@@ -276,7 +276,7 @@ impl<S: StateMachine> Applier<S> {
                 self.identify(cluster_id);
             }
             Commit::Joined => self.set_joining(false),
-            Commit::Barrier { replies } => responses.push(Response::Reads(replies)),
+            Commit::Barrier { replies } => responses.push(PendingResponse::Reads(replies)),
             Commit::Apply { index, term, writes, mut replies } => {
                 let entry = Entry { index, term, writes: &writes };
                 let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
@@ -293,7 +293,7 @@ impl<S: StateMachine> Applier<S> {
                     if let Some(Some(reply)) = replies.next()
                         && !reply.is_closed()
                     {
-                        responses.push(Response::Write(reply, Applied { index, term, output }));
+                        responses.push(PendingResponse::Write(reply, Applied { index, term, output }));
                     }
                 });
                 self.view.clock.on_applied(term, state.last_entry_time());
@@ -305,7 +305,7 @@ impl<S: StateMachine> Applier<S> {
                     seen.write(out)?;
                     write_state(out)
                 };
-                responses.push(Response::Snapshot(reply, Box::new(write)));
+                responses.push(PendingResponse::Snapshot(reply, Box::new(write)));
             }
             Commit::Restore { index, .. } => unreachable!("the restore at {index} cannot be part of a slice"),
         }
@@ -324,7 +324,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Notifies watchers and clients. Call it after releasing the lock, when the writes are
     /// visible.
-    fn notify(&self, responses: Vec<Response<S::Output>>) {
+    fn notify(&self, responses: Vec<PendingResponse<S::Output>>) {
         self.changed.send_replace(());
         for response in responses {
             response.send();
@@ -361,7 +361,7 @@ fn remove_duplicates<C, A>(
     seen: &mut SeenRequests,
     writes: &Writes,
     commands: &mut Vec<C>,
-    replies: &mut Vec<Option<Responder<A>>>,
+    replies: &mut Vec<Option<WriteReply<A>>>,
 ) {
     let mut duplicates = Vec::new();
     for (offset, (request, _)) in writes.iter().enumerate() {
@@ -397,22 +397,22 @@ fn count<A>(commit: &Commit<A>) -> usize {
 }
 
 /// A response that is sent once the lock is released.
-enum Response<A> {
-    Write(Responder<A>, Applied<A>),
+enum PendingResponse<A> {
+    Write(WriteReply<A>, Applied<A>),
     Reads(Vec<ReadReply>),
     Snapshot(oneshot::Sender<WriteSnapshot>, WriteSnapshot),
 }
 
-impl<A> Response<A> {
+impl<A> PendingResponse<A> {
     fn send(self) {
         match self {
-            Response::Write(reply, applied) => channel::respond(reply, Ok(applied)),
-            Response::Reads(replies) => {
+            PendingResponse::Write(reply, applied) => channel::respond(reply, Ok(applied)),
+            PendingResponse::Reads(replies) => {
                 for reply in replies {
                     channel::respond(reply, Ok(()));
                 }
             }
-            Response::Snapshot(reply, write) => channel::respond(reply, write),
+            PendingResponse::Snapshot(reply, write) => channel::respond(reply, write),
         }
     }
 }

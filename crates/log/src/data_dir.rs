@@ -18,10 +18,10 @@ use raftkv_cluster::health::DiskSpace;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
-use raftkv_node::{Policy, Replay, Stopped};
+use raftkv_node::{Replay, SnapshotPolicy, Stopped};
 use raftkv_wal as wal;
 use raftkv_wal::disk::Disk;
-use raftkv_wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::identity::{DirectoryIdentity, LOG_DIR, SNAPSHOT_DIR};
 use raftkv_wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
 pub use raftkv_wal::set_aside::SET_ASIDE;
 use raftkv_wal::snapshot::{Meta, Snapshots};
@@ -55,7 +55,7 @@ pub struct DataDir {
     pub disk: Arc<dyn Disk>,
     pub path: PathBuf,
     pub segment_bytes: u64,
-    pub policy: Policy,
+    pub policy: SnapshotPolicy,
     pub replay_hook: Option<ReplayHook>,
     pub metrics: Arc<Metrics>,
 }
@@ -77,7 +77,7 @@ impl ReplayHook {
 
 /// An open data directory, with the state as of the last entry that is known to be committed.
 pub struct Opened<S> {
-    pub identity: Identity,
+    pub identity: DirectoryIdentity,
     pub wal: Wal,
     pub recovered: Recovered,
     pub snapshots: Arc<Snapshots>,
@@ -95,7 +95,7 @@ impl<S: StateMachine> Opened<S> {
     /// Only then is the member the sole initial one and also has a cluster ID in its identity. A
     /// member that bootstraps has no ID there, and a member that joins has other initial members.
     pub fn is_restored(&self) -> bool {
-        let Identity { member: id, cluster_id, .. } = self.identity;
+        let DirectoryIdentity { member: id, cluster_id, .. } = self.identity;
         cluster_id.is_some() && self.recovered.initial_members.iter().all(|member| member.id == id)
     }
 
@@ -166,12 +166,12 @@ impl DataDir {
 
     /// Returns the identity that an earlier start left here. `None` if no start got
     /// as far as talking to other members. Fails if the directory has a mark.
-    pub fn identity(&self) -> Result<Option<Identity>, StartError> {
+    pub fn identity(&self) -> Result<Option<DirectoryIdentity>, StartError> {
         if let Some(marked) = self.marked()? {
             return Err(wal::Error::Marked(marked).into());
         }
         let disk = self.disk.as_ref();
-        let Some(identity) = Identity::load(disk, &self.path)? else { return Ok(None) };
+        let Some(identity) = DirectoryIdentity::load(disk, &self.path)? else { return Ok(None) };
 
         let log = self.log().dir;
         match (identity.has_log, Wal::exists(disk, &log)?) {
@@ -190,16 +190,16 @@ impl DataDir {
     /// Returns the identity of a directory without a log, and creates it if needed. The identity
     /// records the first cluster that the member has `seen`, so that the member does not bootstrap
     /// a new one after a restart.
-    pub fn provisional_identity(&self, seen: Option<ClusterId>) -> Result<Identity, wal::Error> {
+    pub fn provisional_identity(&self, seen: Option<ClusterId>) -> Result<DirectoryIdentity, wal::Error> {
         self.check_no_log()?;
-        match Identity::load(self.disk.as_ref(), &self.path)? {
+        match DirectoryIdentity::load(self.disk.as_ref(), &self.path)? {
             Some(identity) if identity.cluster_id.is_some() || seen.is_none() => {
                 // The process that wrote the file may have failed before it synced the directory.
                 self.disk.sync_dir(&self.path)?;
                 Ok(identity)
             }
             // The bootstrap hash and the member ID are not known yet, so both are 0.
-            _ => Identity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
+            _ => DirectoryIdentity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
         }
     }
 
@@ -212,7 +212,7 @@ impl DataDir {
 
     /// Deletes a log that has no vote and no entry. The directory keeps its ID.
     pub fn discard_unused_log<S>(&self, opened: Opened<S>) -> Result<(), wal::Error> {
-        let identity = Identity { has_log: false, ..opened.identity.clone() };
+        let identity = DirectoryIdentity { has_log: false, ..opened.identity.clone() };
         let log = self.log().dir;
         drop(opened);
         identity.save(self.disk.as_ref(), &self.path)?;
@@ -372,7 +372,7 @@ impl DataDir {
     pub fn former_member<S: StateMachine>(&self) -> Result<FormerMember, wal::Error> {
         let mut former = FormerMember::default();
         let mut own_id = None;
-        match Identity::salvage(self.disk.as_ref(), &self.path) {
+        match DirectoryIdentity::salvage(self.disk.as_ref(), &self.path) {
             Ok(Some(identity)) => {
                 own_id = Some(identity.member);
                 former.directory_id = Some(identity.directory_id);
@@ -431,12 +431,12 @@ impl DataDir {
         let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
         // The state is the same for every member, so it can be read without the identity. Any
         // member ID will do, except the 0 of a member that waits for its cluster.
-        let identity = Identity::salvage(disk.as_ref(), data_dir).unwrap_or_else(|error| {
+        let identity = DirectoryIdentity::salvage(disk.as_ref(), data_dir).unwrap_or_else(|error| {
             corruption.push(error);
             None
         });
         let identity = identity.unwrap_or_default();
-        let identity = Identity { member: identity.member.max(1), ..identity };
+        let identity = DirectoryIdentity { member: identity.member.max(1), ..identity };
 
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let newest = newest_intact_snapshot(&snapshots, &mut corruption)?;
@@ -469,7 +469,11 @@ impl DataDir {
     }
 
     /// Opens the existing log and snapshots, and rebuilds the state from them.
-    pub fn recover<S: StateMachine>(&self, identity: Identity, now_micros: u64) -> Result<Opened<S>, StartError> {
+    pub fn recover<S: StateMachine>(
+        &self,
+        identity: DirectoryIdentity,
+        now_micros: u64,
+    ) -> Result<Opened<S>, StartError> {
         let (wal, recovered) = Wal::open(self.disk.clone(), &self.log(), now_micros, self.metrics.clone())?;
         let snapshots =
             Arc::new(Snapshots::open(self.disk.clone(), &self.path)?.checked_by(Applier::<S>::check_snapshot));
@@ -484,7 +488,7 @@ impl DataDir {
     /// to be committed.
     fn rebuild<S: StateMachine>(
         &self,
-        identity: &Identity,
+        identity: &DirectoryIdentity,
         recovered: &Recovered,
         snapshots: &Snapshots,
         newest: Option<Meta>,
@@ -554,7 +558,7 @@ impl DataDir {
     ) -> Result<Opened<S>, StartError> {
         self.check_no_log()?;
         let disk = self.disk.clone();
-        let identity = Identity::create(disk.as_ref(), &self.path, bootstrap_hash, id, cluster_id)?;
+        let identity = DirectoryIdentity::create(disk.as_ref(), &self.path, bootstrap_hash, id, cluster_id)?;
         let (wal, recovered) =
             Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
         let identity = identity.record_log(disk.as_ref(), &self.path)?;

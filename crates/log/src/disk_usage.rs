@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raftkv_node::Policy;
+use raftkv_node::SnapshotPolicy;
 use raftkv_wal::disk::{Disk, DiskError, RealDisk};
 use raftkv_wal::identity::{LOG_DIR, SNAPSHOT_DIR};
 
@@ -15,7 +15,7 @@ use raftkv_wal::identity::{LOG_DIR, SNAPSHOT_DIR};
 pub struct DiskUsage {
     pub(super) data_dir: PathBuf,
     pub(super) segment_bytes: u64,
-    pub(super) snapshots: Policy,
+    pub(super) snapshots: SnapshotPolicy,
 }
 
 impl DiskUsage {

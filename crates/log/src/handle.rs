@@ -12,7 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{
-    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Failure, Leadership, ProposeSender, Rejection, Request,
+    Applied, COMMAND_BYTES_MAX, ChangeFailure, ClusterChange, Conflict, Failure, Leadership, ProposeSender, Rejection,
+    Request,
 };
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::settings::SharedSettings;
@@ -192,7 +193,7 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// After [`ChangeFailure::Unknown`], the change may still take effect. Any other failure means
     /// that it was not applied.
-    pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
+    pub async fn reconfigure(&self, change: ClusterChange) -> Result<u64, ChangeFailure> {
         let (reply, response) = oneshot::channel();
         self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
         response.await.unwrap_or(Err(ChangeFailure::Unknown))
@@ -203,14 +204,14 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     ///
     /// As for [`Handle::reconfigure`]. If a member had this ID and other URLs before the call, it
-    /// fails with [`Conflict::IdInUse`], whereas [`Change::Add`] would move that member.
+    /// fails with [`Conflict::IdInUse`], whereas [`ClusterChange::Add`] would move that member.
     pub async fn add_member(&self, new: Member) -> Result<u64, ChangeFailure> {
         self.barrier().await.map_err(ChangeFailure::Rejected)?;
         let members = self.status().await.map_err(ChangeFailure::Rejected)?.members;
         if members.iter().any(|member| member.id == new.id && member.urls != new.urls) {
             return Err(Conflict::IdInUse(new.id).into());
         }
-        self.reconfigure(Change::Add(new)).await
+        self.reconfigure(ClusterChange::Add(new)).await
     }
 
     /// Returns this member's status.

@@ -142,19 +142,19 @@ mod wiring;
 
 pub use raftkv_channels::clock::Timestamp;
 pub use raftkv_channels::{
-    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, LeaderPriority,
-    Leadership, Rejection, ServiceGone, Space, WriteSnapshot,
+    Applied, COMMAND_BYTES_MAX, ChangeFailure, ClusterChange, Conflict, Failure, JoinRequest, JoinerDirectory,
+    LeaderPriority, Leadership, Rejection, ServiceGone, Space, WriteSnapshot,
 };
 pub use raftkv_cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
     URLS_MAX, discovery, health, metrics, quorum, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources, resolve};
-pub use raftkv_node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
+pub use raftkv_node::{SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_transport::{VersionedReport, discover};
 pub use raftkv_wal::disk::DiskError;
 pub use raftkv_wal::locked_disk::Durability;
-pub use raftkv_wal::mark::{Mark, Marked, Operation, Remedy};
+pub use raftkv_wal::mark::{DirectoryOperation, Mark, Marked, Remedy};
 pub use raftkv_wal::snapshot::MAGIC as SNAPSHOT_MAGIC;
 pub use raftkv_wal::{Error as WalError, SEGMENT_BYTES_MIN};
 

@@ -11,10 +11,10 @@ use raftkv_cluster::settings::{LowCaps, MemberSettings, TooSmall};
 use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::Tls;
 use raftkv_node as node;
-use raftkv_node::Policy;
+use raftkv_node::SnapshotPolicy;
 use raftkv_wal as wal;
 use raftkv_wal::disk::RealDisk;
-use raftkv_wal::identity::{Identity, LOG_DIR};
+use raftkv_wal::identity::{DirectoryIdentity, LOG_DIR};
 use raftkv_wal::locked_disk::Durability;
 use raftkv_wal::mark::Mark;
 use raftkv_wal::{SEGMENT_BYTES_MIN, Wal};
@@ -43,7 +43,7 @@ pub struct Options {
     /// This member's values for the service's own [shared settings](raftkv_cluster::settings).
     pub settings: MemberSettings,
     /// When to take snapshots, and how many to keep.
-    pub snapshots: Policy,
+    pub snapshots: SnapshotPolicy,
     /// Whether this member leads only if no other voter has a higher
     /// [priority](crate::LeaderPriority). It also campaigns later than the others. The default is
     /// false.
@@ -128,7 +128,7 @@ impl Options {
             election_ticks: 10,
             request_timeout: Duration::from_secs(5),
             settings: MemberSettings::new(),
-            snapshots: Policy::default(),
+            snapshots: SnapshotPolicy::default(),
             is_last_resort: false,
             tls: Tls::default(),
             peer_listener: None,
@@ -278,9 +278,9 @@ pub struct Owner {
 ///
 /// Fails if the identity file is unreadable, corrupt, or missing from a directory with data.
 pub fn owner(data_dir: &Path) -> Result<Option<Owner>, StartError> {
-    let Some(identity) = Identity::load(&RealDisk, data_dir)? else { return Ok(None) };
+    let Some(identity) = DirectoryIdentity::load(&RealDisk, data_dir)? else { return Ok(None) };
     let has_log = identity.has_log || Wal::exists(&RealDisk, &data_dir.join(LOG_DIR))?;
-    let Identity { member: id, bootstrap_hash, cluster_id, .. } = identity;
+    let DirectoryIdentity { member: id, bootstrap_hash, cluster_id, .. } = identity;
     Ok(has_log.then_some(Owner { id, bootstrap_hash, cluster_id }))
 }
 

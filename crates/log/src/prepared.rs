@@ -9,7 +9,7 @@ use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
 use raftkv_wal as wal;
 use raftkv_wal::disk::{DiskError, RealDisk, replace_file};
-use raftkv_wal::identity::Lock;
+use raftkv_wal::identity::DirectoryLock;
 use raftkv_wal::locked_disk::LockedDisk;
 use tokio::runtime;
 
@@ -121,10 +121,10 @@ impl<S: StateMachine> Prepared<S> {
 }
 
 /// Locks the data directory. A process that was just killed may hold it a moment longer.
-async fn lock(options: &Options) -> Result<Lock, StartError> {
+async fn lock(options: &Options) -> Result<DirectoryLock, StartError> {
     let deadline = Instant::now() + raftkv_net::RETRY_TIMEOUT;
     loop {
-        match Lock::take(&options.data_dir) {
+        match DirectoryLock::take(&options.data_dir) {
             Err(wal::Error::Locked(_)) if Instant::now() < deadline => {
                 tokio::time::sleep(raftkv_net::RETRY_INTERVAL).await
             }

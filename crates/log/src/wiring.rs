@@ -12,7 +12,7 @@ use raftkv_node::{Node, NodeIo, Rules, Settings};
 use raftkv_transport as transport;
 use raftkv_transport::{Peers, Transport};
 use raftkv_wal as wal;
-use raftkv_wal::identity::Identity;
+use raftkv_wal::identity::DirectoryIdentity;
 use raftkv_wal::writer::Writer;
 use raftkv_wal::{Scrubber, Wal, writer};
 use tokio::sync::{mpsc, watch};
@@ -49,7 +49,7 @@ impl<S: StateMachine> Prepared<S> {
     pub fn start(self) -> Result<Replica<S>, StartError> {
         let Prepared { options, data_dir, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
-        let Identity { member: id, bootstrap_hash, .. } = opened.identity;
+        let DirectoryIdentity { member: id, bootstrap_hash, .. } = opened.identity;
         debug!(
             id,
             bootstrap_hash = %format_args!("{bootstrap_hash:016x}"),
@@ -139,8 +139,8 @@ pub struct Wired<S: StateMachine> {
 pub fn wire<S: StateMachine>(
     opened: Opened<S>,
     options: WireOptions,
-    start_wal: impl FnOnce(Wal, mpsc::UnboundedSender<writer::Event>) -> Result<Writer, wal::Error>,
-    start_transport: impl FnOnce(&Handle<S>, mpsc::Sender<transport::Event>) -> Box<dyn Peers>,
+    start_wal: impl FnOnce(Wal, mpsc::UnboundedSender<writer::WalEvent>) -> Result<Writer, wal::Error>,
+    start_transport: impl FnOnce(&Handle<S>, mpsc::Sender<transport::PeerEvent>) -> Box<dyn Peers>,
 ) -> Result<Wired<S>, wal::Error> {
     let is_new_member = opened.is_new_member();
     let Opened { identity, wal, snapshots, replay, applier, .. } = opened;

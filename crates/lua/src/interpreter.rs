@@ -27,7 +27,7 @@ const REFERENCES_MAX: usize = 2 * json::DEPTH_MAX + 32;
 /// Runs scripts, one at a time. No script can see what an earlier script did.
 #[derive(Default)]
 pub struct Interpreter {
-    state: Option<State>,
+    state: Option<LuaState>,
 }
 
 impl Interpreter {
@@ -43,7 +43,7 @@ impl Interpreter {
     ) -> Result<Reply, ScriptError> {
         let state = match self.state.take() {
             Some(state) => state,
-            None => State::new()?,
+            None => LuaState::new()?,
         };
         // A limit can interrupt the library anywhere, so `?` drops the state in that case. The
         // script's own error is in `result`, and keeps the state.
@@ -57,7 +57,7 @@ impl Interpreter {
 }
 
 /// A Lua state with the library loaded.
-struct State {
+struct LuaState {
     lua: Lua,
     /// The read-only globals of scripts.
     globals: Table,
@@ -67,7 +67,7 @@ struct State {
     idle_bytes: usize,
 }
 
-impl State {
+impl LuaState {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
         let (globals, entry) = library::load(&lua)?;

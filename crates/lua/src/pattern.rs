@@ -61,7 +61,7 @@ enum Capture {
 }
 
 /// The end of a match in the subject, if there is a match.
-type Outcome = Result<Option<usize>, Stop>;
+type MatchResult = Result<Option<usize>, Stop>;
 
 /// A backtracking matcher. A failed attempt leaves the captures as it found them.
 struct Matcher<'a> {
@@ -87,7 +87,7 @@ impl Matcher<'_> {
     }
 
     /// Matches all of `pattern` at the offset `at`.
-    fn sequence(&mut self, mut pattern: &[u8], mut at: usize, depth: usize) -> Outcome {
+    fn sequence(&mut self, mut pattern: &[u8], mut at: usize, depth: usize) -> MatchResult {
         if depth > DEPTH_MAX {
             return Err(Stop::Invalid("pattern too complex"));
         }
@@ -125,7 +125,7 @@ impl Matcher<'_> {
 
     /// Matches a class with a quantifier, and then `rest`. `-` tries the fewest repetitions first,
     /// and `*`, `+` and `?` try the most.
-    fn repeat(&mut self, class: &[u8], quantifier: u8, rest: &[u8], at: usize, depth: usize) -> Outcome {
+    fn repeat(&mut self, class: &[u8], quantifier: u8, rest: &[u8], at: usize, depth: usize) -> MatchResult {
         let mut end = at;
         if quantifier == b'-' {
             loop {
@@ -150,7 +150,7 @@ impl Matcher<'_> {
     }
 
     /// Starts a capture, and matches `rest`.
-    fn open(&mut self, capture: Capture, rest: &[u8], at: usize, depth: usize) -> Outcome {
+    fn open(&mut self, capture: Capture, rest: &[u8], at: usize, depth: usize) -> MatchResult {
         if self.captures.len() == CAPTURES_MAX {
             return Err(Stop::Invalid("too many captures"));
         }
@@ -163,7 +163,7 @@ impl Matcher<'_> {
     }
 
     /// Ends the innermost open capture, and matches `rest`.
-    fn close(&mut self, rest: &[u8], at: usize, depth: usize) -> Outcome {
+    fn close(&mut self, rest: &[u8], at: usize, depth: usize) -> MatchResult {
         let innermost = self.captures.iter().enumerate().rev().find_map(|(index, capture)| match capture {
             Capture::Open(start) => Some((index, *start)),
             Capture::Closed(..) | Capture::Position(_) => None,
@@ -178,7 +178,7 @@ impl Matcher<'_> {
     }
 
     /// Matches `%bxy`: the text from `open` to its corresponding `close`.
-    fn balanced(&mut self, open: u8, close: u8, at: usize) -> Outcome {
+    fn balanced(&mut self, open: u8, close: u8, at: usize) -> MatchResult {
         if self.subject.get(at) != Some(&open) {
             return Ok(None);
         }
@@ -197,7 +197,7 @@ impl Matcher<'_> {
     }
 
     /// Matches `%1` to `%9`: the text of an earlier capture.
-    fn back_reference(&mut self, digit: u8, at: usize) -> Outcome {
+    fn back_reference(&mut self, digit: u8, at: usize) -> MatchResult {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             Some(&Capture::Closed(start, end)) => {
                 self.spend(end - start)?;

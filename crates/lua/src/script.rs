@@ -90,20 +90,20 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
         let token = &rest[..length];
         rest = &rest[length..];
         match kind {
-            Token::Quoted => push_quoted(token, &mut output),
-            Token::Word | Token::Number | Token::Other => output.extend(token),
+            LuaToken::Quoted => push_quoted(token, &mut output),
+            LuaToken::Word | LuaToken::Number | LuaToken::Other => output.extend(token),
         }
         match (kind, token) {
-            (Token::Number, [b'0', b'x' | b'X', digits @ ..]) if digits.iter().all(u8::is_ascii_hexdigit) => {
+            (LuaToken::Number, [b'0', b'x' | b'X', digits @ ..]) if digits.iter().all(u8::is_ascii_hexdigit) => {
                 // A binary exponent makes a hexadecimal literal a float: `0x10p0` is 16.0.
                 output.extend(b"p0");
             }
-            (Token::Number, _) if token.iter().all(u8::is_ascii_digit) => output.extend(b".0"),
-            (Token::Other, b"..") => output.extend(b" true .. "),
-            (Token::Word, b"and" | b"or" | b"elseif" | b"break" | b"goto") => branches += 1,
+            (LuaToken::Number, _) if token.iter().all(u8::is_ascii_digit) => output.extend(b".0"),
+            (LuaToken::Other, b"..") => output.extend(b" true .. "),
+            (LuaToken::Word, b"and" | b"or" | b"elseif" | b"break" | b"goto") => branches += 1,
             _ => {}
         }
-        if kind != Token::Other {
+        if kind != LuaToken::Other {
             words += 1;
         }
     }
@@ -124,7 +124,7 @@ fn skip_shebang(source: &[u8]) -> Result<&[u8], String> {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Token {
+enum LuaToken {
     /// A name, a keyword or a long string.
     Word,
     Number,
@@ -133,14 +133,14 @@ enum Token {
 }
 
 /// Returns the kind and the length of the first token. Lua's compiler reports malformed tokens.
-fn next_token(text: &[u8]) -> (Token, usize) {
+fn next_token(text: &[u8]) -> (LuaToken, usize) {
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     match text {
         [b'-', b'-', comment @ ..] => {
             let length = long_bracket(comment).unwrap_or_else(|| span(comment, |byte| !b"\r\n".contains(&byte)));
-            (Token::Other, 2 + length)
+            (LuaToken::Other, 2 + length)
         }
-        [b'[', ..] => long_bracket(text).map_or((Token::Other, 1), |length| (Token::Word, length)),
+        [b'[', ..] => long_bracket(text).map_or((LuaToken::Other, 1), |length| (LuaToken::Word, length)),
         [quote @ (b'"' | b'\''), content @ ..] => {
             let mut is_escaped = false;
             let length = span(content, |byte| {
@@ -148,7 +148,7 @@ fn next_token(text: &[u8]) -> (Token, usize) {
                 is_escaped = !is_escaped && byte == b'\\';
                 is_inside
             });
-            (Token::Quoted, text.len().min(length + 2))
+            (LuaToken::Quoted, text.len().min(length + 2))
         }
         [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => {
             let mut previous = 0;
@@ -158,12 +158,12 @@ fn next_token(text: &[u8]) -> (Token, usize) {
                 previous = byte.to_ascii_lowercase();
                 is_word(byte) || byte == b'.' || is_sign
             });
-            (Token::Number, length)
+            (LuaToken::Number, length)
         }
-        [b'.', b'.', b'.', ..] => (Token::Other, 3),
-        [b'.', b'.', ..] => (Token::Other, 2),
-        [first, ..] if is_word(*first) => (Token::Word, span(text, is_word)),
-        _ => (Token::Other, 1),
+        [b'.', b'.', b'.', ..] => (LuaToken::Other, 3),
+        [b'.', b'.', ..] => (LuaToken::Other, 2),
+        [first, ..] if is_word(*first) => (LuaToken::Word, span(text, is_word)),
+        _ => (LuaToken::Other, 1),
     }
 }
 

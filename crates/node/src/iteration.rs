@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
-use raftkv_channels::{Change, Failure, JoinRequest, Rejection};
+use raftkv_channels::{ClusterChange, Failure, JoinRequest, Rejection};
 use raftkv_cluster::ClusterId;
 use raftkv_wal::Append;
 use tracing::{debug, info, warn};
@@ -147,7 +147,7 @@ impl<A: Send + 'static> Node<A> {
         }
         info!(id = change.member(), "members changed: {change}");
         // A joining member also applies old replacements, which deserve no new warning.
-        if let Change::Join(JoinRequest { id, replaces: Some(old), .. }) = change
+        if let ClusterChange::Join(JoinRequest { id, replaces: Some(old), .. }) = change
             && !was_joining
         {
             warn!("member {old} has lost its data, and its machine has rejoined as member {id}; check its disk");

@@ -70,7 +70,7 @@ use raftkv_channels::usage::Usage;
 use raftkv_channels::{
     ChangeFailure, CommitSender, Failure, Leadership, ProposeReceiver, Rejection, Request, Space, StateCopy,
 };
-use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_cluster::{ClusterId, PeerUrl, Process};
 use raftkv_transport as transport;
 use raftkv_transport::Peers;
@@ -100,10 +100,10 @@ use self::reads::Reads;
 use self::reconfiguration::changes::Changes;
 pub use self::replay::Replay;
 use self::replay::Replayed;
-pub use self::snapshots::retention::{Policy, SMALL_STATE_BYTES};
+pub use self::snapshots::retention::{SMALL_STATE_BYTES, SnapshotPolicy};
 use self::snapshots::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
-use self::writes::backlog::Backlog;
+use self::writes::backlog::UncommittedBacklog;
 use self::writes::proposals::Proposals;
 pub use self::writes::rules::Rules;
 
@@ -150,9 +150,9 @@ pub struct NodeIo<A> {
     pub leadership: watch::Sender<Leadership>,
     pub clock: Arc<Clock>,
     pub wal: Writer,
-    pub wal_events: mpsc::UnboundedReceiver<writer::Event>,
+    pub wal_events: mpsc::UnboundedReceiver<writer::WalEvent>,
     pub peers: Box<dyn Peers>,
-    pub peer_events: mpsc::Receiver<transport::Event>,
+    pub peer_events: mpsc::Receiver<transport::PeerEvent>,
     pub snapshots: Arc<Snapshots>,
     pub checks: Arc<StateChecks>,
     pub usage: Arc<Usage>,
@@ -189,7 +189,7 @@ pub struct Node<A> {
     wal: DurableLog,
     hung_disk: HungDisk,
     proposals: Proposals<A>,
-    backlog: Backlog,
+    backlog: UncommittedBacklog,
     reads: Reads,
     changes: Changes,
     commits: Commits<A>,
@@ -201,7 +201,7 @@ pub struct Node<A> {
     usage: Arc<Usage>,
     advisor: Arc<Advisor>,
     peers: Box<dyn Peers>,
-    peer_events: mpsc::Receiver<transport::Event>,
+    peer_events: mpsc::Receiver<transport::PeerEvent>,
     metrics: Arc<Metrics>,
 }
 
@@ -244,7 +244,7 @@ impl<A: Send + 'static> Node<A> {
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
-            backlog: Backlog::new(request_ticks),
+            backlog: UncommittedBacklog::new(request_ticks),
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commit_channel, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick, settings.is_temporary),
@@ -416,7 +416,7 @@ impl<A: Send + 'static> Node<A> {
         self.proposals.expire(self.now, why);
         let reads = self.reads.expire(self.now);
         if reads > 0 {
-            self.metrics.proposals_timed_out.get_or_create(&Reason { reason: "read" }).inc_by(reads);
+            self.metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason: "read" }).inc_by(reads);
         }
     }
 

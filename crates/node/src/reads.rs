@@ -38,7 +38,7 @@ pub struct Reads {
     node: u64,
     boot: u64,
     /// Reads that have no read index yet.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingRead>,
     /// The number of the last read-index request.
     last_request: u64,
     /// The last request, unless the leader has changed since.
@@ -50,7 +50,7 @@ pub struct Reads {
 /// Reads that wait for the node to reach their read index.
 struct Confirmed {
     index: u64,
-    reads: Vec<Waiting>,
+    reads: Vec<PendingRead>,
 }
 
 struct SentRequest {
@@ -65,7 +65,7 @@ struct SentRequest {
     was_quick: bool,
 }
 
-struct Waiting {
+struct PendingRead {
     reply: ReadReply,
     deadline: u64,
     /// The first read-index request that may serve this read: the next one after its arrival.
@@ -89,7 +89,7 @@ impl Reads {
             channel::respond(reply, Err(Rejection::Busy));
             return;
         }
-        self.waiting.push_back(Waiting { reply, deadline, request: self.last_request + 1 });
+        self.waiting.push_back(PendingRead { reply, deadline, request: self.last_request + 1 });
     }
 
     /// Asks the leader for its commit index if reads wait for it.
@@ -203,7 +203,7 @@ impl Reads {
     /// Either no leader has responded, or this node has not caught up with the read index.
     pub fn expire(&mut self, now: u64) -> u64 {
         let mut expired = 0;
-        let mut reject = |waiting: Waiting, rejection| {
+        let mut reject = |waiting: PendingRead, rejection| {
             expired += 1;
             channel::respond(waiting.reply, Err(rejection));
         };

@@ -24,9 +24,9 @@ use crate::core::{Core, Start};
 use crate::formats::logged_change::{LoggedChange, members_with};
 use crate::membership::members::Members;
 use crate::reconfiguration::changes::AppliedChanges;
-use crate::snapshots::retention::{Growth, Retention};
-use crate::snapshots::{Origin, metadata};
-use crate::{Policy, Settings, Stopped};
+use crate::snapshots::retention::{Growth, LogRetention};
+use crate::snapshots::{StartupSnapshot, metadata};
+use crate::{Settings, SnapshotPolicy, Stopped};
 
 /// The state of a log replay.
 pub struct Replay {
@@ -53,13 +53,13 @@ pub struct Replay {
     term_hashes: TermHashes,
     /// Log growth since the snapshot. Only applied writes count.
     log: Growth,
-    pub policy: Policy,
+    pub policy: SnapshotPolicy,
 }
 
 impl Replay {
     /// Starts after the restored snapshot `meta`. `snapshot_bytes` is its file size, or 0 if it has
     /// no file.
-    pub fn new(id: u64, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64, policy: Policy) -> Self {
+    pub fn new(id: u64, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64, policy: SnapshotPolicy) -> Self {
         let Recovered { hard_state, entries, directory_ids, compacted, .. } = recovered;
         let base = compacted.unwrap_or(BOOTSTRAP);
         let fresh = hard_state.term == 0 && entries.is_empty() && base == BOOTSTRAP;
@@ -213,8 +213,9 @@ impl Replay {
             message_bytes_max: settings.message_bytes_max,
         });
         core.set_hashes(&applied);
-        let retention = Retention::new(self.policy, self.snapshot.index, self.snapshot_bytes);
-        let origin = Origin { retention, newest: self.snapshot.position(), log: self.log, log_base: self.log_base };
+        let retention = LogRetention::new(self.policy, self.snapshot.index, self.snapshot_bytes);
+        let origin =
+            StartupSnapshot { retention, newest: self.snapshot.position(), log: self.log, log_base: self.log_base };
         let Replay { members, applied_changes, .. } = self;
         Replayed { core, members, applied_changes, applied: self.applied.index, origin }
     }
@@ -228,7 +229,7 @@ pub(crate) struct Replayed {
     pub applied_changes: AppliedChanges,
     /// Index of the last applied entry.
     pub applied: u64,
-    pub origin: Origin,
+    pub origin: StartupSnapshot,
 }
 
 #[cfg(test)]
@@ -238,7 +239,7 @@ mod tests {
 
     use proptest::prelude::*;
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
-    use raftkv_channels::{Change, RequestId, Writes};
+    use raftkv_channels::{ClusterChange, RequestId, Writes};
     use raftkv_cluster::Process;
     use raftkv_wal::testing::MemoryDisk;
     use raftkv_wal::{Append, Options, Wal};
@@ -253,11 +254,11 @@ mod tests {
         Member { id, urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
     }
 
-    fn policy(memory_bytes: u64) -> Policy {
-        Policy { log_bytes: 8 * memory_bytes, ..Policy::default() }
+    fn policy(memory_bytes: u64) -> SnapshotPolicy {
+        SnapshotPolicy { log_bytes: 8 * memory_bytes, ..SnapshotPolicy::default() }
     }
 
-    fn change(kind: ConfChangeType, id: u64, change: Change, index: u64) -> Entry {
+    fn change(kind: ConfChangeType, id: u64, change: ClusterChange, index: u64) -> Entry {
         let logged = LoggedChange { request: RequestId { node: 2, boot: 2, counter: index }, change };
         let mut single = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
         single.set_change_type(kind);
@@ -279,9 +280,9 @@ mod tests {
                 let process = Process { directory_id: number % 2, boot: number % 7, ..Process::default() };
                 Entry { data: Notice::Member { id, process }.to_bytes().into(), ..Entry::default() }
             }
-            2 => change(ConfChangeType::AddLearnerNode, id, Change::Add(member(id)), index),
-            3 => change(ConfChangeType::AddNode, id, Change::Promote(id), index),
-            4 => change(ConfChangeType::RemoveNode, id, Change::Remove(id), index),
+            2 => change(ConfChangeType::AddLearnerNode, id, ClusterChange::Add(member(id)), index),
+            3 => change(ConfChangeType::AddNode, id, ClusterChange::Promote(id), index),
+            4 => change(ConfChangeType::RemoveNode, id, ClusterChange::Remove(id), index),
             5 => {
                 let mut entry = Entry { data: vec![0xff; 3].into(), ..Entry::default() };
                 entry.set_entry_type(EntryType::EntryConfChangeV2);

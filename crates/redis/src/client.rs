@@ -1,7 +1,7 @@
 //! The state of one connection: its settings, watched keys and queued transaction.
 //!
-//! After `MULTI`, commands collect in a [`Queue`]. `EXEC` takes them, together with the keys from
-//! `WATCH`, as a [`Transaction`]. `transaction.rs` runs it.
+//! After `MULTI`, commands collect in a [`MultiQueue`]. `EXEC` takes them, together with the keys
+//! from `WATCH`, as a [`Transaction`]. `transaction.rs` runs it.
 
 use std::mem;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use raftkv_front_end::Period;
 use raftkv_store::{Caller, OPS_MAX};
 
 use super::database::Database;
-use super::resp::{ErrorCode, Frame, Protocol};
+use super::resp::{ErrorCode, Frame, RespVersion};
 use super::sentinel::Sentinel;
 use super::subscriptions::Subscriptions;
 
@@ -31,17 +31,17 @@ pub const ARGUMENT_BYTES: usize = 192;
 
 /// What a connection remembers between commands.
 #[derive(Debug)]
-pub struct Client {
+pub struct ClientState {
     pub id: u64,
     /// The caller before any `AUTH`, with the login of its certificate. `RESET` returns to it.
     connected: Caller,
     /// The caller with its current login.
     pub caller: Caller,
-    pub protocol: Protocol,
+    pub protocol: RespVersion,
     pub name: Bytes,
     pub database: Database,
     /// The commands since `MULTI`, or `None` outside a transaction.
-    pub queue: Option<Queue>,
+    pub queue: Option<MultiQueue>,
     pub watched: Watched,
     /// Whether to close the connection: after `QUIT`, or a command rejected for lack of a leader.
     pub has_quit: bool,
@@ -55,13 +55,13 @@ pub struct Client {
     pub subscriptions: Subscriptions,
 }
 
-impl Client {
+impl ClientState {
     pub fn new(id: u64, caller: Caller, database: Database, sentinel: Arc<Sentinel>, period: Period) -> Self {
-        Client {
+        ClientState {
             id,
             connected: caller.clone(),
             caller,
-            protocol: Protocol::default(),
+            protocol: RespVersion::default(),
             name: Bytes::new(),
             database,
             queue: None,
@@ -77,7 +77,7 @@ impl Client {
     /// Logs out, and discards all settings.
     pub fn reset(&mut self) {
         let caller = self.connected.clone();
-        *self = Client::new(self.id, caller, self.database.reset(), self.sentinel.clone(), self.period.clone());
+        *self = ClientState::new(self.id, caller, self.database.reset(), self.sentinel.clone(), self.period.clone());
     }
 
     /// Returns the server mode for `INFO` and `HELLO`.
@@ -92,7 +92,7 @@ impl Client {
     /// Returns the memory used by watched keys, queued commands and subscriptions.
     pub fn memory_bytes(&self) -> usize {
         self.watched.memory_bytes()
-            + self.queue.as_ref().map_or(0, Queue::memory_bytes)
+            + self.queue.as_ref().map_or(0, MultiQueue::memory_bytes)
             + self.subscriptions.memory_bytes()
     }
 
@@ -118,7 +118,7 @@ impl Client {
 
 /// The commands after `MULTI`.
 #[derive(Debug, Default)]
-pub struct Queue {
+pub struct MultiQueue {
     /// Each command with the database in which it runs.
     pub commands: Vec<(Database, Vec<Bytes>)>,
     /// The database of the last queued `SELECT`.
@@ -133,7 +133,7 @@ pub struct Queue {
 /// What `EXEC` runs.
 #[derive(Debug)]
 pub struct Transaction {
-    pub queue: Queue,
+    pub queue: MultiQueue,
     pub watched: Watched,
 }
 
@@ -154,7 +154,7 @@ impl Watched {
     }
 }
 
-impl Queue {
+impl MultiQueue {
     pub fn memory_bytes(&self) -> usize {
         self.bytes + self.arguments * ARGUMENT_BYTES
     }
@@ -168,7 +168,7 @@ impl Queue {
         self.arguments += arguments.len();
         self.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
         if self.bytes > TRANSACTION_BYTES_MAX || self.arguments > ARGUMENTS_MAX || self.commands.len() >= OPS_MAX {
-            *self = Queue { is_aborted: true, selected: self.selected, ..Queue::default() };
+            *self = MultiQueue { is_aborted: true, selected: self.selected, ..MultiQueue::default() };
             return Err(too_large_error());
         }
         // A slice would keep the whole read buffer in memory.

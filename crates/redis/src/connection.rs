@@ -1,8 +1,8 @@
 //! Serves one connection: reads commands and writes replies concurrently.
 //!
 //! The reading side repeats three steps: run the complete commands in the buffer, reserve memory
-//! for the next command, and receive its bytes. Replies go through the [`Outbox`], from which the
-//! writing side sends them.
+//! for the next command, and receive its bytes. Replies go through the [`ReplyOutbox`], from which
+//! the writing side sends them.
 //!
 //! The connection's *charge* is the memory that it holds in the budget of all clients. `resize`
 //! changes it at once, while `grow` and `reserve` may wait for memory, or fail.
@@ -21,10 +21,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::client::{ARGUMENT_BYTES, Client};
+use super::client::{ARGUMENT_BYTES, ClientState};
 use super::errors::error_reply;
-use super::outbox::{self, Outbox};
-use super::resp::{BadInput, Frame, Input, Parser, Protocol, Replies};
+use super::outbox::{self, ReplyOutbox};
+use super::resp::{BadInput, Frame, Input, Parser, Replies, RespVersion};
 use super::{RedisPort, pipeline};
 
 /// Size of a read from a client that sends little.
@@ -46,10 +46,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves a client until it disconnects. After `stopping`, or when the member has lost its leader,
 /// the commands in flight still complete.
-pub async fn serve(port: &RedisPort, client: Client, mut connection: Connection, stopping: CancellationToken) {
+pub async fn serve(port: &RedisPort, client: ClientState, mut connection: Connection, stopping: CancellationToken) {
     let outcome = {
         let (reader, writer) = tokio::io::split(&mut connection);
-        let (outbox, unread) = Outbox::new(client.caller.account.clone());
+        let (outbox, unread) = ReplyOutbox::new(client.caller.account.clone());
         let mut writing = pin!(outbox::write(unread, writer));
         tokio::select! {
             biased;
@@ -71,9 +71,9 @@ pub async fn serve(port: &RedisPort, client: Client, mut connection: Connection,
 /// Reads commands and runs them.
 async fn run(
     port: &RedisPort,
-    mut client: Client,
+    mut client: ClientState,
     mut reader: ReadHalf<&mut Connection>,
-    outbox: Outbox,
+    outbox: ReplyOutbox,
     stopping: &CancellationToken,
 ) -> io::Result<()> {
     let account = client.caller.account.clone();
@@ -182,7 +182,7 @@ async fn reserve_arguments(charge: &mut Charge, commands: &[Vec<Bytes>], reserve
 }
 
 /// Sends the error with which the connection ends.
-async fn send_last_error(outbox: &Outbox, error: impl Into<Error>) -> io::Result<()> {
+async fn send_last_error(outbox: &ReplyOutbox, error: impl Into<Error>) -> io::Result<()> {
     let error: Error = error.into();
     outbox.send(last_reply(&error_reply(error.into()))).await
 }
@@ -196,7 +196,7 @@ fn has_ample_memory(account: &Account) -> bool {
 /// Encodes the error before a disconnect. Errors are the same in RESP2 and RESP3.
 fn last_reply(reply: &Frame) -> Replies {
     let mut bytes = Replies::default();
-    reply.write(Protocol::Resp2, &mut bytes);
+    reply.write(RespVersion::Resp2, &mut bytes);
     bytes
 }
 

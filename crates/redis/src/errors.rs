@@ -1,16 +1,16 @@
 //! Translates the errors of the service into error replies.
 
-use raftkv_front_end::metrics::Outcome;
+use raftkv_front_end::metrics::OutcomeLabel;
 use raftkv_store::{self as store, ApplyError, Denial, Error, PipelineError};
 
 use super::resp::{ErrorCode, Frame};
 
 /// Returns the outcome of a command with this reply, for the metrics.
-pub fn outcome(reply: &Frame) -> Outcome {
-    let Frame::Error(code, _) = reply else { return Outcome::Ok };
+pub fn outcome(reply: &Frame) -> OutcomeLabel {
+    let Frame::Error(code, _) = reply else { return OutcomeLabel::Ok };
     match code {
-        ErrorCode::Unknown => Outcome::Unknown,
-        ErrorCode::TryAgain | ErrorCode::Oom => Outcome::ServerError,
+        ErrorCode::Unknown => OutcomeLabel::Unknown,
+        ErrorCode::TryAgain | ErrorCode::Oom => OutcomeLabel::ServerError,
         ErrorCode::Err
         | ErrorCode::ExecAbort
         | ErrorCode::NoAuth
@@ -20,7 +20,7 @@ pub fn outcome(reply: &Frame) -> Outcome {
         | ErrorCode::NotBusy
         | ErrorCode::Unsupported
         | ErrorCode::WrongPass
-        | ErrorCode::Script => Outcome::ClientError,
+        | ErrorCode::Script => OutcomeLabel::ClientError,
     }
 }
 

@@ -7,7 +7,7 @@ use raftkv_store::{Block, Error, KeyRange, OPS_MAX, Requirement, Session, check_
 use tracing::info;
 
 use super::commands::keys::deleted_count;
-use super::commands::{Command, Flag};
+use super::commands::{CommandSpec, Flag};
 use super::database::Database;
 use super::resp::Frame;
 use super::step::delete;
@@ -16,7 +16,7 @@ use super::step::delete;
 const BATCH_KEYS: usize = 1000;
 
 /// Returns whether a command is a deletion that does not fit into one transaction.
-pub fn is_needed(command: &Command, arguments: &[Bytes]) -> bool {
+pub fn is_needed(command: &CommandSpec, arguments: &[Bytes]) -> bool {
     command.has(Flag::DeletesKeys) && arguments[1..].len() > OPS_MAX
 }
 

@@ -38,7 +38,7 @@ use raftkv_net::{Connection, ConnectionRejection, Port, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use self::client::Client;
+use self::client::ClientState;
 use self::database::Database;
 use self::scan::Cursors;
 use self::script::Scripts;
@@ -85,7 +85,7 @@ impl Protocol for RedisPort {
         let Ok(caller) = self.api.caller("the Redis protocol", &connection) else { return };
         let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
         let database = Database::new(self.api.limits.allows_redis_flush);
-        let client = Client::new(id, caller, database, self.sentinel.clone(), self.api.availability.period());
+        let client = ClientState::new(id, caller, database, self.sentinel.clone(), self.api.availability.period());
         connection::serve(&self, client, connection, stopping).await;
     }
 

@@ -18,7 +18,7 @@ const CLIENT_BYTES_MAX: usize = 16 << 20;
 const OVERHEAD_BYTES: usize = 256;
 
 /// The sending side of a client's reply queue. The semaphore bounds it, with one permit per byte.
-pub struct Outbox {
+pub struct ReplyOutbox {
     queue: UnboundedSender<Unread>,
     capacity: Arc<Semaphore>,
     account: Account,
@@ -32,10 +32,10 @@ pub struct Unread {
     _charge: Charge,
 }
 
-impl Outbox {
+impl ReplyOutbox {
     pub fn new(account: Account) -> (Self, UnboundedReceiver<Unread>) {
         let (queue, unread) = mpsc::unbounded_channel();
-        (Outbox { queue, capacity: Arc::new(Semaphore::new(CLIENT_BYTES_MAX)), account }, unread)
+        (ReplyOutbox { queue, capacity: Arc::new(Semaphore::new(CLIENT_BYTES_MAX)), account }, unread)
     }
 
     /// Queues replies, and waits if this client is at its limit.

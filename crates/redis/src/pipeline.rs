@@ -2,8 +2,8 @@
 //!
 //! The [`Runner`] works in two phases. First it queues each command, and notes a [`PendingReply`]
 //! for it. A plain command goes into the service's [`Pipeline`], which decides on batches and read
-//! barriers. A command that runs as a script becomes a [`Call`]. Then the runner *drains*: it waits
-//! for the results, and encodes the replies.
+//! barriers. A command that runs as a script becomes a [`ScriptCall`]. Then the runner *drains*: it
+//! waits for the results, and encodes the replies.
 //!
 //! Only one of the two queues is in use at a time, so that no command overtakes another. For
 //! example, `SET a 1, EVAL …` drains before it queues the script.
@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 use std::{io, mem, slice};
 
 use bytes::Bytes;
-use raftkv_front_end::metrics::{Measurement, Operation, Protocol};
+use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestMeasurement};
 use raftkv_store::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
-use super::client::{Client, Transaction};
-use super::commands::{self, Command, Flag, Run, Standalone, connection, failover, server};
+use super::client::{ClientState, Transaction};
+use super::commands::{self, CommandSpec, Flag, Run, Standalone, connection, failover, server};
 use super::database::Database;
 use super::errors::{error_reply, outcome};
-use super::outbox::Outbox;
+use super::outbox::ReplyOutbox;
 use super::resp::{Frame, Replies};
-use super::script::Call;
+use super::script::ScriptCall;
 use super::step::{Parsed, ReplyContext, ToReply, is};
 use super::{RedisPort, large_delete, scan, script, transaction};
 
@@ -37,7 +37,12 @@ pub const ATOMIC_ARGUMENTS_MAX: usize = 1 << 15;
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// Runs commands and sends the replies. Returns whether the connection stays open.
-pub async fn run(port: &RedisPort, client: &mut Client, outbox: &Outbox, commands: &[Vec<Bytes>]) -> io::Result<bool> {
+pub async fn run(
+    port: &RedisPort,
+    client: &mut ClientState,
+    outbox: &ReplyOutbox,
+    commands: &[Vec<Bytes>],
+) -> io::Result<bool> {
     let mut rest = commands;
     while !rest.is_empty() {
         // A pipeline belongs to one caller, so it ends with a command that may change the login.
@@ -75,13 +80,13 @@ pub async fn run(port: &RedisPort, client: &mut Client, outbox: &Outbox, command
 struct Runner<'a> {
     port: &'a RedisPort,
     kv: Session<'a>,
-    client: &'a mut Client,
-    outbox: &'a Outbox,
+    client: &'a mut ClientState,
+    outbox: &'a ReplyOutbox,
     pipeline: Pipeline<'a>,
     /// The commands without an encoded reply, in order, each with its latency measurement.
-    pending: Vec<(PendingReply<'a>, Measurement<'a>)>,
+    pending: Vec<(PendingReply<'a>, RequestMeasurement<'a>)>,
     /// Scripts that have not run. While there are any, the pipeline's queue is empty.
-    calls: Vec<Call>,
+    calls: Vec<ScriptCall>,
     /// One empty slot for each `EXEC`. A queued operation borrows from its transaction, so the
     /// transaction must be stored outside the runner.
     transactions: slice::IterMut<'a, Option<Transaction>>,
@@ -122,7 +127,7 @@ impl<'a> Runner<'a> {
                 Ok(command) if self.client.queue.is_none() || command.has(Flag::Unqueued) => command.operation,
                 _ => Operation::Other,
             };
-            let measurement = self.port.api.metrics.requests.measure(Protocol::Redis, operation, started);
+            let measurement = self.port.api.metrics.requests.measure(ProtocolLabel::Redis, operation, started);
 
             let is_public = command.as_ref().is_ok_and(|command| command.has(Flag::Public));
             // On a member without a leader, a rejected command skips the login check. A health
@@ -164,7 +169,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Adds a command to the transaction. `EXEC` checks the limits and permissions again.
-    async fn add_to_transaction(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
+    async fn add_to_transaction(&mut self, command: &CommandSpec, arguments: &[Bytes]) -> Result<Frame, Frame> {
         let queue = self.client.queue.as_mut().expect("the caller has found it");
         let database = queue.selected.unwrap_or(self.client.database);
         if command.has(Flag::Selects) {
@@ -180,21 +185,21 @@ impl<'a> Runner<'a> {
     /// Runs or queues one command. An `Err` in `command` is the reply that rejects it.
     async fn run(
         &mut self,
-        command: Result<&'static Command, Frame>,
+        command: Result<&'static CommandSpec, Frame>,
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
         // Any failed `SELECT` deselects the database, even one with the wrong number of arguments.
         let is_select = || commands::named(&arguments[0]).is_some_and(|command| command.has(Flag::Selects));
-        let is_watch = matches!(command, Ok(Command { run: Run::Standalone(Standalone::Watch), .. }));
+        let is_watch = matches!(command, Ok(CommandSpec { run: Run::Standalone(Standalone::Watch), .. }));
         let reply = match command {
             Err(error) => Err(error),
-            Ok(Command { run: Run::Script(_), .. }) if !self.port.scripts.is_enabled => {
+            Ok(CommandSpec { run: Run::Script(_), .. }) if !self.port.scripts.is_enabled => {
                 Err(Frame::unsupported("scripts are disabled by --redis-scripts false"))
             }
             Ok(command) if self.client.queue.is_none() && large_delete::is_needed(command, arguments) => {
                 Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?)
             }
-            Ok(Command { name, .. }) if arguments.len() > ATOMIC_ARGUMENTS_MAX => {
+            Ok(CommandSpec { name, .. }) if arguments.len() > ATOMIC_ARGUMENTS_MAX => {
                 Err(Frame::unsupported(format!("{name} has more than {ATOMIC_ARGUMENTS_MAX} arguments; split it")))
             }
             Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
@@ -240,7 +245,7 @@ impl<'a> Runner<'a> {
     /// Queues a command on keys, as a call or as a step.
     async fn queue_command(
         &mut self,
-        command: &'static Command,
+        command: &'static CommandSpec,
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
         let database = self.client.database;
@@ -297,7 +302,7 @@ impl<'a> Runner<'a> {
             && script::may_join(self.kv, transaction.commands())
     }
 
-    async fn queue_call(&mut self, call: Call) -> io::Result<PendingReply<'a>> {
+    async fn queue_call(&mut self, call: ScriptCall) -> io::Result<PendingReply<'a>> {
         // After a conflict, all calls of a batch run again, but the script cache is not rolled
         // back. So `SCRIPT` gets a batch of its own. Otherwise a repeated call could see the effect
         // of a later `SCRIPT`.

@@ -174,18 +174,18 @@ fn header(buffer: &[u8], at: usize, type_byte: u8) -> Result<Option<(usize, usiz
 
 /// The protocol version that a client has chosen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Protocol {
+pub enum RespVersion {
     #[default]
     Resp2,
     Resp3,
 }
 
-impl Protocol {
+impl RespVersion {
     /// Returns the number by which `HELLO` names the protocol.
     pub fn version(self) -> i64 {
         match self {
-            Protocol::Resp2 => 2,
-            Protocol::Resp3 => 3,
+            RespVersion::Resp2 => 2,
+            RespVersion::Resp3 => 3,
         }
     }
 }
@@ -293,7 +293,7 @@ impl Frame {
         size_of::<Frame>() + heap_bytes
     }
 
-    pub fn write(&self, protocol: Protocol, replies: &mut Replies) {
+    pub fn write(&self, protocol: RespVersion, replies: &mut Replies) {
         let out = &mut replies.last;
         match self {
             Frame::Simple(text) => line(out, b'+', text),
@@ -306,19 +306,19 @@ impl Frame {
                 replies.push(bytes);
                 replies.last.extend_from_slice(b"\r\n");
             }
-            Frame::Nil | Frame::NilArray if protocol == Protocol::Resp3 => out.extend_from_slice(b"_\r\n"),
+            Frame::Nil | Frame::NilArray if protocol == RespVersion::Resp3 => out.extend_from_slice(b"_\r\n"),
             Frame::Nil => out.extend_from_slice(b"$-1\r\n"),
             Frame::NilArray => out.extend_from_slice(b"*-1\r\n"),
             Frame::Sequence(frames) => frames.iter().for_each(|frame| frame.write(protocol, replies)),
             Frame::Array(frames) | Frame::Push(frames) => {
-                let is_push = matches!(self, Frame::Push(_)) && protocol == Protocol::Resp3;
+                let is_push = matches!(self, Frame::Push(_)) && protocol == RespVersion::Resp3;
                 line(out, if is_push { b'>' } else { b'*' }, itoa::Buffer::new().format(frames.len()));
                 frames.iter().for_each(|frame| frame.write(protocol, replies));
             }
             Frame::Map(pairs) => {
                 let (type_byte, len) = match protocol {
-                    Protocol::Resp2 => (b'*', 2 * pairs.len()),
-                    Protocol::Resp3 => (b'%', pairs.len()),
+                    RespVersion::Resp2 => (b'*', 2 * pairs.len()),
+                    RespVersion::Resp3 => (b'%', pairs.len()),
                 };
                 line(out, type_byte, itoa::Buffer::new().format(len));
                 for (key, value) in pairs {
@@ -400,7 +400,7 @@ mod tests {
     fn encode(arguments: &[Vec<u8>]) -> Vec<u8> {
         let mut out = Replies::default();
         let arguments = arguments.iter().map(|argument| Frame::Bulk(argument.clone().into()));
-        Frame::Array(arguments.collect()).write(Protocol::Resp2, &mut out);
+        Frame::Array(arguments.collect()).write(RespVersion::Resp2, &mut out);
         out.to_vec()
     }
 
@@ -469,8 +469,8 @@ mod tests {
             String::from_utf8(out.to_vec()).unwrap()
         };
         let map = Frame::Map(vec![(Frame::text("a"), Frame::Nil)]);
-        assert_eq!(write(&map, Protocol::Resp2), "*2\r\n$1\r\na\r\n$-1\r\n");
-        assert_eq!(write(&map, Protocol::Resp3), "%1\r\n$1\r\na\r\n_\r\n");
-        assert_eq!(write(&Frame::error("a\r\nb"), Protocol::Resp2), "-ERR a  b\r\n");
+        assert_eq!(write(&map, RespVersion::Resp2), "*2\r\n$1\r\na\r\n$-1\r\n");
+        assert_eq!(write(&map, RespVersion::Resp3), "%1\r\n$1\r\na\r\n_\r\n");
+        assert_eq!(write(&Frame::error("a\r\nb"), RespVersion::Resp2), "-ERR a  b\r\n");
     }
 }

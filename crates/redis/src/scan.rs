@@ -29,10 +29,10 @@ const RESTARTS_MAX: u64 = 0b111;
 
 /// Maps each cursor to the last key that its scan visited. Cursors are local to this member.
 #[derive(Debug)]
-pub struct Cursors(Mutex<Cache<u64, Position>>);
+pub struct Cursors(Mutex<Cache<u64, CursorPosition>>);
 
 #[derive(Debug)]
-struct Position {
+struct CursorPosition {
     last: Bytes,
     /// The previous cursor. It stays valid for one more call, so that a client can retry.
     previous: u64,
@@ -54,7 +54,7 @@ impl Cursors {
             positions.remove(&done);
         }
         let user = account.user().unwrap_or_default();
-        positions.insert(user, number, Position { last: Bytes::copy_from_slice(last), previous }, last.len());
+        positions.insert(user, number, CursorPosition { last: Bytes::copy_from_slice(last), previous }, last.len());
         number
     }
 

@@ -33,16 +33,16 @@ const PATTERN_BYTES_MAX: usize = 64;
 
 /// Whether a subscription names one channel, or is a glob pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum SubscriptionKind {
     Channel,
     Pattern,
 }
 
-impl Kind {
+impl SubscriptionKind {
     fn matches(self, name: &[u8], channel: &[u8]) -> bool {
         match self {
-            Kind::Channel => name == channel,
-            Kind::Pattern => name.len() <= PATTERN_BYTES_MAX && glob::matches(name, channel) == Some(true),
+            SubscriptionKind::Channel => name == channel,
+            SubscriptionKind::Pattern => name.len() <= PATTERN_BYTES_MAX && glob::matches(name, channel) == Some(true),
         }
     }
 
@@ -53,7 +53,7 @@ impl Kind {
 
     /// Returns the reply for one name. `count` is the number of subscriptions afterwards.
     fn confirm(self, action: &str, name: Frame, count: usize) -> Frame {
-        let prefix = if self == Kind::Pattern { "p" } else { "" };
+        let prefix = if self == SubscriptionKind::Pattern { "p" } else { "" };
         Frame::Push(vec![Frame::text(format!("{prefix}{action}")), name, Frame::Integer(count as i64)])
     }
 }
@@ -61,7 +61,7 @@ impl Kind {
 /// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
-    names: BTreeSet<(Kind, Bytes)>,
+    names: BTreeSet<(SubscriptionKind, Bytes)>,
     master: Option<watch::Receiver<Option<Endpoint>>>,
     /// The master at the last message, or at the first subscription.
     announced: Option<Endpoint>,
@@ -73,7 +73,7 @@ impl Subscriptions {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        self.names.len() * (PATTERN_BYTES_MAX + 2 * size_of::<(Kind, Bytes)>())
+        self.names.len() * (PATTERN_BYTES_MAX + 2 * size_of::<(SubscriptionKind, Bytes)>())
     }
 
     /// Waits for a new master, and returns the messages about it. A slow client skips to the newest
@@ -93,8 +93,8 @@ impl Subscriptions {
             let text = Frame::Bulk([&master_name, addresses.as_bytes()].concat().into());
             for (kind, name) in self.names.iter().filter(|(kind, name)| kind.matches(name, SWITCH_MASTER.as_bytes())) {
                 let mut message = match kind {
-                    Kind::Channel => vec![Frame::text("message")],
-                    Kind::Pattern => vec![Frame::text("pmessage"), Frame::Bulk(name.clone())],
+                    SubscriptionKind::Channel => vec![Frame::text("message")],
+                    SubscriptionKind::Pattern => vec![Frame::text("pmessage"), Frame::Bulk(name.clone())],
                 };
                 message.extend([Frame::text(SWITCH_MASTER), text.clone()]);
                 messages.push(Frame::Push(message));
@@ -104,7 +104,7 @@ impl Subscriptions {
     }
 
     /// `SUBSCRIBE channel …` and `PSUBSCRIBE pattern …`
-    pub fn subscribe(&mut self, sentinel: &Sentinel, kind: Kind, names: &[Bytes]) -> Frame {
+    pub fn subscribe(&mut self, sentinel: &Sentinel, kind: SubscriptionKind, names: &[Bytes]) -> Frame {
         if self.names.len() + names.len() > SUBSCRIPTIONS_MAX {
             return Frame::unsupported(format!("a connection can have at most {SUBSCRIPTIONS_MAX} subscriptions"));
         }
@@ -128,7 +128,7 @@ impl Subscriptions {
     }
 
     /// `UNSUBSCRIBE [channel …]` and `PUNSUBSCRIBE [pattern …]`
-    pub fn unsubscribe(&mut self, kind: Kind, names: &[Bytes]) -> Frame {
+    pub fn unsubscribe(&mut self, kind: SubscriptionKind, names: &[Bytes]) -> Frame {
         let subscribed = &mut self.names;
         let names = match names {
             [] => subscribed.iter().filter(|(other, _)| *other == kind).map(|(_, name)| name.clone()).collect(),

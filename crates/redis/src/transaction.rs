@@ -10,17 +10,17 @@ use raftkv_store::{
     TxnResult, check_key,
 };
 
-use super::client::{Client, TRANSACTION_BYTES_MAX, Transaction, too_large_error};
-use super::commands::{self, Command, Flag};
+use super::client::{ClientState, TRANSACTION_BYTES_MAX, Transaction, too_large_error};
+use super::commands::{self, CommandSpec, Flag};
 use super::database::Database;
 use super::errors::error_reply;
 use super::resp::{ErrorCode, Frame};
-use super::script::{Call, Context};
+use super::script::{CommandContext, ScriptCall};
 use super::step::{ReplyContext, ToReply, found, names};
 
 /// Remembers the revisions of keys. `EXEC` does nothing if one has changed. The member must have
 /// passed a read barrier, so that the stale read here sees every acknowledged write.
-pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Result<Frame, Error> {
+pub async fn watch(kv: &Session<'_>, client: &mut ClientState, keys: &[Bytes]) -> Result<Frame, Error> {
     if client.queue.is_some() {
         return Ok(Frame::error("WATCH inside MULTI is not allowed"));
     }
@@ -65,16 +65,16 @@ impl Transaction {
     }
 
     /// Returns the call that runs the transaction as a script.
-    pub fn into_call(self, database: Database) -> Call {
+    pub fn into_call(self, database: Database) -> ScriptCall {
         let manages_cache = self.commands().any(|(_, command, _)| command.manages_script_cache());
-        let run = move |context: &mut Context<'_, '_>| match context.txn.run(self.watch_block()) {
+        let run = move |context: &mut CommandContext<'_, '_>| match context.txn.run(self.watch_block()) {
             Ok(watch) if watch.succeeded => {
                 context.atomically(|context| run_all(context, &self.queue.commands)).unwrap_or_else(abort)
             }
             Ok(_) => Frame::NilArray,
             Err(error) => error_reply(error.into()),
         };
-        Call { database, run: Box::new(run), manages_cache }
+        ScriptCall { database, run: Box::new(run), manages_cache }
     }
 
     /// Returns the blocks that run all commands at one revision, and the commands' reply functions.
@@ -102,7 +102,7 @@ impl Transaction {
         Block { when: when.collect(), ..Block::default() }
     }
 
-    pub fn commands(&self) -> impl Iterator<Item = (Database, &'static Command, &[Bytes])> {
+    pub fn commands(&self) -> impl Iterator<Item = (Database, &'static CommandSpec, &[Bytes])> {
         let queued = self.queue.commands.iter();
         queued.filter_map(|(database, arguments)| Some((*database, commands::find(arguments).ok()?, &arguments[..])))
     }
@@ -127,7 +127,7 @@ pub fn reply(context: ReplyContext<'_>, replies: Vec<ToReply<'_>>, result: Resul
 
 /// Runs the commands of a transaction that contains an optimistic command. Stops at the first that
 /// fails.
-fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -> Result<Frame, Frame> {
+fn run_all(context: &mut CommandContext<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -> Result<Frame, Frame> {
     let mut replies = Vec::new();
     for (database, arguments) in commands {
         context.database = *database;

@@ -13,7 +13,7 @@ use std::future;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
-use raftkv_channels::{Change, ChangeReply};
+use raftkv_channels::{ChangeReply, ClusterChange};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::{LogSummary, PeerUrl, Process};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -32,7 +32,7 @@ use crate::protocol::rejection::PeerRejection;
     clippy::large_enum_variant,
     reason = "nearly every event is a message, and a box would cost an allocation each"
 )]
-pub enum Event {
+pub enum PeerEvent {
     /// A deduplicated raft message from a verified sender. The transport has not checked its
     /// content.
     Message(Packet),
@@ -69,7 +69,7 @@ pub enum Event {
     /// Discovery found these voters in the log of a member of this cluster.
     PeerVoters { voters: Vec<u64> },
     /// A member asks to join or to move. The transport has verified that it listens at its URL.
-    Join { change: Change, reply: ChangeReply },
+    Join { change: ClusterChange, reply: ChangeReply },
     /// A peer process introduces itself for the first time. `process` has its *directory ID*, the
     /// random number that identifies its data directory, and its *profile*, such as its name and
     /// client URLs.
@@ -97,7 +97,7 @@ pub enum Event {
     Rejected { peer: u64, rejection: PeerRejection },
 }
 
-/// The node's response to [`Event::CheckPeer`].
+/// The node's response to [`PeerEvent::CheckPeer`].
 ///
 /// The node records the first directory ID of each member durably, and rejects any other. If the
 /// node does not lead, it also accepts a peer that its log does not list yet: the node may have
@@ -106,19 +106,19 @@ pub type PeerCheck = Result<(), PeerRejection>;
 
 /// Sends events to the node.
 pub struct EventSender {
-    events: mpsc::Sender<Event>,
-    /// Peers whose [`Event::Unreachable`] waits for capacity in the channel.
+    events: mpsc::Sender<PeerEvent>,
+    /// Peers whose [`PeerEvent::Unreachable`] waits for capacity in the channel.
     unreachable: Mutex<BTreeSet<u64>>,
     unreachable_added: Notify,
 }
 
 impl EventSender {
-    pub fn new(events: mpsc::Sender<Event>) -> Self {
+    pub fn new(events: mpsc::Sender<PeerEvent>) -> Self {
         EventSender { events, unreachable: Mutex::default(), unreachable_added: Notify::new() }
     }
 
     /// Sends an event. Waits while the channel is full.
-    pub async fn send(&self, event: Event) {
+    pub async fn send(&self, event: PeerEvent) {
         if self.events.send(event).await.is_err() {
             // The node has stopped and is about to close this transport, which cancels the caller.
             future::pending().await
@@ -128,7 +128,7 @@ impl EventSender {
     /// Sends a request to the node and waits for the response.
     ///
     /// Returns `None` if the node does not respond in time. It may still have received the request.
-    pub async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
+    pub async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> PeerEvent) -> Option<T> {
         let (reply, response) = oneshot::channel();
         let asked = async {
             self.send(request(reply)).await;
@@ -151,7 +151,7 @@ impl EventSender {
         loop {
             self.unreachable_added.notified().await;
             while let Some(peer) = self.next_unreachable() {
-                self.send(Event::Unreachable { peer }).await;
+                self.send(PeerEvent::Unreachable { peer }).await;
             }
         }
     }

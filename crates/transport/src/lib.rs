@@ -2,7 +2,7 @@
 //!
 //! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/transport/peer-protocol.md`
 //! describes the protocol. The node calls a [`Transport`] through the trait [`Peers`], and receives
-//! [`Event`]s.
+//! [`PeerEvent`]s.
 //!
 //! ```text
 //! node ──Peers::send──▶ outbox ──▶ stream ──▶ peer
@@ -15,7 +15,7 @@
 //! - The node receives messages only from members that it has accepted, and each message at most
 //!   once.
 //! - Messages can be lost and reordered. The transport reports a peer that loses messages as
-//!   [`Event::Unreachable`]. Raft retransmits them.
+//!   [`PeerEvent::Unreachable`]. Raft retransmits them.
 //! - Heartbeats, votes and acknowledgements overtake log entries and forwarded writes.
 //! - A snapshot arrives whole or not at all.
 //! - A call is sent at most once. An error says whether the peer may have received it.
@@ -66,23 +66,23 @@ use tokio_util::sync::CancellationToken;
 pub use self::connections::discover::{discover, find_duplicate, invite, join, possible_urls, verify_joiner};
 pub use self::connections::exchange::ForwardError;
 pub use self::connections::probe::unix_micros;
-pub use self::events::{Event, PeerCheck};
+pub use self::events::{PeerCheck, PeerEvent};
 pub use self::protocol::frame;
-pub use self::protocol::header::{DiskLatency, Hashes, Header, Health, Packet};
+pub use self::protocol::header::{DiskLatency, Hashes, MessageHeader, Packet, ReportedHealth};
 pub use self::protocol::rejection::PeerRejection;
 pub use self::protocol::versioned_report::VersionedReport;
 pub use self::requests::startup_port::{StartupPort, record_inbound_peer};
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
 pub use self::state::inbound_peers::InboundPeers;
 use self::state::shared::Shared;
-use self::supervisor::Supervisor;
+use self::supervisor::PeerSupervisor;
 
 /// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections to and from all peers.
 pub struct Transport {
-    supervisor: Arc<Supervisor>,
+    supervisor: Arc<PeerSupervisor>,
 }
 
 /// The identity of this member, and what the transport needs from the rest of the process.
@@ -116,11 +116,11 @@ impl Transport {
         settings: Settings,
         listeners: Vec<TcpListener>,
         peers: Vec<Member>,
-        events: mpsc::Sender<Event>,
+        events: mpsc::Sender<PeerEvent>,
         shutdown: CancellationToken,
     ) -> Transport {
         let shared = Shared::new(settings, events, shutdown.child_token());
-        let supervisor = Supervisor::new(shared.clone());
+        let supervisor = PeerSupervisor::new(shared.clone());
         let reporter = shared.clone();
         shared.tasks.spawn(async move { reporter.events.send_unreachable().await });
         shared.tasks.spawn_stopping(requests::listener::serve(supervisor.clone(), listeners));
@@ -142,9 +142,9 @@ pub trait Peers: Send {
 
     /// Sends a snapshot: the MsgSnapshot, and the content that its metadata names.
     ///
-    /// The node receives one [`Event::SnapshotSent`], unless the transport closes first. At most
-    /// four transfers run concurrently, one per peer; further calls fail immediately. Panics if the
-    /// message is not a MsgSnapshot or carries data.
+    /// The node receives one [`PeerEvent::SnapshotSent`], unless the transport closes first. At
+    /// most four transfers run concurrently, one per peer; further calls fail immediately. Panics
+    /// if the message is not a MsgSnapshot or carries data.
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot);
 
     /// Returns whether the stream to a peer is open, and has no large backlog. A follower forwards

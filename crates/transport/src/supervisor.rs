@@ -22,16 +22,16 @@ use crate::state::shared::Shared;
 const UNLISTED_PEERS_MAX: usize = 64;
 
 /// Owns the peers. Adding a peer starts its tasks, and removing it stops them.
-pub struct Supervisor {
+pub struct PeerSupervisor {
     pub shared: Arc<Shared>,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
     /// The members with the URLs that the log records. The transport may dial different URLs.
     pub logged: Mutex<Vec<Member>>,
 }
 
-impl Supervisor {
+impl PeerSupervisor {
     pub fn new(shared: Arc<Shared>) -> Arc<Self> {
-        Arc::new(Supervisor { shared, peers: Mutex::default(), logged: Mutex::default() })
+        Arc::new(PeerSupervisor { shared, peers: Mutex::default(), logged: Mutex::default() })
     }
 
     pub fn peer(&self, id: u64) -> Option<Arc<Peer>> {
@@ -196,7 +196,7 @@ impl Supervisor {
 }
 
 fn remove_metrics(metrics: &Metrics, peer: u64) {
-    let label = metrics::Peer { peer };
+    let label = metrics::PeerLabel { peer };
     metrics.peer_up.remove(&label);
     metrics.peer_sent_bytes.remove(&label);
     metrics.peer_received_bytes.remove(&label);
@@ -235,7 +235,7 @@ mod tests {
             metrics: Arc::default(),
             snapshots: Arc::new(NoSnapshots),
         };
-        let supervisor = Supervisor::new(Shared::new(settings, mpsc::channel(1).0, CancellationToken::new()));
+        let supervisor = PeerSupervisor::new(Shared::new(settings, mpsc::channel(1).0, CancellationToken::new()));
         let add_unlisted = |id| {
             let peer = supervisor.start(id, vec![], false);
             supervisor.peers.lock().insert(id, peer.clone());

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::disk::Disk;
 use crate::error::Error;
-use crate::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::identity::{DirectoryIdentity, LOG_DIR, SNAPSHOT_DIR};
 use crate::segment;
 use crate::segment::{BadHeader, SegmentHeader};
 use crate::set_aside::SET_ASIDE;
@@ -22,7 +22,7 @@ const SEGMENT_VERSION: u32 = 4;
 /// Any one intact file is proof enough. Unreadable files are skipped, because the code that opens
 /// the directory reports them.
 pub fn reject_directory_of_0_2(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
-    if let Ok(Some(_)) = Identity::load(disk, data_dir) {
+    if let Ok(Some(_)) = DirectoryIdentity::load(disk, data_dir) {
         return Ok(());
     }
     // If the member was stopped after moving its files aside to rejoin, they are all in
@@ -41,7 +41,7 @@ pub fn reject_directory_of_0_2(disk: &dyn Disk, data_dir: &Path) -> Result<(), E
 }
 
 fn find_identity(disk: &dyn Disk, dir: &Path) -> Option<PathBuf> {
-    match Identity::load(disk, dir) {
+    match DirectoryIdentity::load(disk, dir) {
         Err(Error::OtherFormat { file, version: IDENTITY_VERSION }) => Some(file),
         Ok(_) | Err(_) => None,
     }

@@ -32,16 +32,16 @@ pub const SNAPSHOT_DIR: &str = "snap";
 
 /// The lock on a data directory. It is released when this value is dropped.
 #[derive(Debug)]
-pub struct Lock {
+pub struct DirectoryLock {
     /// The open directory. It stays the same even if a volume is later mounted at its path.
     pub(crate) dir: Arc<File>,
     _file: File,
 }
 
-impl Lock {
+impl DirectoryLock {
     /// Creates the data directory if it is missing, and locks it. This always uses the real file
     /// system.
-    pub fn take(data_dir: &Path) -> Result<Lock, Error> {
+    pub fn take(data_dir: &Path) -> Result<DirectoryLock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
         let dir = File::open(data_dir).map_err(failed("open", data_dir))?;
         // Lock both the directory and the file. The directory's lock survives `rm DIR/*`. But NFS
@@ -52,7 +52,7 @@ impl Lock {
         let path = data_dir.join(LOCK);
         let file = open_at(&dir, LOCK.as_ref(), OFlags::WRONLY | OFlags::CREATE).map_err(failed("open", &path))?;
         match file.try_lock() {
-            Ok(()) => Ok(Lock { dir: Arc::new(dir), _file: file }),
+            Ok(()) => Ok(DirectoryLock { dir: Arc::new(dir), _file: file }),
             Err(TryLockError::WouldBlock) => Err(Error::Locked(data_dir.to_owned())),
             Err(TryLockError::Error(source)) => Err(failed("lock", &path)(source).into()),
         }
@@ -69,7 +69,7 @@ impl Lock {
 
 /// The content of the file `identity`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct DirectoryIdentity {
     /// The hash of the cluster's initial members.
     pub bootstrap_hash: u64,
     /// The member ID, or 0 until the cluster assigns one.
@@ -84,10 +84,10 @@ pub struct Identity {
     pub has_log: bool,
 }
 
-impl Identity {
+impl DirectoryIdentity {
     /// Reads the identity of a data directory. Returns `None` if the directory was never used. A
     /// log without an identity is an error.
-    pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
+    pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<DirectoryIdentity>, Error> {
         let path = data_dir.join(IDENTITY);
         if disk.size(&path)?.is_none() {
             let log = data_dir.join(LOG_DIR);
@@ -101,15 +101,15 @@ impl Identity {
             return Err(Error::IdentityMissing { identity: path, data });
         }
         let bytes = read_all(disk.open(&path)?.as_ref())?;
-        Identity::parse(&bytes, path).map(Some)
+        DirectoryIdentity::parse(&bytes, path).map(Some)
     }
 
-    /// Like [`Identity::load`], but reads the copy in the log directory if the file is corrupt or
-    /// missing.
-    pub fn salvage(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
-        match Identity::load(disk, data_dir) {
+    /// Like [`DirectoryIdentity::load`], but reads the copy in the log directory if the file is
+    /// corrupt or missing.
+    pub fn salvage(disk: &dyn Disk, data_dir: &Path) -> Result<Option<DirectoryIdentity>, Error> {
+        match DirectoryIdentity::load(disk, data_dir) {
             Err(error) if error.mark().is_some() => {
-                let Some(copy) = Identity::load(disk, &data_dir.join(LOG_DIR))? else { return Err(error) };
+                let Some(copy) = DirectoryIdentity::load(disk, &data_dir.join(LOG_DIR))? else { return Err(error) };
                 Ok(Some(copy))
             }
             loaded => loaded,
@@ -126,12 +126,13 @@ impl Identity {
         bootstrap_hash: u64,
         member: u64,
         cluster_id: Option<ClusterId>,
-    ) -> Result<Identity, Error> {
-        let mut directory_id = Identity::load(disk, data_dir)?.map_or(0, |earlier| earlier.directory_id);
+    ) -> Result<DirectoryIdentity, Error> {
+        let mut directory_id = DirectoryIdentity::load(disk, data_dir)?.map_or(0, |earlier| earlier.directory_id);
         while directory_id == 0 {
             directory_id = disk.random().map_err(Error::Random)?;
         }
-        let identity = Identity { bootstrap_hash, member, directory_id, cluster_id, ..Identity::default() };
+        let identity =
+            DirectoryIdentity { bootstrap_hash, member, directory_id, cluster_id, ..DirectoryIdentity::default() };
         identity.save(disk, data_dir)?;
         Ok(identity)
     }
@@ -145,7 +146,7 @@ impl Identity {
             return Err(Error::DirectoryReplaced { dir: path });
         }
         for dir in [data_dir.to_owned(), data_dir.join(LOG_DIR)] {
-            if let Ok(Some(found)) = Identity::load(disk, &dir)
+            if let Ok(Some(found)) = DirectoryIdentity::load(disk, &dir)
                 && found.directory_id != self.directory_id
             {
                 return Err(Error::ForeignFiles { path: dir.join(IDENTITY) });
@@ -155,8 +156,8 @@ impl Identity {
     }
 
     /// Records that the log was created. This is durable when it returns.
-    pub fn record_log(self, disk: &dyn Disk, data_dir: &Path) -> Result<Identity, Error> {
-        let identity = Identity { has_log: true, ..self };
+    pub fn record_log(self, disk: &dyn Disk, data_dir: &Path) -> Result<DirectoryIdentity, Error> {
+        let identity = DirectoryIdentity { has_log: true, ..self };
         identity.save(disk, data_dir)?;
         Ok(identity)
     }
@@ -172,7 +173,7 @@ impl Identity {
     }
 
     fn to_text(&self) -> String {
-        let Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log } = self;
+        let DirectoryIdentity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log } = self;
         let cluster_id = cluster_id.map_or(0, ClusterId::get);
         let replaces = format_cluster_ids(replaces);
         let log = u8::from(*has_log);
@@ -185,7 +186,7 @@ impl Identity {
         format!("{lines}crc32c {crc:08x}\n")
     }
 
-    fn parse(bytes: &[u8], file: PathBuf) -> Result<Identity, Error> {
+    fn parse(bytes: &[u8], file: PathBuf) -> Result<DirectoryIdentity, Error> {
         let corrupt = |why: &str| Error::Corrupt { file: file.clone(), offset: 0, why: why.to_owned() };
         let invalid_line = || corrupt("a line is missing or invalid");
 
@@ -217,7 +218,7 @@ fn parse_version(first_line: &str) -> Option<u32> {
 }
 
 /// Parses the lines after the title. Each is `NAME VALUE`, and their order is fixed.
-fn parse_fields(mut lines: std::str::Lines<'_>) -> Option<Identity> {
+fn parse_fields(mut lines: std::str::Lines<'_>) -> Option<DirectoryIdentity> {
     let mut next_value = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
     let hex = |digits| u64::from_str_radix(digits, 16).ok();
 
@@ -227,7 +228,7 @@ fn parse_fields(mut lines: std::str::Lines<'_>) -> Option<Identity> {
     let cluster_id = ClusterId::new(hex(next_value("cluster-id")?)?);
     let replaces = parse_cluster_ids(next_value("replaces")?)?;
     let has_log = next_value("log")? == "1";
-    Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })
+    Some(DirectoryIdentity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })
 }
 
 #[cfg(test)]
@@ -249,45 +250,52 @@ mod tests {
                         log 1\n\
                         crc32c 01ca4e12\n";
 
-    fn identity() -> Identity {
+    fn identity() -> DirectoryIdentity {
         let directory_id = 0x0123_4567_89ab_cdef;
         let cluster_id = ClusterId::new(0xa7);
-        Identity { bootstrap_hash: 0xc1, member: 3, directory_id, cluster_id, replaces: Vec::new(), has_log: true }
+        DirectoryIdentity {
+            bootstrap_hash: 0xc1,
+            member: 3,
+            directory_id,
+            cluster_id,
+            replaces: Vec::new(),
+            has_log: true,
+        }
     }
 
     #[test]
     fn identity_encoding_matches_golden_text() {
         assert_eq!(identity().to_text(), TEXT);
-        assert_eq!(Identity::parse(TEXT.as_bytes(), PathBuf::new()).unwrap(), identity());
+        assert_eq!(DirectoryIdentity::parse(TEXT.as_bytes(), PathBuf::new()).unwrap(), identity());
         let replaces = [1, 2].into_iter().filter_map(ClusterId::new).collect();
-        let recovered = Identity { replaces, ..identity() };
+        let recovered = DirectoryIdentity { replaces, ..identity() };
         assert!(recovered.to_text().contains("\nreplaces 0000000000000001,0000000000000002\n"));
-        assert_eq!(Identity::parse(recovered.to_text().as_bytes(), PathBuf::new()).unwrap(), recovered);
+        assert_eq!(DirectoryIdentity::parse(recovered.to_text().as_bytes(), PathBuf::new()).unwrap(), recovered);
     }
 
     #[test]
     fn directory_keeps_its_id_until_it_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("new");
-        let lock = Lock::take(&data_dir).unwrap();
-        assert_eq!(Identity::load(&RealDisk, &data_dir).unwrap(), None);
-        let one = Identity::create(&RealDisk, &data_dir, 7, 1, None).unwrap();
-        assert_eq!(Identity::load(&RealDisk, &data_dir).unwrap().as_ref(), Some(&one));
-        let again = Identity::create(&RealDisk, &data_dir, 8, 2, None).unwrap();
+        let lock = DirectoryLock::take(&data_dir).unwrap();
+        assert_eq!(DirectoryIdentity::load(&RealDisk, &data_dir).unwrap(), None);
+        let one = DirectoryIdentity::create(&RealDisk, &data_dir, 7, 1, None).unwrap();
+        assert_eq!(DirectoryIdentity::load(&RealDisk, &data_dir).unwrap().as_ref(), Some(&one));
+        let again = DirectoryIdentity::create(&RealDisk, &data_dir, 8, 2, None).unwrap();
         assert_eq!((again.directory_id, again.member), (one.directory_id, 2), "the first start was interrupted");
         drop(lock);
         fs::remove_dir_all(&data_dir).unwrap();
-        assert_ne!(Identity::create(&RealDisk, &data_dir, 7, 1, None).unwrap().directory_id, one.directory_id);
+        assert_ne!(DirectoryIdentity::create(&RealDisk, &data_dir, 7, 1, None).unwrap().directory_id, one.directory_id);
     }
 
     #[test]
     fn second_lock_fails_until_the_first_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Lock::take(dir.path()).unwrap();
-        let error = Lock::take(dir.path()).unwrap_err().to_string();
+        let first = DirectoryLock::take(dir.path()).unwrap();
+        let error = DirectoryLock::take(dir.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another process"), "{error}");
         drop(first);
-        Lock::take(dir.path()).unwrap();
+        DirectoryLock::take(dir.path()).unwrap();
     }
 
     #[test]
@@ -295,7 +303,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        let error = Lock::take(&file.join("data")).unwrap_err().to_string();
+        let error = DirectoryLock::take(&file.join("data")).unwrap_err().to_string();
         assert!(error.starts_with("create data directory ") && error.contains("file/data"), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }
@@ -305,14 +313,14 @@ mod tests {
         for bit in 0..TEXT.len() * 8 {
             let mut bytes = TEXT.as_bytes().to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            match Identity::parse(&bytes, "identity".into()) {
+            match DirectoryIdentity::parse(&bytes, "identity".into()) {
                 Err(error) => assert!(error.to_string().contains("identity"), "{error}"),
                 // The flip changed a hexadecimal digit of the checksum to upper case.
                 Ok(identity) => assert_eq!(identity, self::identity(), "bit {bit}"),
             }
         }
-        Identity::parse(&TEXT.as_bytes()[..30], "identity".into()).unwrap_err();
-        Identity::parse(b"", "identity".into()).unwrap_err();
+        DirectoryIdentity::parse(&TEXT.as_bytes()[..30], "identity".into()).unwrap_err();
+        DirectoryIdentity::parse(b"", "identity".into()).unwrap_err();
     }
 
     #[test]
@@ -320,7 +328,7 @@ mod tests {
         for other in [VERSION - 1, VERSION + 1] {
             let lines = format!("{TITLE}{other}\nsomething else\n");
             let text = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes()));
-            let error = Identity::parse(text.as_bytes(), "identity".into()).unwrap_err();
+            let error = DirectoryIdentity::parse(text.as_bytes(), "identity".into()).unwrap_err();
             assert!(matches!(error, Error::OtherFormat { version, .. } if version == other), "{error}");
             assert!(error.to_string().ends_with("; use the version that wrote it"), "{error}");
         }
@@ -330,11 +338,11 @@ mod tests {
     fn log_without_identity_is_rejected() {
         let disk = MemoryDisk::new();
         disk.set_content(Path::new("/data/wal/0000000000000001.wal"), Vec::new());
-        let error = Identity::load(&disk, Path::new("/data")).unwrap_err().to_string();
+        let error = DirectoryIdentity::load(&disk, Path::new("/data")).unwrap_err().to_string();
         assert!(error.starts_with("/data/identity is missing"), "{error}");
         let disk = MemoryDisk::new();
         disk.set_content(Path::new("/data/snap/1.snap"), Vec::new());
-        let error = Identity::load(&disk, Path::new("/data")).unwrap_err().to_string();
+        let error = DirectoryIdentity::load(&disk, Path::new("/data")).unwrap_err().to_string();
         assert!(error.contains("/data/snap"), "{error}");
     }
 
@@ -346,7 +354,7 @@ mod tests {
                 disk.stop_at(stop);
                 let saved = identity().save(&disk, Path::new("/data"));
                 disk.crash(&mut || survive);
-                let loaded = Identity::load(&disk, Path::new("/data")).unwrap();
+                let loaded = DirectoryIdentity::load(&disk, Path::new("/data")).unwrap();
                 assert!(loaded.is_none() || loaded == Some(identity()), "{loaded:?}");
                 if saved.is_ok() {
                     assert_eq!(loaded, Some(identity()));
@@ -363,7 +371,7 @@ mod tests {
         for line in fields.split_inclusive('\n') {
             let lines = fields.replace(line, "");
             let text = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes()));
-            let error = Identity::parse(text.as_bytes(), "identity".into()).unwrap_err();
+            let error = DirectoryIdentity::parse(text.as_bytes(), "identity".into()).unwrap_err();
             assert!(error.to_string().contains("a line is missing or invalid"), "{line}: {error}");
             assert_eq!(error.mark(), Some(crate::mark::Mark::Corrupt));
         }
@@ -373,10 +381,10 @@ mod tests {
     fn new_identity_keeps_its_fields_and_records_log() {
         let disk = MemoryDisk::new();
         let data_dir = Path::new("/data");
-        let created = Identity::create(&disk, data_dir, 0xc1, 3, ClusterId::new(0xa7)).unwrap();
+        let created = DirectoryIdentity::create(&disk, data_dir, 0xc1, 3, ClusterId::new(0xa7)).unwrap();
         assert!(!created.has_log);
-        let expected = Identity { directory_id: created.directory_id, ..identity() };
+        let expected = DirectoryIdentity { directory_id: created.directory_id, ..identity() };
         assert_eq!(created.record_log(&disk, data_dir).unwrap(), expected);
-        assert_eq!(Identity::load(&disk, data_dir).unwrap(), Some(expected));
+        assert_eq!(DirectoryIdentity::load(&disk, data_dir).unwrap(), Some(expected));
     }
 }

@@ -60,7 +60,7 @@ pub use self::error::Error;
 pub use self::from_0_2::reject_directory_of_0_2;
 pub use self::log::Wal;
 pub use self::recovery::entries::Entries;
-use self::recovery::replay::Replay;
+use self::recovery::replay::RecordReplay;
 pub use self::scrubber::{ScrubError, Scrubber};
 pub use self::segment::{SEGMENT_BYTES_MIN, frame_ranges};
 
@@ -76,7 +76,7 @@ pub struct Options {
 /// Changes that the node wants to make durable together.
 #[derive(Debug, Clone, Default)]
 pub struct Append {
-    /// Increases with each append. [`writer::Event::Persisted`] reports it.
+    /// Increases with each append. [`writer::WalEvent::Persisted`] reports it.
     pub number: u64,
     /// An installed snapshot, which is already durable. It replaces the whole log, and the entries
     /// of this append follow it.
@@ -137,7 +137,7 @@ impl Recovered {
     }
 
     /// Describes the log in `segments`, whose records `replay` has read.
-    fn new(replay: Replay, disk: Arc<dyn Disk>, dir: &Path, segments: RangeInclusive<u64>) -> Self {
+    fn new(replay: RecordReplay, disk: Arc<dyn Disk>, dir: &Path, segments: RangeInclusive<u64>) -> Self {
         Recovered {
             boot: replay.boot,
             hard_state: replay.hard_state(),

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fstatvfs, mkdirat, renameat, statat, unlinkat};
 
 use crate::disk::{Disk, DiskError, DiskFile, MovedDir, RealDisk, RealFile, failed, open_at};
-use crate::identity::{Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
+use crate::identity::{DirectoryIdentity, DirectoryLock, LOG_DIR, SNAPSHOT_DIR};
 
 /// Whether a data directory must outlive its process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub enum Durability {
 /// locked until the last thread has ended, even one that hangs in a write after the member stops.
 pub struct LockedDisk {
     /// The lock is replaced only if the data directory was deleted and is created again.
-    lock: Mutex<Lock>,
+    lock: Mutex<DirectoryLock>,
     durability: Durability,
     data_dir: PathBuf,
     /// The working directory at the start, if `data_dir` is relative.
@@ -52,7 +52,7 @@ pub struct LockedDisk {
 
 impl LockedDisk {
     /// Returns the disk of the directory that was locked at the path `data_dir`.
-    pub fn new(lock: Lock, data_dir: &Path, durability: Durability) -> Result<Self, DiskError> {
+    pub fn new(lock: DirectoryLock, data_dir: &Path, durability: Durability) -> Result<Self, DiskError> {
         let base = if data_dir.is_relative() { std::env::current_dir() } else { Ok(PathBuf::new()) };
         let base = base.map_err(failed("resolve", data_dir))?;
         let held = Mutex::new(BTreeMap::from([(data_dir.to_owned(), lock.dir.clone())]));
@@ -114,7 +114,7 @@ impl LockedDisk {
 
     /// Creates and locks the data directory again, after it was deleted.
     fn recreate_data_dir(&self, path: &Path) -> io::Result<Arc<File>> {
-        let lock = Lock::take(&self.base.join(path)).map_err(io::Error::other)?;
+        let lock = DirectoryLock::take(&self.base.join(path)).map_err(io::Error::other)?;
         let dir = lock.dir.clone();
         *self.lock.lock() = lock;
         Ok(dir)
@@ -183,7 +183,7 @@ fn holds_store(path: &Path) -> io::Result<bool> {
         }
     }
     // The log may be on another volume.
-    Ok(matches!(Identity::load(&RealDisk, path), Ok(Some(Identity { has_log: true, .. }))))
+    Ok(matches!(DirectoryIdentity::load(&RealDisk, path), Ok(Some(DirectoryIdentity { has_log: true, .. }))))
 }
 
 /// Returns the names in an open directory. The log creates only UTF-8 names.

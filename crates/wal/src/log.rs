@@ -23,7 +23,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
 use crate::identity::IDENTITY;
 use crate::record::FRAME_BYTES_MAX;
-use crate::recovery::replay::Replay;
+use crate::recovery::replay::RecordReplay;
 use crate::segment::{ClosedSegment, FIRST_ID, Segment};
 use crate::spare::Spare;
 use crate::{Append, FreeSpace, Options, Recovered, record, recovery, sector, segment, spare};
@@ -49,7 +49,7 @@ pub struct Wal {
     first_trusted: u64,
     /// An operation has failed or panicked, so the content of the disk is unknown.
     stopped: bool,
-    pub(crate) stats: Arc<Stats>,
+    pub(crate) stats: Arc<WalStats>,
 }
 
 /// Everything that the log stores besides entries. Each compaction writes it again, so that the
@@ -66,7 +66,7 @@ struct Checkpoint {
 }
 
 impl Checkpoint {
-    fn of(replay: &Replay) -> Self {
+    fn of(replay: &RecordReplay) -> Self {
         Checkpoint {
             initial_members: replay.initial_members.clone().expect("recovery checks that the bootstrap record exists"),
             boot: replay.boot,
@@ -80,7 +80,7 @@ impl Checkpoint {
 
 /// Statistics that the log thread shares with the node and the scrubber. See `WalStatus`.
 #[derive(Debug, Default)]
-pub(crate) struct Stats {
+pub(crate) struct WalStats {
     pub(crate) segments: AtomicU64,
     pub(crate) segments_bytes: AtomicU64,
     pub(crate) active_bytes: AtomicU64,
@@ -147,8 +147,11 @@ impl Wal {
         active.publish(disk.as_ref(), &options.dir)?;
 
         let from_start = true;
-        let replay =
-            Replay { initial_members: Some(initial_members.to_vec()), boot: now_micros, ..Replay::new(from_start) };
+        let replay = RecordReplay {
+            initial_members: Some(initial_members.to_vec()),
+            boot: now_micros,
+            ..RecordReplay::new(from_start)
+        };
         let checkpoint = Checkpoint { hard_state: None, ..Checkpoint::of(&replay) };
         let recovered = Recovered::new(replay, disk.clone(), &options.dir, FIRST_ID..=FIRST_ID);
         let wal = Wal::new(disk, options, metrics, VecDeque::new(), active, spare, checkpoint);

@@ -52,14 +52,14 @@ pub enum Remedy {
     /// The member sets its files aside, and rejoins under a new ID.
     Heal,
     /// The directory has only a part of its files, until this operation is completed.
-    Finish(Operation),
+    Finish(DirectoryOperation),
     /// An operator has decided that the member stays out, or must decide.
     WaitForOperator,
 }
 
 /// An operation that replaces the files of a data directory in several steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum DirectoryOperation {
     /// The restore of a backup. The operator repeats it.
     Restore,
     /// A disaster recovery. The operator repeats it.
@@ -90,9 +90,9 @@ impl Mark {
     /// Returns what must happen before a member can use the directory again.
     pub fn remedy(self) -> Remedy {
         match self {
-            Mark::UnfinishedRestore => Remedy::Finish(Operation::Restore),
-            Mark::UnfinishedRecovery => Remedy::Finish(Operation::Recovery),
-            Mark::UnfinishedSetAside => Remedy::Finish(Operation::SetAside),
+            Mark::UnfinishedRestore => Remedy::Finish(DirectoryOperation::Restore),
+            Mark::UnfinishedRecovery => Remedy::Finish(DirectoryOperation::Recovery),
+            Mark::UnfinishedSetAside => Remedy::Finish(DirectoryOperation::SetAside),
             Mark::Diverged
             | Mark::Removed
             | Mark::ClusterReplaced
@@ -177,11 +177,13 @@ impl fmt::Display for Marked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let data_dir = self.data_dir.display();
         match self.mark.remedy() {
-            Remedy::Finish(Operation::Restore) => {
+            Remedy::Finish(DirectoryOperation::Restore) => {
                 write!(f, "the restore into {data_dir} did not finish; restore the backup again")
             }
-            Remedy::Finish(Operation::Recovery) => write!(f, "disaster recovery of {data_dir} was interrupted"),
-            Remedy::Finish(Operation::SetAside) => {
+            Remedy::Finish(DirectoryOperation::Recovery) => {
+                write!(f, "disaster recovery of {data_dir} was interrupted")
+            }
+            Remedy::Finish(DirectoryOperation::SetAside) => {
                 write!(f, "the member was interrupted while moving the files in {data_dir} aside; start it again")
             }
             Remedy::Heal | Remedy::WaitForOperator => {
@@ -223,9 +225,13 @@ mod tests {
     #[test]
     fn mark_decides_the_message_and_the_next_step() {
         for (mark, remedy, ending) in [
-            (Mark::UnfinishedRestore, Remedy::Finish(Operation::Restore), "restore the backup again"),
-            (Mark::UnfinishedRecovery, Remedy::Finish(Operation::Recovery), "recovery of /data was interrupted"),
-            (Mark::UnfinishedSetAside, Remedy::Finish(Operation::SetAside), "/data aside; start it again"),
+            (Mark::UnfinishedRestore, Remedy::Finish(DirectoryOperation::Restore), "restore the backup again"),
+            (
+                Mark::UnfinishedRecovery,
+                Remedy::Finish(DirectoryOperation::Recovery),
+                "recovery of /data was interrupted",
+            ),
+            (Mark::UnfinishedSetAside, Remedy::Finish(DirectoryOperation::SetAside), "/data aside; start it again"),
             (Mark::Superseded, Remedy::WaitForOperator, "(mark.superseded): why"),
             (Mark::DataLost, Remedy::Heal, "(mark.data-lost): why"),
             (Mark::Corrupt, Remedy::Heal, "(mark.corrupt): why"),

@@ -82,12 +82,12 @@ pub fn seal_frame(frame: &mut Vec<u8>, salt: u64, sequence: u64) {
 
 /// A frame whose header and payload match their checksums.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Frame<'a> {
+pub struct WalFrame<'a> {
     pub sequence: u64,
     pub payload: &'a [u8],
 }
 
-impl Frame<'_> {
+impl WalFrame<'_> {
     /// Returns the length of the frame with its header and padding.
     pub fn size_bytes(&self) -> usize {
         (FRAME_HEADER_BYTES + self.payload.len()).next_multiple_of(FRAME_ALIGN)
@@ -103,7 +103,8 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Returns the length of header and payload. Unlike `Frame::size_bytes`, it omits the padding.
+    /// Returns the length of header and payload. Unlike `WalFrame::size_bytes`, it omits the
+    /// padding.
     pub fn frame_bytes(&self) -> usize {
         FRAME_HEADER_BYTES + self.payload_bytes
     }
@@ -127,10 +128,10 @@ pub fn read_frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
 }
 
 /// Reads the frame at the start of `bytes`. Returns `None` if it is incomplete or corrupt.
-pub fn read_frame(bytes: &[u8], salt: u64) -> Option<Frame<'_>> {
+pub fn read_frame(bytes: &[u8], salt: u64) -> Option<WalFrame<'_>> {
     let header = read_frame_header(bytes, salt)?;
     let payload = bytes.get(FRAME_HEADER_BYTES..header.frame_bytes())?;
-    (crc32c::crc32c(payload) == header.payload_crc).then_some(Frame { sequence: header.sequence, payload })
+    (crc32c::crc32c(payload) == header.payload_crc).then_some(WalFrame { sequence: header.sequence, payload })
 }
 
 /// Returns the number of bytes that [`put_entry`] appends.
@@ -205,7 +206,7 @@ fn put_u64(out: &mut Vec<u8>, value: u64) {
 
 /// Decodes the records of a payload, in order. The iterator ends after the first error.
 pub fn records(payload: &[u8]) -> impl Iterator<Item = Result<Record, Malformed>> {
-    let mut rest = Decoder(payload);
+    let mut rest = RecordDecoder(payload);
     std::iter::from_fn(move || {
         if rest.0.is_empty() {
             return None;
@@ -219,13 +220,13 @@ pub fn records(payload: &[u8]) -> impl Iterator<Item = Result<Record, Malformed>
 }
 
 /// The bytes that are not decoded yet.
-struct Decoder<'a>(&'a [u8]);
+struct RecordDecoder<'a>(&'a [u8]);
 
-impl<'a> Decoder<'a> {
+impl<'a> RecordDecoder<'a> {
     fn record(&mut self) -> Result<Record, Malformed> {
         let kind = self.u8()?;
         let len = self.len()?;
-        let mut body = Decoder(self.take(len)?);
+        let mut body = RecordDecoder(self.take(len)?);
         let record = match kind {
             KIND_BOOTSTRAP => Record::Bootstrap(body.initial_members()?),
             KIND_ENTRY => Record::Entry(body.entry()?),

@@ -14,8 +14,8 @@ use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use tracing::warn;
 
 use crate::disk::{Disk, DiskError};
-use crate::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
-use crate::log::{Extent, Stats};
+use crate::identity::{DirectoryIdentity, IDENTITY, LOG_DIR, SNAPSHOT_DIR};
+use crate::log::{Extent, WalStats};
 use crate::mark::clear_reloaded;
 use crate::snapshot::Snapshots;
 use crate::{Error, Wal, recovery, segment, set_aside};
@@ -51,12 +51,12 @@ struct BadFile {
 pub struct Scrubber {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
-    identity: Identity,
-    stats: Arc<Stats>,
+    identity: DirectoryIdentity,
+    stats: Arc<WalStats>,
 }
 
 impl Scrubber {
-    pub fn new(wal: &Wal, identity: Identity) -> Self {
+    pub fn new(wal: &Wal, identity: DirectoryIdentity) -> Self {
         let data_dir = wal.directory().parent().expect("the log is in a data directory").to_owned();
         Scrubber { disk: wal.disk.clone(), data_dir, identity, stats: wal.stats.clone() }
     }
@@ -138,7 +138,7 @@ impl Scrubber {
     fn verify_identity(&self, dir: &Path) -> Result<(), Error> {
         let file = dir.join(IDENTITY);
         self.drop_from_page_cache(&file)?;
-        if Identity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
+        if DirectoryIdentity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
             return Err(Error::Corrupt { file, offset: 0, why: "it is outdated".to_owned() });
         }
         Ok(())

@@ -8,20 +8,20 @@ use raftkv_base::LogThrottle;
 use raftkv_memory_budget::Budget;
 use tracing::warn;
 
-use super::measurement::Usage;
+use super::measurement::LimitUsage;
 
 /// Clients always keep this much, so that probes and deletions work.
 const KEPT_BYTES_MIN: u64 = 8 << 20;
 
 /// Limits the clients to what the memory allows.
-pub fn enforce(usage: Usage, budget: &Budget, log_throttle: &LogThrottle) {
+pub fn enforce(usage: LimitUsage, budget: &Budget, log_throttle: &LogThrottle) {
     let clients_bytes = budget.used_bytes() as u64;
     let allowed_bytes = allowed_bytes(usage);
     budget.enforce(allowed_bytes.map(|bytes| bytes as usize));
     if let Some(allowed_bytes) = allowed_bytes
         && log_throttle.is_due()
     {
-        let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = usage;
+        let LimitUsage { limit_bytes, own_bytes: used_bytes, others_bytes } = usage;
         let remedy = if clients_bytes > allowed_bytes {
             "closing connections"
         } else {
@@ -32,7 +32,7 @@ pub fn enforce(usage: Usage, budget: &Budget, log_throttle: &LogThrottle) {
 }
 
 /// Returns how much the clients may keep, or `None` if enough memory is free.
-fn allowed_bytes(usage: Usage) -> Option<u64> {
+fn allowed_bytes(usage: LimitUsage) -> Option<u64> {
     let headroom_bytes = usage.headroom_bytes();
     if !usage.is_nearly_exhausted() {
         return None;
@@ -63,7 +63,7 @@ mod tests {
             (50, 850, None),
             (50, 945, Some(100)),
         ] {
-            let usage = Usage { limit_bytes: 1000 << 20, own_bytes: own << 20, others_bytes: others << 20 };
+            let usage = LimitUsage { limit_bytes: 1000 << 20, own_bytes: own << 20, others_bytes: others << 20 };
             assert_eq!(allowed_bytes(usage).map(|bytes| bytes >> 20), allowed, "{usage:?}");
         }
     }

@@ -74,7 +74,7 @@ pub fn is_urgent(measurement: &Measurement) -> bool {
 
 /// Decides when the next pass is due.
 #[derive(Debug)]
-struct Schedule {
+struct DefragmentSchedule {
     /// The lowest ratio since the last pass began.
     lowest_ratio: f64,
     /// The time from the last pass to the next, if the ratio stays high without rising.
@@ -85,10 +85,10 @@ struct Schedule {
     is_incomplete: bool,
 }
 
-impl Schedule {
+impl DefragmentSchedule {
     fn new() -> Self {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        Schedule { lowest_ratio: 1.0, retry_delay: backoff.next_delay(), backoff, is_incomplete: false }
+        DefragmentSchedule { lowest_ratio: 1.0, retry_delay: backoff.next_delay(), backoff, is_incomplete: false }
     }
 
     /// Records a measured ratio, and returns whether to start a pass. `idle` is the time since the
@@ -113,7 +113,7 @@ impl Schedule {
 
 /// Runs a pass whenever one is due, until the measurements end.
 pub async fn run(service: Service, mut measurements: watch::Receiver<Measurement>, metrics: Arc<Metrics>) {
-    let mut schedule = Schedule::new();
+    let mut schedule = DefragmentSchedule::new();
     let mut idle_since = Instant::now();
     let mut copies = Copies::default();
     while measurements.changed().await.is_ok() {
@@ -218,7 +218,7 @@ mod tests {
 
     /// Returns the seconds at which passes begin, given the ratio at each second.
     fn passes(effort: Effort, ratio_at: fn(u64) -> f64) -> Vec<u64> {
-        let mut schedule = Schedule::new();
+        let mut schedule = DefragmentSchedule::new();
         let mut passes = Vec::new();
         for now in 1..=100 {
             let idle = Duration::from_secs(now - passes.last().unwrap_or(&0));
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn incomplete_pass_is_repeated_without_backoff() {
-        let mut schedule = Schedule { is_incomplete: true, ..Schedule::new() };
+        let mut schedule = DefragmentSchedule { is_incomplete: true, ..DefragmentSchedule::new() };
         assert!((0..10).all(|_| schedule.record(1.5, NORMAL.interval, NORMAL)));
     }
 

@@ -21,9 +21,9 @@ pub struct Meter {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Measurement {
     /// The resident size with the clients' sockets, and its limit.
-    pub process: Usage,
+    pub process: LimitUsage,
     /// The cgroup with the lowest limit, if any has one.
-    pub cgroup: Option<Usage>,
+    pub cgroup: Option<LimitUsage>,
     /// The resident size without the pages of the executable.
     pub heap_bytes: u64,
     /// The part of `heap_bytes` that the budget has charged to clients.
@@ -34,7 +34,7 @@ pub struct Measurement {
 
 /// The memory that counts toward one limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct LimitUsage {
     pub limit_bytes: u64,
     pub own_bytes: u64,
     /// The memory of other processes and of in-memory files.
@@ -51,9 +51,9 @@ impl Meter {
         let cgroup = Cgroup::lowest_limit(&self.limit.cgroups);
         let socket_bytes = budget.socket_bytes() as u64;
         Measurement {
-            process: Usage::new(self.limit.process_bytes_max, memory, socket_bytes, None),
+            process: LimitUsage::new(self.limit.process_bytes_max, memory, socket_bytes, None),
             cgroup: cgroup
-                .map(|(cgroup, limit_bytes)| Usage::new(limit_bytes, memory, socket_bytes, cgroup.counters())),
+                .map(|(cgroup, limit_bytes)| LimitUsage::new(limit_bytes, memory, socket_bytes, cgroup.counters())),
             heap_bytes: memory.anonymous_bytes,
             clients_bytes: (budget.used_bytes() as u64).saturating_sub(socket_bytes),
             socket_bytes,
@@ -63,7 +63,7 @@ impl Meter {
 
 impl Measurement {
     /// Returns the usage of the limit that leaves the least memory free.
-    pub fn tightest(&self) -> Usage {
+    pub fn tightest(&self) -> LimitUsage {
         match self.cgroup {
             Some(cgroup) if cgroup.free_bytes() <= self.process.free_bytes() => cgroup,
             _ => self.process,
@@ -71,7 +71,7 @@ impl Measurement {
     }
 
     /// Returns the usage of the lowest limit. Other processes do not affect this choice.
-    pub fn lowest(&self) -> Usage {
+    pub fn lowest(&self) -> LimitUsage {
         match self.cgroup {
             Some(cgroup) if cgroup.limit_bytes <= self.process.limit_bytes => cgroup,
             _ => self.process,
@@ -79,14 +79,18 @@ impl Measurement {
     }
 }
 
-impl Usage {
+impl LimitUsage {
     fn new(limit_bytes: u64, process: ProcessMemory, client_socket_bytes: u64, cgroup: Option<Counters>) -> Self {
         let Some(cgroup) = cgroup else {
-            return Usage { limit_bytes, own_bytes: process.resident_bytes + client_socket_bytes, others_bytes: 0 };
+            return LimitUsage {
+                limit_bytes,
+                own_bytes: process.resident_bytes + client_socket_bytes,
+                others_bytes: 0,
+            };
         };
         let own_socket_bytes =
             cgroup.socket_bytes.clamp(client_socket_bytes, client_socket_bytes + UNMEASURED_SOCKET_BYTES_MAX);
-        Usage {
+        LimitUsage {
             limit_bytes,
             // Kernel memory is not reported by process, so all of it counts as this member's.
             own_bytes: process.anonymous_bytes + own_socket_bytes + cgroup.kernel_bytes,
@@ -116,10 +120,10 @@ mod tests {
     fn neighbor_counts_for_the_cgroup_only() {
         let memory = ProcessMemory { resident_bytes: 120 << 20, anonymous_bytes: 100 << 20 };
         let counters = Counters { user_bytes: 700 << 20, socket_bytes: 226 << 20, kernel_bytes: 4 << 20 };
-        let process = Usage::new(500 << 20, memory, 10 << 20, None);
-        let cgroup = Usage::new(1000 << 20, memory, 10 << 20, Some(counters));
+        let process = LimitUsage::new(500 << 20, memory, 10 << 20, None);
+        let cgroup = LimitUsage::new(1000 << 20, memory, 10 << 20, Some(counters));
         let mebibytes =
-            |usage: Usage| [usage.own_bytes, usage.others_bytes, usage.free_bytes()].map(|bytes| bytes >> 20);
+            |usage: LimitUsage| [usage.own_bytes, usage.others_bytes, usage.free_bytes()].map(|bytes| bytes >> 20);
         assert_eq!([process, cgroup].map(mebibytes), [[130, 0, 370], [130, 800, 70]]);
         let measurement = Measurement { process, cgroup: Some(cgroup), ..Measurement::default() };
         assert_eq!((measurement.tightest(), measurement.lowest()), (cgroup, process));

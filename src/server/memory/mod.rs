@@ -32,7 +32,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 pub use self::measurement::Meter;
-use self::measurement::{Measurement, Usage};
+use self::measurement::{LimitUsage, Measurement};
 use self::snapshots::CopyLimit;
 
 /// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100
@@ -62,7 +62,7 @@ pub fn warn_during_start(meter: Arc<Meter>) -> AbortOnDropHandle<()> {
             tokio::time::sleep(interval(&measurement)).await;
             measurement = meter.measure(&no_clients);
         }
-        let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = measurement.tightest();
+        let LimitUsage { limit_bytes, own_bytes: used_bytes, others_bytes } = measurement.tightest();
         warn!(
             limit_bytes,
             used_bytes, others_bytes, "memory is nearly exhausted at startup; give this member more memory"

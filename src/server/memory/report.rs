@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raftkv_config::shares::safe_quota_bytes;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_store::settings::format_bytes;
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use raftkv_store::{DataMemory, MemoryStatus, Service};
 use tokio::sync::watch;
 
@@ -34,7 +34,7 @@ pub async fn run(
 
 /// Returns a problem if the limit has fallen. The quota and the other shares follow it only at the
 /// next start.
-fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<Problem> {
+fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<ClusterProblem> {
     if limit_bytes >= initial_bytes {
         return None;
     }
@@ -75,7 +75,7 @@ fn divide(measurement: &Measurement, data: &DataMemory) -> MemoryStatus {
 
 #[cfg(test)]
 mod tests {
-    use super::super::measurement::Usage;
+    use super::super::measurement::LimitUsage;
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -86,14 +86,14 @@ mod tests {
     }
 
     fn measurement(limit_bytes: u64, heap_bytes: u64, clients_bytes: u64) -> Measurement {
-        let process = Usage { limit_bytes, own_bytes: heap_bytes, others_bytes: 0 };
+        let process = LimitUsage { limit_bytes, own_bytes: heap_bytes, others_bytes: 0 };
         Measurement { process, cgroup: None, heap_bytes, clients_bytes, socket_bytes: 0 }
     }
 
     #[test]
     fn only_a_lowered_limit_is_a_problem() {
         let [lowered, same, raised] = [256, 1024, 2048].map(|limit| lowered_limit(2, 1024 * MIB, limit * MIB));
-        let Problem { cause, action, .. } = lowered.unwrap();
+        let ClusterProblem { cause, action, .. } = lowered.unwrap();
         assert!(cause.contains("member 2 has fallen from 1GiB to 256MiB, which is enough for 64MiB"), "{cause}");
         assert!(action.starts_with("raise the limit"));
         assert_eq!((same, raised), (None, None));

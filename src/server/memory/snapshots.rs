@@ -53,7 +53,7 @@ fn without_clients(measurement: &Measurement) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::measurement::Usage;
+    use super::super::measurement::LimitUsage;
     use super::*;
 
     #[test]
@@ -66,7 +66,7 @@ mod tests {
             (900, 960, 0, true),
             (1100, 1110, 0, false),
         ] {
-            let process = Usage { limit_bytes: 1000 << 20, own_bytes: heap << 20, others_bytes: 0 };
+            let process = LimitUsage { limit_bytes: 1000 << 20, own_bytes: heap << 20, others_bytes: 0 };
             let measurement =
                 Measurement { process, heap_bytes: heap << 20, clients_bytes: clients << 20, ..Measurement::default() };
             assert_eq!(must_abort(&measurement, baseline << 20), expected, "from {baseline} to {heap} MiB");

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context as _, ensure};
-use raftkv_client::{Client, Entry, Range, Role, User};
+use raftkv_client::{Client, ListEntry, Range, Role, User};
 
 use super::cluster::{BACKUP_TARGET, Cluster, IDS};
 use super::member::{Member, Version};
@@ -99,7 +99,7 @@ fn printed_revision(printed: &str) -> anyhow::Result<u64> {
 struct Moment {
     revision: u64,
     /// All keys, with their values, revisions, versions and leases.
-    entries: Vec<Entry>,
+    entries: Vec<ListEntry>,
     users: Vec<User>,
     roles: Vec<Role>,
 }
@@ -130,8 +130,8 @@ impl Moment {
     }
 }
 
-fn describe(entry: &Entry) -> String {
-    let Entry { key, value, create_revision, mod_revision, version, lease } = entry;
+fn describe(entry: &ListEntry) -> String {
+    let ListEntry { key, value, create_revision, mod_revision, version, lease } = entry;
     let (key, value) = (String::from_utf8_lossy(key), String::from_utf8_lossy(value));
     format!("{key}={value:.40} (revisions {create_revision} to {mod_revision}, version {version}, lease {lease})")
 }

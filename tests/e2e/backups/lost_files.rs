@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use raftkv_backup::Name;
+use raftkv_backup::FileName;
 use serde_json::Value;
 
 use super::{files, text, wait_archived, wait_backup};
@@ -55,7 +55,7 @@ fn lost_file_costs_only_the_moments_that_need_it() {
     let shell = Shell::new(&cluster);
     let times = fill_target(&mut cluster, &shell);
     let (target, hidden) = (cluster.root.path().join("backups"), cluster.root.path().join("hidden"));
-    let names = Vec::from_iter(files(&target).iter().filter_map(|name| Name::parse(name)));
+    let names = Vec::from_iter(files(&target).iter().filter_map(|name| FileName::parse(name)));
     assert_eq!(names.len(), 8, "{names:?}");
     let get = |moment: &str| shell.run(format!("get k --from backups {moment}").trim()).1;
     for backup in names.iter().filter(|name| !name.is_archive()) {

@@ -18,7 +18,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use raftkv_backup::Name;
+use raftkv_backup::FileName;
 use raftkv_store::moment::Time;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -180,7 +180,7 @@ fn new_leader_backs_up_to_its_own_directory() {
     assert_eq!(cluster.nodes[leader].wait_reported(&cause), Some(1));
     cluster.nodes[leader].kill();
     let second = wait_status(&cluster.nodes[follower], "last", |last| last["member"] != first["member"]);
-    assert!(Name::from_url(second["url"].as_str().unwrap()).is_some(), "{second}");
+    assert!(FileName::from_url(second["url"].as_str().unwrap()).is_some(), "{second}");
     wait_last_gap(&cluster.nodes[follower], |gap| gap["until"]["time"] == second["time"]);
 }
 
@@ -393,12 +393,12 @@ fn backup_with_the_name_of_another_is_rejected() {
     let (target, restored) = (cluster.root.path().join("backups"), cluster.root.path().join("new"));
     fs::create_dir(&target).unwrap();
     must_run(&["backup", text(&target), "--endpoints", &cluster.nodes[0].endpoint()]);
-    let name = Name::parse(files(&target).first().unwrap()).unwrap();
+    let name = FileName::parse(files(&target).first().unwrap()).unwrap();
     let original = target.join(name.to_string());
     let report = must_run(&["inspect", text(&original)]);
     assert!(report.contains("intact: 0 keys") && !report.contains("archive file"), "{report}");
 
-    let renamed = target.join(Name { revision: name.revision + 1, ..name }.to_string());
+    let renamed = target.join(FileName { revision: name.revision + 1, ..name }.to_string());
     fs::rename(original, &renamed).unwrap();
     let (code, _, why) = run(&["restore", text(&renamed), "--data-dir", text(&restored)]);
     assert!(code == Some(1) && why.contains("renamed or replaced"), "{why}");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use raftkv_backup::restore::{FirstRevision, Survivor, restore};
 use raftkv_log::{Member, PeerUrl};
 use raftkv_wal::disk::RealDisk;
-use raftkv_wal::identity::Identity;
+use raftkv_wal::identity::DirectoryIdentity;
 
 use crate::backups::wait_archived;
 use crate::harness::{Cluster, Node, must_run, run, wait_for};
@@ -105,7 +105,7 @@ fn moved_directories_are_reported_and_stay_in_use() {
     // An unmount uncovers a directory, which may have the files of a member that once waited there.
     let uncovered = &cluster.nodes[1].dir;
     fs::create_dir_all(uncovered.join("lost+found")).unwrap();
-    Identity::create(&RealDisk, uncovered, 0, 0, None).unwrap();
+    DirectoryIdentity::create(&RealDisk, uncovered, 0, 0, None).unwrap();
     let before = checksums(uncovered);
 
     let endpoint = cluster.nodes[0].endpoint();

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -129,7 +129,7 @@ fn wrong_password_counts_as_failed_login() {
 fn each_problem_has_an_alert_and_a_section() {
     let (rules, page) = (read("deploy/prometheus/alerts.yml"), read("docs/troubleshooting.md"));
     for kind in ProblemKind::ALL {
-        let Problem { name, severity, link, .. } = kind.problem(None, "", "");
+        let ClusterProblem { name, severity, link, .. } = kind.problem(None, "", "");
         let rule = rules.split("- alert: ").find(|rule| rule.starts_with(&format!("Raftkv{name}\n"))).expect(&name);
         let label = format!("severity: {severity:?}").to_lowercase();
         for expected in [format!("raftkv_problem{{name=\"{name}\"}}"), label, link] {

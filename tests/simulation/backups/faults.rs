@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_backup::testing::Outage;
-use raftkv_backup::{Policy, Recipients};
+use raftkv_backup::{BackupPolicy, Recipients};
 
 use super::{POLICY, Scenario};
 use crate::world::faults::{cut, pick};
@@ -140,7 +140,7 @@ impl Scenario {
 
 /// Sets the backup flags for the next start of a host. Only the last host never has a typo.
 pub fn choose_flags(world: &mut World, id: u64) {
-    let choices = [POLICY, Policy { retention: Duration::from_secs(1), ..POLICY }];
+    let choices = [POLICY, BackupPolicy { retention: Duration::from_secs(1), ..POLICY }];
     let policy = if id == world.hosts.len() as u64 { POLICY } else { pick(&mut world.rng, &choices) };
     world.note(format_args!("host {id} gets {policy:?}"));
     world.host(id).settings.shared = policy.to_settings(true, &Recipients::default());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::RangeInclusive;
 
-use raftkv_backup::Name;
+use raftkv_backup::FileName;
 
 use super::{Checked, Scenario};
 use crate::world::lock;
@@ -17,7 +17,7 @@ pub type Files = BTreeMap<String, Vec<u8>>;
 pub struct Coverage(Vec<RangeInclusive<u64>>);
 
 impl Coverage {
-    pub fn of(files: &[Name]) -> Self {
+    pub fn of(files: &[FileName]) -> Self {
         let mut archives = Vec::from_iter(files.iter().filter(|name| name.is_archive()));
         archives.sort_by_key(|name| name.index);
         let mut ranges = Vec::new();
@@ -48,14 +48,14 @@ impl Coverage {
 
 impl Scenario {
     /// Returns the cluster's complete and intact files in the target.
-    pub(super) fn files(&self) -> Vec<Name> {
+    pub(super) fn files(&self) -> Vec<FileName> {
         self.intact_files(&self.target.lock().files)
     }
 
-    pub(super) fn intact_files(&self, files: &Files) -> Vec<Name> {
+    pub(super) fn intact_files(&self, files: &Files) -> Vec<FileName> {
         let own = files.iter().filter(|(name, _)| !self.foreign.contains(name));
         let intact = own.filter(|(name, content)| self.damaged.get(*name) != Some(content));
-        intact.filter_map(|(name, _)| Name::parse(name)).collect()
+        intact.filter_map(|(name, _)| FileName::parse(name)).collect()
     }
 
     /// Checks that the members have deleted no foreign file, and none that a retained moment needs.

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_backup::testing::{MemoryTarget, Outage};
-use raftkv_backup::{Name, Policy, Recipients};
+use raftkv_backup::{BackupPolicy, FileName, Recipients};
 
 use self::faults::Fault;
 use self::files::Coverage;
@@ -40,7 +40,8 @@ use crate::world::{Millis, Shared, lock, run_for};
 const INTERVAL_MILLIS: Millis = 8000;
 const RETENTION_MILLIS: Millis = 20_000;
 
-const POLICY: Policy = Policy { retention: Duration::from_millis(RETENTION_MILLIS), allows_plaintext: false };
+const POLICY: BackupPolicy =
+    BackupPolicy { retention: Duration::from_millis(RETENTION_MILLIS), allows_plaintext: false };
 
 /// The members' readings of the cluster's clock differ by less than this.
 const MARGIN_MILLIS: Millis = 2000;
@@ -61,7 +62,7 @@ struct Scenario {
     target: MemoryTarget,
     schedules: Schedules,
     /// The files that the target has lost or damaged.
-    lost: Vec<Name>,
+    lost: Vec<FileName>,
     /// The content of the damaged ones. A member may upload such a file again.
     damaged: BTreeMap<String, Vec<u8>>,
     full_check: FullCheck,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::Change;
+use raftkv_log::ClusterChange;
 use raftkv_redis::testing::run_programs;
 use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use tokio::time::{sleep, timeout};
@@ -155,7 +155,9 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     let (event_at, last_index) = (sent_at + 1500, lock(world).oracle.last());
     match event {
         Event::Nothing => {}
-        Event::Transfer => drop(tokio::spawn(async move { reconfigure(&leader, Change::Lead(others[0])).await })),
+        Event::Transfer => {
+            drop(tokio::spawn(async move { reconfigure(&leader, ClusterChange::Lead(others[0])).await }))
+        }
         Event::Kill => {
             // A higher-priority voter may have taken over meanwhile.
             let current = self::leader(&lock(world)).unwrap_or(leader);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
-use raftkv_log::Change;
+use raftkv_log::ClusterChange;
 use raftkv_redis::testing::run_programs;
 use raftkv_store::testing::caller;
 use raftkv_store::{Block, Consistency, KeyRange, LeaseOption, Op, Query, Service, WatchPosition};
@@ -128,16 +128,16 @@ impl Request {
             Request::MemberList => drop(kv.members(Consistency::Linearizable).await.unwrap()),
             Request::AddLearner | Request::RemoveLearner => {
                 lock(world).add_host(number, false);
-                reconfigure(&service, Change::Add(member(number))).await.unwrap();
+                reconfigure(&service, ClusterChange::Add(member(number))).await.unwrap();
                 let added = start.elapsed();
                 lock(world).removals.insert(number, false);
-                reconfigure(&service, Change::Remove(number)).await.unwrap();
+                reconfigure(&service, ClusterChange::Remove(number)).await.unwrap();
                 let took = if matches!(self, Request::AddLearner) { added } else { start.elapsed() - added };
                 return took.as_millis() as Millis;
             }
             Request::TransferAndRead => {
                 let successor = (1..=3).find(|id| ![at, leader].contains(id)).expect("there are three members");
-                reconfigure(&service, Change::Lead(successor)).await.unwrap();
+                reconfigure(&service, ClusterChange::Lead(successor)).await.unwrap();
                 kv.get(&key, None, Consistency::Linearizable).await.unwrap();
             }
         }

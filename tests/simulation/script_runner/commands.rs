@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_channels::{Change, ChangeFailure};
+use raftkv_channels::{ChangeFailure, ClusterChange};
 use raftkv_demo_language::{
-    Action, COMMANDS, Command, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState, Request, Target,
-    is_command, is_lab_command, split_command, split_line, usage,
+    Action, COMMANDS, DemoCommand, DemoRequest, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState,
+    RequestTarget, is_command, is_lab_command, split_command, split_line, usage,
 };
-use raftkv_log::status::Role;
+use raftkv_log::status::RaftRole;
 use raftkv_store::command::VALUE_BYTES_MAX;
 use raftkv_store::testing::caller;
 use raftkv_store::{Consistency, Service};
@@ -139,20 +139,20 @@ impl Cluster {
         if is_lab_command(name) {
             return self.lab_command(command, &members).await;
         }
-        match Command::parse(name, &arguments, &members)? {
-            Command::Request(request, target) => {
+        match DemoCommand::parse(name, &arguments, &members)? {
+            DemoCommand::Request(request, target) => {
                 let task = match request {
-                    Request::Put { key, value } => self.put(target.member, &key, value.into()),
-                    Request::Get { key, is_stale: false } => self.get(target.member, &key),
-                    Request::Get { key, is_stale: true } => self.get_stale(target.member, key)?,
+                    DemoRequest::Put { key, value } => self.put(target.member, &key, value.into()),
+                    DemoRequest::Get { key, is_stale: false } => self.get(target.member, &key),
+                    DemoRequest::Get { key, is_stale: true } => self.get_stale(target.member, key)?,
                 };
                 self.report(command, task, target).await?;
             }
-            Command::Network(change) => self.change_network(change)?,
-            Command::Process(action, id) => act(&mut lock(&self.world), action, id)?,
-            Command::Status => self.status().await?,
-            Command::Help => self.event_log.record_result(format!("{COMMANDS}\n{LAB_COMMANDS}")),
-            Command::Quit => self.has_quit = true,
+            DemoCommand::Network(change) => self.change_network(change)?,
+            DemoCommand::Process(action, id) => act(&mut lock(&self.world), action, id)?,
+            DemoCommand::Status => self.status().await?,
+            DemoCommand::Help => self.event_log.record_result(format!("{COMMANDS}\n{LAB_COMMANDS}")),
+            DemoCommand::Quit => self.has_quit = true,
         }
         Ok(())
     }
@@ -381,7 +381,7 @@ impl Cluster {
     }
 
     /// Prints the response to a request. It waits for it, unless the request runs in the background.
-    async fn report(&mut self, command: &str, task: JoinHandle<String>, target: Target) -> StepResult {
+    async fn report(&mut self, command: &str, task: JoinHandle<String>, target: RequestTarget) -> StepResult {
         let request = command.trim_end_matches(['&', ' ']).to_owned();
         self.observe_request(target.member, &request);
         if target.is_background {
@@ -456,7 +456,7 @@ impl Cluster {
             lock(&self.world).add_host(joiner, false);
             self.cut_links();
         }
-        let change = Change::Add(member(joiner));
+        let change = ClusterChange::Add(member(joiner));
         self.send(async move { result_text(clients::reconfigure(&service, change).await) })
     }
 
@@ -464,7 +464,7 @@ impl Cluster {
         let world = self.world.clone();
         lock(&world).removals.entry(removed).or_default();
         self.send(async move {
-            let outcome = clients::reconfigure(&service, Change::Remove(removed)).await;
+            let outcome = clients::reconfigure(&service, ClusterChange::Remove(removed)).await;
             let mut world = lock(&world);
             match outcome {
                 Ok(()) if world.hosts[&removed].process.is_none() => world.host(removed).state = State::Removed,
@@ -511,11 +511,11 @@ impl Cluster {
                     let status = self.wait(task).await?.map_err(|error| error.to_string())?;
                     let (term, leader) = (status.node.term, status.node.leader);
                     let role = match (status.node.role, leader) {
-                        (Role::Leader, _) => format!("leads in term {term}"),
-                        (Role::Follower, 0) => format!("has no leader in term {term}"),
-                        (Role::Follower, _) => format!("follows {leader} in term {term}"),
-                        (Role::Candidate, _) => format!("is a candidate in term {term}"),
-                        (Role::Learner, _) => format!("learns from {leader} in term {term}"),
+                        (RaftRole::Leader, _) => format!("leads in term {term}"),
+                        (RaftRole::Follower, 0) => format!("has no leader in term {term}"),
+                        (RaftRole::Follower, _) => format!("follows {leader} in term {term}"),
+                        (RaftRole::Candidate, _) => format!("is a candidate in term {term}"),
+                        (RaftRole::Learner, _) => format!("learns from {leader} in term {term}"),
                     };
                     let list = |votes| -> String {
                         let members = status.node.members.iter().filter(|member| member.votes == votes);

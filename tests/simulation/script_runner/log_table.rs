@@ -10,7 +10,7 @@ use raft::StateRole;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::offline::EntryContent;
-use raftkv_log::status::Role;
+use raftkv_log::status::RaftRole;
 use raftkv_store::command::{Command, Envelope};
 use raftkv_wal as wal;
 use raftkv_wal::Recovered;
@@ -20,7 +20,7 @@ use crate::world::host::Host;
 
 /// What a running member has only in memory.
 pub struct Volatile {
-    pub role: Role,
+    pub role: RaftRole,
     pub commit: u64,
     pub voters: Vec<u64>,
 }
@@ -72,11 +72,11 @@ impl Row {
         let role = match (&host.process, volatile.map(|volatile| volatile.role)) {
             (Some(process), None) if process.gate.is_frozen() => "frozen",
             (_, None) => "down",
-            (Some(process), Some(Role::Candidate)) if process.raft_role == StateRole::PreCandidate => "pre-vote",
-            (_, Some(Role::Candidate)) => "candidate",
-            (_, Some(Role::Leader)) => "leader",
-            (_, Some(Role::Follower)) => "follower",
-            (_, Some(Role::Learner)) => "learner",
+            (Some(process), Some(RaftRole::Candidate)) if process.raft_role == StateRole::PreCandidate => "pre-vote",
+            (_, Some(RaftRole::Candidate)) => "candidate",
+            (_, Some(RaftRole::Leader)) => "leader",
+            (_, Some(RaftRole::Follower)) => "follower",
+            (_, Some(RaftRole::Learner)) => "learner",
         };
         let commit = volatile.map(|volatile| volatile.commit);
         Ok(Row { id: host.id, role, commit, stored: Stored::read(host)? })

@@ -9,11 +9,11 @@ use raftkv_log::testing::startup::address::Machine;
 use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_log::testing::startup::environment::Environment;
 use raftkv_log::testing::{DataDir, Opened, SET_ASIDE, startup};
-use raftkv_log::{Change, ChangeFailure, JoinRequest, Member, PeerUrl, StartError};
+use raftkv_log::{ChangeFailure, ClusterChange, JoinRequest, Member, PeerUrl, StartError};
 use raftkv_node::Stopped;
 use raftkv_store::Store;
-use raftkv_transport::{Event, verify_joiner};
-use raftkv_wal::identity::Identity;
+use raftkv_transport::{PeerEvent, verify_joiner};
+use raftkv_wal::identity::DirectoryIdentity;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
@@ -104,7 +104,7 @@ impl World {
 
     /// Checks and counts the decision of the startup.
     fn check_start(&mut self, host: u64, opened: &Opened<Store>) -> Result<(), String> {
-        let Identity { member: id, directory_id, cluster_id, .. } = opened.identity;
+        let DirectoryIdentity { member: id, directory_id, cluster_id, .. } = opened.identity;
         let style = self.deployment.style;
         let was_called = self.hosts[&host].starting.as_ref().is_some_and(|starting| starting.was_called);
         let directory = &mut self.host(host).directory;
@@ -253,18 +253,18 @@ async fn handle_join(world: &Shared, host: u64, request: JoinRequest) -> Option<
         Ok(change) => change,
         Err(conflict) => return Some(Err(conflict.into())),
     };
-    if matches!(change, Change::Join(_)) {
+    if matches!(change, ClusterChange::Join(_)) {
         count_row("Join");
     }
-    ask(world, host, |reply| Event::Join { change, reply }).await
+    ask(world, host, |reply| PeerEvent::Join { change, reply }).await
 }
 
 pub async fn describe(world: &Shared, host: u64) -> Option<ClusterView> {
-    ask(world, host, |reply| Event::Describe { reply }).await
+    ask(world, host, |reply| PeerEvent::Describe { reply }).await
 }
 
 /// Sends a request to the node of a host. Returns `None` if it does not respond.
-async fn ask<T>(world: &Shared, host: u64, request: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
+async fn ask<T>(world: &Shared, host: u64, request: impl FnOnce(oneshot::Sender<T>) -> PeerEvent) -> Option<T> {
     let generation = lock(world).hosts[&host].generation;
     let events = lock(world).process(host, generation)?.peer_events.clone();
     let (reply, response) = oneshot::channel();

@@ -10,11 +10,11 @@ use std::time::Duration;
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_log::testing::{Applier, DataDir, NewCluster};
-use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
+use raftkv_log::{ClusterChange, ClusterId, Member, PeerUrl, StateMachine};
 use raftkv_store::Store;
 use raftkv_store::state::State;
 use raftkv_wal::disk::Disk as _;
-use raftkv_wal::identity::{Identity, LOG_DIR};
+use raftkv_wal::identity::{DirectoryIdentity, LOG_DIR};
 use raftkv_wal::snapshot::SnapshotReader;
 use raftkv_wal::testing::MemoryDisk;
 use tokio::time::sleep;
@@ -99,7 +99,7 @@ async fn remove(world: &Shared, host: u64, other: u64) {
     let operator = lock(world).host(other).process.as_ref().map(|process| process.handle.clone());
     let (Some(member), Some(operator)) = (member, operator) else { return };
     lock(world).set_defect(host, Defect::Removed);
-    operator.reconfigure(Change::Remove(member)).await.expect("a healthy cluster removes a member");
+    operator.reconfigure(ClusterChange::Remove(member)).await.expect("a healthy cluster removes a member");
     wait_until_moved_aside(world, host).await;
 }
 
@@ -145,7 +145,7 @@ async fn swap_directory(world: &Shared, host: u64) {
         world.restart(host);
         let DataDir { disk, path, .. } = world.data_dir(host);
         let identity = world.identity(host).expect("a voter has an identity");
-        let unknown = Identity { directory_id: world.rng.u64(1..), ..identity };
+        let unknown = DirectoryIdentity { directory_id: world.rng.u64(1..), ..identity };
         for dir in [path.join(LOG_DIR), path] {
             unknown.save(disk.as_ref(), &dir).expect("the disk works");
         }
@@ -350,9 +350,9 @@ impl World {
         self.net.separate(host, &others);
     }
 
-    fn identity(&self, host: u64) -> Option<Identity> {
+    fn identity(&self, host: u64) -> Option<DirectoryIdentity> {
         let data_dir = self.data_dir(host);
-        Identity::load(data_dir.disk.as_ref(), &data_dir.path).expect("the identity is readable")
+        DirectoryIdentity::load(data_dir.disk.as_ref(), &data_dir.path).expect("the identity is readable")
     }
 
     fn stored_cluster_id(&self, host: u64) -> Option<ClusterId> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_channels::{Change, ChangeFailure, Rejection};
+use raftkv_channels::{ChangeFailure, ClusterChange, Rejection};
 use raftkv_store::{Consistency, Error, Service};
 use tokio::time::{sleep, timeout};
 
@@ -214,6 +214,6 @@ pub async fn read(
 }
 
 /// Requests a membership change.
-pub async fn reconfigure(service: &Service, change: Change) -> Result<(), ChangeFailure> {
+pub async fn reconfigure(service: &Service, change: ClusterChange) -> Result<(), ChangeFailure> {
     service.session(&caller()).membership_unchecked().reconfigure(change).await.map(drop).map_err(|error| error.value)
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
-use raftkv_channels::{Change, ChangeFailure};
+use raftkv_channels::{ChangeFailure, ClusterChange};
 use raftkv_cluster::Member;
 
 use crate::checkers::progress;
@@ -503,14 +503,14 @@ fn add(world: &mut World) {
     if !removed.is_empty() && world.rng.u32(0..3) == 0 {
         // The operator adds a removed ID by mistake. The cluster must reject it.
         let id = pick(&mut world.rng, &removed);
-        return reconfigure(world, Change::Add(member(id)), id);
+        return reconfigure(world, ClusterChange::Add(member(id)), id);
     }
     if members(world).len() >= MEMBERS_MAX {
         return;
     }
     let id = world.hosts.last_key_value().map_or(1, |(last, _)| last + 1);
     world.add_host(id, false);
-    reconfigure(world, Change::Add(member(id)), id);
+    reconfigure(world, ClusterChange::Add(member(id)), id);
 }
 
 fn remove(world: &mut World, id: u64) {
@@ -519,12 +519,12 @@ fn remove(world: &mut World, id: u64) {
         // With two requests it is unknown which of them took effect.
         world.removals.entry(id).and_modify(|doubt| *doubt = true).or_insert(false);
         world.oracle.may_leave(id);
-        reconfigure(world, Change::Remove(id), id);
+        reconfigure(world, ClusterChange::Remove(id), id);
     }
 }
 
 /// Sends a membership change to a random member, once. The effect shows later.
-fn reconfigure(world: &mut World, change: Change, id: u64) {
+fn reconfigure(world: &mut World, change: ClusterChange, id: u64) {
     let running: Vec<u64> = world.running().into_iter().filter(|host| *host != id).collect();
     if running.is_empty() {
         return;
@@ -539,7 +539,7 @@ fn reconfigure(world: &mut World, change: Change, id: u64) {
         let surely_not =
             matches!(outcome, Err(ChangeFailure::Rejected(_) | ChangeFailure::Invalid(_) | ChangeFailure::Conflict(_)));
         match change {
-            Change::Add(_) => {
+            ClusterChange::Add(_) => {
                 if outcome.is_ok() {
                     world.added.insert(id);
                 } else if surely_not && world.hosts[&id].state == State::Healthy {
@@ -547,22 +547,22 @@ fn reconfigure(world: &mut World, change: Change, id: u64) {
                 }
                 world.start(id);
             }
-            Change::Remove(_) if outcome.is_ok() => {
+            ClusterChange::Remove(_) if outcome.is_ok() => {
                 world.removed.insert(id);
                 let host = world.host(id);
                 if host.state != State::Healthy || host.process.is_none() {
                     host.state = State::Removed;
                 }
             }
-            Change::Remove(_) if surely_not => {
+            ClusterChange::Remove(_) if surely_not => {
                 // An earlier request may still remove the member.
                 if world.removals.get(&id) == Some(&false) {
                     world.removals.remove(&id);
                     world.oracle.not_removed(id);
                 }
             }
-            Change::Remove(_) => drop(world.removals.insert(id, true)),
-            Change::Join(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => {}
+            ClusterChange::Remove(_) => drop(world.removals.insert(id, true)),
+            ClusterChange::Join(_) | ClusterChange::Move(_) | ClusterChange::Promote(_) | ClusterChange::Lead(_) => {}
         }
     });
 }
@@ -582,7 +582,7 @@ pub async fn check_addition(world: &Shared) {
             return;
         }
         let Some(service) = lock(world).service(*at) else { continue };
-        let request = tokio::spawn(async move { clients::reconfigure(&service, Change::Add(member(id))).await });
+        let request = tokio::spawn(async move { clients::reconfigure(&service, ClusterChange::Add(member(id))).await });
         run_while(world, 50, |_| !request.is_finished()).await;
         if !request.is_finished() {
             return;
@@ -617,7 +617,7 @@ fn relocate(world: &mut World, id: u64) {
     let service = world.service(at).expect("the host is running");
     let shared = world.shared();
     tokio::spawn(async move {
-        let change = Change::Add(Member { id, urls: vec![new] });
+        let change = ClusterChange::Add(Member { id, urls: vec![new] });
         let outcome = clients::reconfigure(&service, change.clone()).await;
         let mut world = lock(&shared);
         world.note_because(format_args!("{change:?} at {at}: "), &format!("{outcome:?}"));

@@ -13,7 +13,7 @@ use raftkv_log::internal::ReplayHook;
 use raftkv_log::metrics::Metrics;
 use raftkv_log::testing::{DataDir, Opened};
 use raftkv_store::{Service, Store};
-use raftkv_transport::Event;
+use raftkv_transport::PeerEvent;
 use raftkv_wal::testing::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 
@@ -347,7 +347,7 @@ impl World {
         let sent =
             asked.filter(|other| self.net.reaches(id, *other) && self.net.reaches(*other, id)).is_some_and(|other| {
                 let process = self.hosts[&other].process.as_ref().expect("the process is running");
-                process.peer_events.try_send(Event::Describe { reply }).is_ok()
+                process.peer_events.try_send(PeerEvent::Describe { reply }).is_ok()
             });
         if !sent {
             return self.after(JOIN_RETRY_MILLIS, move |world| world.start(id));

@@ -18,7 +18,8 @@ use raftkv_base::window::{Seen, Window};
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_transport::{
-    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate, possible_urls,
+    ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers, find_duplicate,
+    possible_urls,
 };
 use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
@@ -198,7 +199,7 @@ pub struct PeerTable {
     /// The number of frames sent to each peer.
     sent: BTreeMap<u64, u64>,
     /// Events that do not fit into the queue of the node yet, and when they arrived.
-    queued_events: VecDeque<(Millis, Event)>,
+    queued_events: VecDeque<(Millis, PeerEvent)>,
     /// Peers that are receiving a snapshot.
     snapshots_in_flight: BTreeSet<u64>,
     /// The leader that this process reports to its peers.
@@ -395,7 +396,7 @@ impl World {
 
     /// Sends an event to a node. If its queue is full, the event and all later ones wait, as on a
     /// TCP connection. Returns false if the process is gone.
-    fn send_event(&mut self, id: u64, generation: u64, event: Event) -> bool {
+    fn send_event(&mut self, id: u64, generation: u64, event: PeerEvent) -> bool {
         let now = self.now();
         let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_mut());
         let Some(process) = process.filter(|process| process.generation == generation) else { return false };
@@ -418,7 +419,7 @@ impl World {
         let mut stalled = false;
         while let Some((since, event)) = process.peer_table.queued_events.pop_front() {
             // The transport always reports the end of a transfer. See `Peers::send_snapshot`.
-            if since + STALLED_MILLIS < now && !matches!(event, Event::SnapshotSent { .. }) {
+            if since + STALLED_MILLIS < now && !matches!(event, PeerEvent::SnapshotSent { .. }) {
                 stalled = true;
                 continue;
             }
@@ -525,7 +526,7 @@ impl World {
         let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
             if self.scripted || self.chance(100) {
-                self.send_event(from, generation, Event::Unreachable { peer });
+                self.send_event(from, generation, PeerEvent::Unreachable { peer });
             }
             return;
         };
@@ -560,8 +561,8 @@ impl World {
         self.net.stalled.remove(&link);
         self.net.streams.remove(&link);
         if let (Some(sender), Some(receiver)) = (self.process_id(link.from), self.process_id(link.to)) {
-            self.send_event(sender.host, sender.generation, Event::Unreachable { peer: receiver.member });
-            self.send_event(receiver.host, receiver.generation, Event::Unreachable { peer: sender.member });
+            self.send_event(sender.host, sender.generation, PeerEvent::Unreachable { peer: receiver.member });
+            self.send_event(receiver.host, receiver.generation, PeerEvent::Unreachable { peer: sender.member });
         }
     }
 
@@ -589,7 +590,7 @@ impl World {
         let now = self.now();
         self.digest_numbers(&[now]);
         self.hosts[&to].directory.pretend_newer_version(&mut packet);
-        self.send_event(to, receiver.generation, Event::Message(packet));
+        self.send_event(to, receiver.generation, PeerEvent::Message(packet));
     }
 
     /// Opens the message stream from a peer to a process. Retries as long as the peer is listed.
@@ -627,10 +628,10 @@ impl World {
             None if is_heard => return,
             // A host without power does not respond. A host without the process refuses the
             // connection.
-            None if !lost && !self.scripted && self.rng.bool() => Event::ConnectionRefused { peer },
+            None if !lost && !self.scripted && self.rng.bool() => PeerEvent::ConnectionRefused { peer },
             // A firewall can refuse a connection although the process is running.
-            Some(_) if !self.scripted && self.chance(100) => Event::ConnectionRefused { peer },
-            _ => Event::Unreachable { peer },
+            Some(_) if !self.scripted && self.chance(100) => PeerEvent::ConnectionRefused { peer },
+            _ => PeerEvent::Unreachable { peer },
         };
         self.send_event(id, caller.generation, event);
     }
@@ -644,7 +645,7 @@ impl World {
             return;
         }
         if calling.cluster_id.is_some_and(|cluster_id| responding.replaces.contains(&cluster_id)) {
-            let rejected = Event::Rejected { peer: wanted, rejection: PeerRejection::ClusterReplaced };
+            let rejected = PeerEvent::Rejected { peer: wanted, rejection: PeerRejection::ClusterReplaced };
             self.send_event(caller.host, caller.generation, rejected);
             return;
         }
@@ -699,7 +700,7 @@ impl World {
     /// A rejection arrives at the caller. Where any process may respond at an address, the caller
     /// believes only a peer that it accepts.
     fn on_rejected(&mut self, caller: ProcessId, peer: ProcessId, rejection: PeerRejection) {
-        let rejected = Event::Rejected { peer: peer.member, rejection };
+        let rejected = PeerEvent::Rejected { peer: peer.member, rejection };
         if !self.is_supervised {
             self.send_event(caller.host, caller.generation, rejected);
             return;
@@ -720,8 +721,8 @@ impl World {
             return;
         }
         let leader = self.peer_table(sender.host).leader;
-        if self.send_event(receiver.host, receiver.generation, Event::Accepted { peer: sender.member, leader })
-            && self.send_event(sender.host, sender.generation, Event::StreamOpened { peer: receiver.member })
+        if self.send_event(receiver.host, receiver.generation, PeerEvent::Accepted { peer: sender.member, leader })
+            && self.send_event(sender.host, sender.generation, PeerEvent::StreamOpened { peer: receiver.member })
         {
             self.digest_numbers(&[1, receiver.host, sender.host]);
             let generations = Generations { sender: sender.generation, receiver: receiver.generation };
@@ -750,7 +751,7 @@ impl World {
         }
         let dropped = self.peer_table(id).dropped;
         let (reply, response) = oneshot::channel();
-        if !self.send_event(id, generation, Event::CheckPeer { peer, process, log, reply }) {
+        if !self.send_event(id, generation, PeerEvent::CheckPeer { peer, process, log, reply }) {
             return;
         }
         let world = self.shared();
@@ -796,7 +797,7 @@ impl World {
             let now = world.now();
             world.digest_numbers(&[2, id, peer, now]);
             if world.process(id, generation).is_none()
-                || !world.send_event(peer, peer_generation, Event::Call { body, reply: request_reply })
+                || !world.send_event(peer, peer_generation, PeerEvent::Call { body, reply: request_reply })
             {
                 return world.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
             }
@@ -896,16 +897,16 @@ impl World {
         self.digest_numbers(&[3, from, to, index, now]);
         if let Err(error) = outcome {
             if matches!(error, wal::Error::IncomingCorrupt { .. }) {
-                self.send_event(from, generation, Event::SnapshotRejected);
+                self.send_event(from, generation, PeerEvent::SnapshotRejected);
             }
             return false;
         }
         self.net.snapshot_received_at.insert(to, now);
         self.note(format_args!("snapshot {index} goes from {from} to {to}"));
-        self.send_event(to, to_generation, Event::Snapshot { message })
+        self.send_event(to, to_generation, PeerEvent::Snapshot { message })
     }
 
     fn snapshot_sent(&mut self, id: u64, generation: u64, peer: u64, delivered: bool) {
-        self.send_event(id, generation, Event::SnapshotSent { peer, delivered });
+        self.send_event(id, generation, PeerEvent::SnapshotSent { peer, delivered });
     }
 }

@@ -24,9 +24,9 @@ use raftkv_node::Replay;
 use raftkv_store::command::{Command, Envelope};
 use raftkv_store::state::Results;
 use raftkv_store::{Service, Store};
-use raftkv_transport::Event;
+use raftkv_transport::PeerEvent;
 use raftkv_wal as wal;
-use raftkv_wal::identity::Identity;
+use raftkv_wal::identity::DirectoryIdentity;
 use raftkv_wal::snapshot::Snapshots;
 use raftkv_wal::testing::{ManualWriter, MemoryDisk};
 use raftkv_wal::writer;
@@ -74,7 +74,7 @@ pub struct Process {
     pub view: View<Store>,
     pub service: Service,
     pub snapshots: Arc<Snapshots>,
-    pub peer_events: mpsc::Sender<Event>,
+    pub peer_events: mpsc::Sender<PeerEvent>,
     pub peer_table: PeerTable,
     /// The role that raft-rs has logged last. Only the observer of a script updates it.
     pub raft_role: StateRole,
@@ -249,7 +249,7 @@ impl World {
         if let Some(automation) = &mut self.oracle.automation {
             automation.started(id, &options.node.process);
         }
-        let Identity { member, bootstrap_hash, replaces, .. } = opened.identity.clone();
+        let DirectoryIdentity { member, bootstrap_hash, replaces, .. } = opened.identity.clone();
         let cluster_id = opened.replay.cluster_id();
         let (process, snapshots, applied) =
             (options.node.process.clone(), opened.snapshots.clone(), opened.replay.applied());
@@ -540,8 +540,8 @@ async fn write_log(
     world: Shared,
     id: u64,
     mut log_thread: ManualWriter,
-    mut completed: mpsc::UnboundedReceiver<writer::Event>,
-    wal_events: mpsc::UnboundedSender<writer::Event>,
+    mut completed: mpsc::UnboundedReceiver<writer::WalEvent>,
+    wal_events: mpsc::UnboundedSender<writer::WalEvent>,
 ) {
     let mut hung = lock(&world).hosts[&id].hung.subscribe();
     let prepares_spares = || lock(&world).hosts[&id].prepares_spares;

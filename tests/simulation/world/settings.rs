@@ -7,7 +7,7 @@ use raftkv_log::Profile;
 use raftkv_log::settings::{MemberSettings, Setting};
 use raftkv_log::testing::{DataDir, Opened, WireOptions};
 use raftkv_node as node;
-use raftkv_node::Policy;
+use raftkv_node::SnapshotPolicy;
 use raftkv_store::Store;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 
@@ -92,12 +92,12 @@ impl Settings {
         }
     }
 
-    pub fn policy(&self) -> Policy {
-        Policy {
+    pub fn policy(&self) -> SnapshotPolicy {
+        SnapshotPolicy {
             writes: self.snapshot_count,
             log_bytes: self.snapshot_log_bytes,
             files: self.snapshot_keep,
-            ..Policy::default()
+            ..SnapshotPolicy::default()
         }
     }
 }

@@ -11,7 +11,7 @@ use raftkv_store::backup::ServiceError;
 use rustix::io::Errno;
 
 use self::s3::S3Error;
-use super::{ClusterTimeline, Damage, Name};
+use super::{ClusterTimeline, Damage, FileName};
 
 /// Why backups cannot be written, found or read. The message never contains credentials.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub enum Error {
     Missing(PathBuf),
     /// A file is missing or corrupt. A restore then looks for a chain without it.
     #[error("{name} {damage}")]
-    Damaged { name: Box<Name>, damage: Damage },
+    Damaged { name: Box<FileName>, damage: Damage },
     /// A file is unreadable, corrupt, renamed, or encrypted for another key.
     #[error("cannot use {}: {why}", url.display())]
     Unusable { url: PathBuf, why: String },

@@ -15,7 +15,7 @@ pub struct Checksum {
 
 impl Checksum {
     pub(crate) fn of(parts: &[Bytes]) -> Self {
-        let mut digest = Digest::default();
+        let mut digest = ChecksumHasher::default();
         for part in parts {
             digest.add(part);
         }
@@ -36,12 +36,12 @@ impl fmt::Display for Checksum {
 
 /// Computes a checksum part by part.
 #[derive(Default)]
-pub struct Digest {
+pub struct ChecksumHasher {
     bytes: u64,
     hash: Xxh3Default,
 }
 
-impl Digest {
+impl ChecksumHasher {
     pub fn add(&mut self, part: &[u8]) {
         self.bytes += part.len() as u64;
         self.hash.update(part);

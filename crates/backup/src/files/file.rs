@@ -10,21 +10,21 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::name::is_hour_directory_of_any_version;
-use crate::{Checksum, Name, PARTIAL};
+use crate::{Checksum, FileName, PARTIAL};
 
 /// A backup or an archive file in a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListedFile {
-    pub name: Name,
+    pub name: FileName,
     pub size_bytes: u64,
     /// From the name or from a marker. Manual backups have none.
     pub checksum: Option<Checksum>,
-    pub condition: Condition,
+    pub condition: FileCondition,
 }
 
 /// Whether a restore can use a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum FileCondition {
     /// No damage is known.
     Usable,
     /// Only `NAME.partial` exists: the file is being written to a directory, or was abandoned.
@@ -65,7 +65,7 @@ pub enum Marker {
 }
 
 impl Marker {
-    pub fn path(self, name: Name) -> String {
+    pub fn path(self, name: FileName) -> String {
         match self {
             Marker::Checksum(checksum) => format!("{name}.{checksum}.checksum"),
             Marker::Corrupt => format!("{name}.corrupt"),
@@ -87,14 +87,14 @@ impl Marker {
 
 /// What a target has of one file and its markers.
 #[derive(Default)]
-struct Found {
+struct FoundFile {
     size_bytes: Option<u64>,
     checksums: Vec<Checksum>,
     is_partial: bool,
     is_corrupt: bool,
 }
 
-impl Found {
+impl FoundFile {
     /// Returns the checksum in the marker. A large archive file has several if it was encrypted
     /// more than once, and its size then usually tells which one applies.
     fn checksum(&self) -> Option<Checksum> {
@@ -110,7 +110,7 @@ impl Found {
 impl ListedFile {
     /// Combines files with their markers, given their paths and sizes. It leaves out other files.
     pub(crate) fn collect(entries: &[(String, u64)]) -> Vec<ListedFile> {
-        let mut files = BTreeMap::<&str, Found>::new();
+        let mut files = BTreeMap::<&str, FoundFile>::new();
         for (path, size_bytes) in entries {
             if let Some(path) = path.strip_suffix(PARTIAL) {
                 files.entry(path).or_default().is_partial = true;
@@ -125,21 +125,21 @@ impl ListedFile {
 
         let mut listed = Vec::new();
         for (path, found) in &files {
-            if let Some(name) = Name::parse(path) {
+            if let Some(name) = FileName::parse(path) {
                 listed.push(ListedFile::new(name, found));
             }
         }
         listed
     }
 
-    fn new(name: Name, found: &Found) -> Self {
+    fn new(name: FileName, found: &FoundFile) -> Self {
         let checksum = name.checksum.or_else(|| found.checksum());
         let condition = match found.size_bytes {
-            None if found.is_partial => Condition::Unfinished,
-            None => Condition::Absent,
-            Some(bytes) if !has_right_size(bytes, checksum) => Condition::Damaged(Damage::WrongSize),
-            Some(_) if found.is_corrupt => Condition::Damaged(Damage::Corrupt),
-            Some(_) => Condition::Usable,
+            None if found.is_partial => FileCondition::Unfinished,
+            None => FileCondition::Absent,
+            Some(bytes) if !has_right_size(bytes, checksum) => FileCondition::Damaged(Damage::WrongSize),
+            Some(_) if found.is_corrupt => FileCondition::Damaged(Damage::Corrupt),
+            Some(_) => FileCondition::Usable,
         };
         ListedFile { name, size_bytes: found.size_bytes.unwrap_or(0), checksum, condition }
     }
@@ -147,7 +147,7 @@ impl ListedFile {
     /// Returns the file without the damage that only a marker claims.
     pub(crate) fn without_hints(self) -> Self {
         let may_be_intact = self.damage().is_some() && has_right_size(self.size_bytes, self.name.checksum);
-        if may_be_intact { ListedFile { condition: Condition::Usable, ..self } } else { self }
+        if may_be_intact { ListedFile { condition: FileCondition::Usable, ..self } } else { self }
     }
 
     /// Whether the file is encrypted and has no checksum, so that verifying it takes the private
@@ -163,8 +163,8 @@ impl ListedFile {
 
     pub fn damage(&self) -> Option<Damage> {
         match self.condition {
-            Condition::Damaged(damage) => Some(damage),
-            Condition::Usable | Condition::Unfinished | Condition::Absent => None,
+            FileCondition::Damaged(damage) => Some(damage),
+            FileCondition::Usable | FileCondition::Unfinished | FileCondition::Absent => None,
         }
     }
 }
@@ -176,12 +176,12 @@ pub fn has_right_size(size_bytes: u64, checksum: Option<Checksum>) -> bool {
 
 /// Returns the file that a path holds or describes. Returns `None` for a subdirectory that raftkv
 /// has not created, such as an operator's copy.
-pub fn subject_of(path: &str) -> Option<Name> {
+pub fn subject_of(path: &str) -> Option<FileName> {
     let file_name = match path.rsplit_once('/') {
         Some((directory, file_name)) if is_hour_directory_of_any_version(directory) => file_name,
         Some(_) => return None,
         None => path,
     };
     let described = file_name.strip_suffix(PARTIAL).or(Marker::parse(file_name).map(|(file, _)| file));
-    Name::parse_file_name(described.unwrap_or(file_name))
+    FileName::parse_file_name(described.unwrap_or(file_name))
 }

@@ -18,7 +18,7 @@ use crate::{Checksum, TimelineId};
 
 /// A name such as `raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711.manual.backup`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Name {
+pub struct FileName {
     pub cluster_id: ClusterId,
     /// When a backup was taken, or the time of the last change in an archive file.
     pub time: Time,
@@ -28,7 +28,7 @@ pub struct Name {
     pub index: u64,
     /// The last revision in the file.
     pub revision: u64,
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Adds `.age` to the name.
     pub is_encrypted: bool,
     /// Adds `-tID` after the time, unless it is the first timeline.
@@ -44,7 +44,7 @@ pub struct Name {
 
 /// What a file contains. Retention leaves manual backups alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FileKind {
     /// `….manual.backup`
     Manual,
     /// `…-HASH.backup`
@@ -69,10 +69,10 @@ impl Hash {
     }
 }
 
-impl Name {
+impl FileName {
     /// Returns the name of an unencrypted file on the first timeline, without a checksum.
-    pub fn new(cluster_id: ClusterId, time: Time, index: u64, revision: u64, kind: Kind) -> Self {
-        Name {
+    pub fn new(cluster_id: ClusterId, time: Time, index: u64, revision: u64, kind: FileKind) -> Self {
+        FileName {
             cluster_id,
             time,
             index,
@@ -88,12 +88,12 @@ impl Name {
 
     /// Whether the schedule of this timeline wrote the file, and may delete it.
     pub fn is_scheduled_on(&self, timeline: TimelineId) -> bool {
-        self.kind != Kind::Manual && self.timeline == timeline
+        self.kind != FileKind::Manual && self.timeline == timeline
     }
 
     /// Whether the file is from before a scheduled backup. The index of a backup may be above its
     /// log index, so it does not compare with that of an archive file.
-    pub(crate) fn precedes(&self, backup: &Name) -> bool {
+    pub(crate) fn precedes(&self, backup: &FileName) -> bool {
         if self.is_archive() {
             self.revision < backup.revision || self.hash() == backup.hash()
         } else {
@@ -103,32 +103,32 @@ impl Name {
 
     /// Whether the file is within a retention whose first backup is `oldest`. If that backup is
     /// unknown, all files are.
-    pub(crate) fn is_retained(&self, oldest: Option<Name>) -> bool {
+    pub(crate) fn is_retained(&self, oldest: Option<FileName>) -> bool {
         oldest.is_none_or(|oldest| !self.precedes(&oldest))
     }
 
     pub fn is_archive(&self) -> bool {
-        matches!(self.kind, Kind::Archive { .. })
+        matches!(self.kind, FileKind::Archive { .. })
     }
 
     /// Returns the hash that the next archive file names, or `None` for a manual backup.
     pub fn hash(&self) -> Option<Hash> {
         match self.kind {
-            Kind::Manual => None,
-            Kind::Scheduled { hash } | Kind::Archive { hash, .. } => Some(hash),
+            FileKind::Manual => None,
+            FileKind::Scheduled { hash } | FileKind::Archive { hash, .. } => Some(hash),
         }
     }
 
     /// Returns the hash of the predecessor of an archive file, or `None` for a backup.
     pub fn previous(&self) -> Option<Hash> {
-        if let Kind::Archive { previous, .. } = self.kind { Some(previous) } else { None }
+        if let FileKind::Archive { previous, .. } = self.kind { Some(previous) } else { None }
     }
 
     /// Returns `None` unless raftkv would write exactly this path in a target.
     pub fn parse(path: &str) -> Option<Self> {
         let file_name = path.rsplit('/').next()?;
-        let mut name = Name::parse_file_name(file_name)?;
-        name.is_at_top_level = file_name == path && matches!(name.kind, Kind::Scheduled { .. });
+        let mut name = FileName::parse_file_name(file_name)?;
+        name.is_at_top_level = file_name == path && matches!(name.kind, FileKind::Scheduled { .. });
         if name.to_string() == path { Some(name) } else { None }
     }
 
@@ -150,12 +150,12 @@ impl Name {
         let fields = Vec::from_iter(fields.splitn(5, '-'));
         let [index, revision, ref hashes @ ..] = fields[..] else { return None };
         let kind = match hashes {
-            [] => Kind::Manual,
-            [hash] => Kind::Scheduled { hash: parse_hash(hash)? },
-            [previous, hash, ..] => Kind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
+            [] => FileKind::Manual,
+            [hash] => FileKind::Scheduled { hash: parse_hash(hash)? },
+            [previous, hash, ..] => FileKind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
         };
 
-        let name = Name {
+        let name = FileName {
             cluster_id: ClusterId::parse(cluster_id)?,
             time: parse_time(time)?,
             index: index.strip_prefix('i')?.parse().ok()?,
@@ -173,12 +173,12 @@ impl Name {
 
     /// Returns the name without its directory.
     pub(crate) fn file_name(&self) -> String {
-        Name { is_at_top_level: true, ..*self }.to_string()
+        FileName { is_at_top_level: true, ..*self }.to_string()
     }
 
     /// Parses the end of a file's URL.
     pub fn from_url(url: &str) -> Option<Self> {
-        url.match_indices('/').find_map(|(slash, _)| Name::parse(&url[slash + 1..]))
+        url.match_indices('/').find_map(|(slash, _)| FileName::parse(&url[slash + 1..]))
     }
 }
 
@@ -191,7 +191,7 @@ pub fn hour_prefix(cluster_id: ClusterId, time: Time) -> String {
 pub fn is_hour_directory(name: &str) -> bool {
     // Complete the prefix to a whole name, and let the parser check it.
     name.strip_suffix('Z')
-        .is_some_and(|prefix| Name::parse(&format!("{prefix}0000.000Z-i0-r0.manual.backup")).is_some())
+        .is_some_and(|prefix| FileName::parse(&format!("{prefix}0000.000Z-i0-r0.manual.backup")).is_some())
 }
 
 /// Like [`is_hour_directory`], and also accepts the names of version 0.2, which lack the final `Z`.
@@ -214,11 +214,21 @@ fn parse_time(field: &str) -> Option<Time> {
     format!("{date}T{time}Z").try_into().ok()
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, keys, checksum, is_at_top_level } =
-            self;
-        if *kind != Kind::Manual && !is_at_top_level {
+        let FileName {
+            cluster_id,
+            time,
+            index,
+            revision,
+            kind,
+            is_encrypted,
+            timeline,
+            keys,
+            checksum,
+            is_at_top_level,
+        } = self;
+        if *kind != FileKind::Manual && !is_at_top_level {
             write!(f, "{}Z/", hour_prefix(*cluster_id, *time))?;
         }
         write!(f, "raftkv-{cluster_id}-{}", format_time(*time))?;
@@ -231,9 +241,11 @@ impl fmt::Display for Name {
         write!(f, "-i{index}-r{revision}")?;
         let checksum = checksum.map(|checksum| format!("-{checksum}")).unwrap_or_default();
         match kind {
-            Kind::Manual => write!(f, ".manual.backup")?,
-            Kind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0)?,
-            Kind::Archive { previous, hash } => write!(f, "-{:016x}-{:016x}{checksum}.archive", previous.0, hash.0)?,
+            FileKind::Manual => write!(f, ".manual.backup")?,
+            FileKind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0)?,
+            FileKind::Archive { previous, hash } => {
+                write!(f, "-{:016x}-{:016x}{checksum}.archive", previous.0, hash.0)?
+            }
         }
         f.write_str(if *is_encrypted { ".age" } else { "" })
     }
@@ -246,14 +258,14 @@ mod tests {
     #[test]
     fn only_exact_names_are_backups() {
         let text = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711-00000000000000aa.backup";
-        let name = Name::parse_file_name(text).unwrap();
+        let name = FileName::parse_file_name(text).unwrap();
         assert_eq!((name.time, name.index, name.revision), (Time(1_772_373_600_250), 5120, 4711));
         for (from, to, kind) in [
-            (".backup", ".backup.age", Kind::Scheduled { hash: Hash(0xaa) }),
-            ("-00000000000000aa", ".manual", Kind::Manual),
-            (".backup", "-00000000000000bb.archive", Kind::Archive { previous: Hash(0xaa), hash: Hash(0xbb) }),
+            (".backup", ".backup.age", FileKind::Scheduled { hash: Hash(0xaa) }),
+            ("-00000000000000aa", ".manual", FileKind::Manual),
+            (".backup", "-00000000000000bb.archive", FileKind::Archive { previous: Hash(0xaa), hash: Hash(0xbb) }),
         ] {
-            assert_eq!(Name::parse_file_name(&text.replace(from, to)).unwrap().kind, kind);
+            assert_eq!(FileName::parse_file_name(&text.replace(from, to)).unwrap().kind, kind);
         }
         for (from, to) in [
             ("backup", "backup.gz"),
@@ -263,7 +275,7 @@ mod tests {
             ("0301", "1301"),
             ("T1", "é"),
         ] {
-            assert_eq!(Name::parse_file_name(&text.replace(from, to)), None, "{to}");
+            assert_eq!(FileName::parse_file_name(&text.replace(from, to)), None, "{to}");
         }
     }
 
@@ -281,7 +293,7 @@ mod tests {
             ("raftkv-5f0c2a9be1d34c77-20260301T14/", archive, None),
         ] {
             let path = format!("{directory}{start}{end}");
-            assert_eq!(Name::parse(&path).map(|name| name.is_at_top_level), is_at_top_level, "{path}");
+            assert_eq!(FileName::parse(&path).map(|name| name.is_at_top_level), is_at_top_level, "{path}");
         }
     }
 }

@@ -19,7 +19,7 @@ use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use crate::files::name::{Hash, Kind, Name};
+use crate::files::name::{FileKind, FileName, Hash};
 
 const MAGIC: &[u8] = b"raftkvA\n";
 const FORMAT: u32 = 2;
@@ -30,7 +30,7 @@ const HEADER_BYTES_MAX: u64 = 64 << 10;
 
 /// The header of an archive file. The names of its fields are part of the format.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Header {
+pub struct ArchiveHeader {
     format: u32,
     pub start: JournalPosition,
     pub end: JournalPosition,
@@ -40,15 +40,15 @@ pub struct Header {
 
 /// Returns the basic name of the file between two positions: without encryption, timeline or
 /// checksum.
-pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition) -> Name {
-    let kind = Kind::Archive { previous: Hash::of(start), hash: Hash::of(end) };
-    Name::new(cluster_id, Time(end.unix_millis), end.index, end.revision, kind)
+pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition) -> FileName {
+    let kind = FileKind::Archive { previous: Hash::of(start), hash: Hash::of(end) };
+    FileName::new(cluster_id, Time(end.unix_millis), end.index, end.revision, kind)
 }
 
 /// Returns the file for a journal, in parts that share the journal's memory.
-pub fn encode(journal: &Journal, previous: Option<Name>) -> Vec<Bytes> {
+pub fn encode(journal: &Journal, previous: Option<FileName>) -> Vec<Bytes> {
     let previous = previous.map(|name| name.to_string());
-    let header = Header { format: FORMAT, start: journal.start(), end: journal.end(), previous };
+    let header = ArchiveHeader { format: FORMAT, start: journal.start(), end: journal.end(), previous };
     let header = serde_json::to_vec(&header).expect("a header is serializable");
     let mut parts = vec![Bytes::from([MAGIC, &header, b"\n"].concat())];
     parts.extend(journal.blocks());
@@ -62,7 +62,7 @@ pub fn encode(journal: &Journal, previous: Option<Name>) -> Vec<Bytes> {
 }
 
 /// Verifies a decrypted file, and returns its header and its records. The error says what is wrong.
-pub fn decode<'a>(file_name: &Name, file: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
+pub fn decode<'a>(file_name: &FileName, file: &'a [u8]) -> Result<(ArchiveHeader, &'a [u8]), String> {
     let Some((content, checksum)) = file.split_last_chunk::<CHECKSUM_BYTES>() else {
         return Err("it is truncated".to_owned());
     };
@@ -73,7 +73,7 @@ pub fn decode<'a>(file_name: &Name, file: &'a [u8]) -> Result<(Header, &'a [u8])
 }
 
 /// Like [`decode`], for a file of `size_bytes` that may not fit into memory.
-pub fn is_intact(file_name: &Name, mut file: impl BufRead, size_bytes: u64) -> bool {
+pub fn is_intact(file_name: &FileName, mut file: impl BufRead, size_bytes: u64) -> bool {
     let mut content = file.by_ref().take(size_bytes.saturating_sub(CHECKSUM_BYTES as u64));
     let mut start = Vec::new();
     if content.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut start).is_err() {
@@ -97,10 +97,10 @@ pub fn is_intact(file_name: &Name, mut file: impl BufRead, size_bytes: u64) -> b
 }
 
 /// Returns the header at the start of a file, and the bytes after it.
-fn split_header<'a>(file_name: &Name, content: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
+fn split_header<'a>(file_name: &FileName, content: &'a [u8]) -> Result<(ArchiveHeader, &'a [u8]), String> {
     let content = content.strip_prefix(MAGIC).ok_or("it is not an incremental backup")?;
     let newline = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
-    let header = match serde_json::from_slice::<Header>(&content[..newline]) {
+    let header = match serde_json::from_slice::<ArchiveHeader>(&content[..newline]) {
         Ok(header) if header.format == FORMAT => header,
         Ok(_) | Err(_) => {
             return Err("it has an unsupported format; use the version of raftkv that wrote it".to_owned());
@@ -108,8 +108,8 @@ fn split_header<'a>(file_name: &Name, content: &'a [u8]) -> Result<(Header, &'a 
     };
 
     let name_of_content = name(file_name.cluster_id, header.start, header.end);
-    let Name { cluster_id, time, index, revision, kind, .. } = *file_name;
-    if name_of_content != Name::new(cluster_id, time, index, revision, kind) {
+    let FileName { cluster_id, time, index, revision, kind, .. } = *file_name;
+    if name_of_content != FileName::new(cluster_id, time, index, revision, kind) {
         return Err(format!("it was renamed or replaced, and has the content of {name_of_content}"));
     }
     Ok((header, &content[newline + 1..]))

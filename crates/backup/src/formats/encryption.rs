@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{Error, Parts};
+use crate::{BackupParts, Error};
 
 const MAGIC: &[u8] = b"age-encryption.org/";
 
@@ -62,7 +62,7 @@ impl Recipients {
     }
 
     /// Returns the file that these parts form, encrypted if there is a recipient.
-    pub fn encrypt(&self, mut parts: impl Parts) -> impl Parts {
+    pub fn encrypt(&self, mut parts: impl BackupParts) -> impl BackupParts {
         if self.is_empty() {
             return parts.left_stream();
         }

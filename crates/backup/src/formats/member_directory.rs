@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use raftkv_log::offline::{IDENTITY, LOG_DIR, NEW_CLUSTER, SNAPSHOT_DIR};
 use raftkv_wal::disk::{Disk, DiskError, RealDisk, replace_file};
-use raftkv_wal::identity::{LOCK, Lock};
+use raftkv_wal::identity::{DirectoryLock, LOCK};
 use raftkv_wal::mark::{Mark, RELOADED};
 use raftkv_wal::set_aside::{self, SET_ASIDE};
 
@@ -108,7 +108,7 @@ pub fn create(data_dir: &Path) -> Result<(), DiskError> {
 /// The identity moves last, so a crash never leaves a partial store that looks complete.
 pub fn convert(data_dir: &Path) -> Result<(), raftkv_wal::Error> {
     let store = nested_store(data_dir);
-    let _flat_lock = Lock::take(data_dir)?;
+    let _flat_lock = DirectoryLock::take(data_dir)?;
     create(data_dir)?;
     create_durably(&store)?;
     for file in flat_files(data_dir)? {

@@ -9,10 +9,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::file_run::FileRun;
-use crate::{Damage, Kind, Listing, Name, RestorePoint, explain_flat_target};
+use crate::{Damage, FileKind, FileName, Listing, RestorePoint, explain_flat_target};
 
-/// The replicated [`Record`](crate::Record) is in the log and in every snapshot, so it has at most
-/// this many gaps.
+/// The replicated [`StatusRecord`](crate::StatusRecord) is in the log and in every snapshot, so it
+/// has at most this many gaps.
 const GAPS_MAX: usize = 16;
 
 const FILES_MISSING: &str = "the backup files for this period are missing";
@@ -147,13 +147,13 @@ pub struct Coverage {
 
 impl Coverage {
     /// Returns the coverage from the backup `oldest` on. Without one, all files count.
-    pub(crate) fn of(listing: &Listing, oldest: Option<Name>) -> Coverage {
+    pub(crate) fn of(listing: &Listing, oldest: Option<FileName>) -> Coverage {
         let backups = listing.retained_backups(oldest);
         let mut coverage = Coverage { spans: find_spans(listing, &backups), ..Coverage::default() };
         coverage.add_gaps(listing, &backups, oldest);
         for run in &listing.damaged {
             // Manual backups never expire.
-            if run.first.kind == Kind::Manual || run.first.is_retained(oldest) {
+            if run.first.kind == FileKind::Manual || run.first.is_retained(oldest) {
                 coverage.damaged.push(DamagedFiles::of(run));
             }
         }
@@ -161,11 +161,11 @@ impl Coverage {
     }
 
     /// Adds the gaps before, between and after the spans of the retained `backups`.
-    fn add_gaps(&mut self, listing: &Listing, backups: &[Name], oldest: Option<Name>) {
+    fn add_gaps(&mut self, listing: &Listing, backups: &[FileName], oldest: Option<FileName>) {
         // Each of these files proves that its moment should be restorable.
         let mut expected = Vec::from_iter(oldest);
         for run in listing.unusable() {
-            if run.first.kind != Kind::Manual && run.first.is_retained(oldest) {
+            if run.first.kind != FileKind::Manual && run.first.is_retained(oldest) {
                 expected.push(run.first);
             }
         }
@@ -182,7 +182,7 @@ impl Coverage {
         for pair in self.spans.windows(2) {
             self.gaps.push(gap_between(listing, Some(pair[0].to), Some(pair[1].from)));
         }
-        if listing.next_unusable(*last).is_some_and(|run| run.first.kind != Kind::Manual) {
+        if listing.next_unusable(*last).is_some_and(|run| run.first.kind != FileKind::Manual) {
             self.open_gap(listing);
         }
     }
@@ -197,10 +197,10 @@ impl Coverage {
 
 /// Returns the span that each backup covers with its archive files. Spans are merged where the
 /// archive leads from one backup to the next.
-fn find_spans(listing: &Listing, backups: &[Name]) -> Vec<Span> {
+fn find_spans(listing: &Listing, backups: &[FileName]) -> Vec<Span> {
     let archived = listing.archived_hashes(backups);
     let mut spans: Vec<Span> = Vec::new();
-    let mut previous: Option<Name> = None;
+    let mut previous: Option<FileName> = None;
     for &backup in backups {
         let span = Span { from: RestorePoint::end_of(backup), to: listing.end(&backup).point() };
         // Either an archive file ends at this backup, or nothing has changed since the previous
@@ -218,7 +218,7 @@ fn find_spans(listing: &Listing, backups: &[Name]) -> Vec<Span> {
 /// Returns the gap between two moments. Its reason is the first damaged file in it, if there is
 /// one.
 fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
-    let point_of = |name: Name| Some(RestorePoint::end_of(name));
+    let point_of = |name: FileName| Some(RestorePoint::end_of(name));
     let next = listing.damaged.partition_point(|run| point_of(run.first) <= after);
     if let Some(run) = listing.damaged.get(next)
         && let Some(damage) = run.last.damage()

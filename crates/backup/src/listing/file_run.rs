@@ -14,12 +14,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::files::name::Hash;
-use crate::{ListedFile, Name};
+use crate::{FileName, ListedFile};
 
 /// One file, or consecutive archive files from one hour that are in the same condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileRun {
-    pub first: Name,
+    pub first: FileName,
     pub last: ListedFile,
     pub files: u64,
 }

@@ -37,8 +37,8 @@ use raftkv_store::moment::{Moment, Time};
 
 use self::file_run::FileRun;
 use super::RestorePoint;
-use crate::files::file::{Condition, ListedFile};
-use crate::files::name::{Hash, Kind, Name};
+use crate::files::file::{FileCondition, ListedFile};
+use crate::files::name::{FileKind, FileName, Hash};
 
 /// The files of one cluster. Its memory grows with the backups and the hours, not with the files.
 #[derive(Debug, Default)]
@@ -93,14 +93,14 @@ impl Listing {
         runs.sort_unstable_by_key(|run| (run.last.name.index, run.last.name.time));
         for run in &runs {
             match run.last.condition {
-                Condition::Usable if run.first.is_archive() => {}
-                Condition::Usable => listing.backups.push(run.last),
-                Condition::Unfinished => listing.unfinished.push(*run),
-                Condition::Absent => listing.absent.push(*run),
-                Condition::Damaged(_) => listing.damaged.push(*run),
+                FileCondition::Usable if run.first.is_archive() => {}
+                FileCondition::Usable => listing.backups.push(run.last),
+                FileCondition::Unfinished => listing.unfinished.push(*run),
+                FileCondition::Absent => listing.absent.push(*run),
+                FileCondition::Damaged(_) => listing.damaged.push(*run),
             }
         }
-        runs.retain(|run| run.last.condition == Condition::Usable && run.first.is_archive());
+        runs.retain(|run| run.last.condition == FileCondition::Usable && run.first.is_archive());
         listing.archives = runs;
         listing.damaged.sort_by_key(|run| RestorePoint::end_of(run.first));
 
@@ -115,18 +115,18 @@ impl Listing {
     }
 
     /// Returns the backups and the last file of each run, whether usable or damaged.
-    pub(super) fn names(&self) -> impl Iterator<Item = Name> {
+    pub(super) fn names(&self) -> impl Iterator<Item = FileName> {
         self.backup_names().chain(self.archives.iter().chain(&self.damaged).map(|run| run.last.name))
     }
 
     /// Returns the usable backups, from old to new.
-    pub(super) fn backup_names(&self) -> impl DoubleEndedIterator<Item = Name> {
+    pub(super) fn backup_names(&self) -> impl DoubleEndedIterator<Item = FileName> {
         self.backups.iter().map(|file| file.name)
     }
 
     /// Returns the usable backups of the schedule, from old to new.
-    pub fn scheduled_backups(&self) -> impl DoubleEndedIterator<Item = Name> {
-        self.backup_names().filter(|name| name.kind != Kind::Manual)
+    pub fn scheduled_backups(&self) -> impl DoubleEndedIterator<Item = FileName> {
+        self.backup_names().filter(|name| name.kind != FileKind::Manual)
     }
 
     /// Whether the scheduled backups are at the top level, where no archive file is listed.
@@ -135,7 +135,7 @@ impl Listing {
     }
 
     /// Returns the usable backups of the schedule from the backup `oldest` on, or all of them.
-    pub(super) fn retained_backups(&self, oldest: Option<Name>) -> Vec<Name> {
+    pub(super) fn retained_backups(&self, oldest: Option<FileName>) -> Vec<FileName> {
         self.scheduled_backups().filter(|backup| backup.is_retained(oldest)).collect()
     }
 
@@ -147,14 +147,14 @@ impl Listing {
 
     /// Returns an archive file that has a later time than the newest state, and does not lead to
     /// it.
-    pub(super) fn later_branch(&self) -> Option<Name> {
+    pub(super) fn later_branch(&self) -> Option<FileName> {
         let end = self.end(&self.base(None)?);
         let ends = self.archives.iter().map(|run| run.last.name);
         ends.filter(|name| name.time > end.time && self.end(name) != end).max_by_key(|name| name.time)
     }
 
     /// Returns the file of a backup from this listing.
-    pub(super) fn backup(&self, name: Name) -> ListedFile {
+    pub(super) fn backup(&self, name: FileName) -> ListedFile {
         *self.backups.iter().rfind(|file| file.name == name).expect("the backup is from this listing")
     }
 
@@ -173,25 +173,25 @@ impl Listing {
     }
 
     /// Returns the archive files that follow a file, on the branch that ends last.
-    pub(super) fn chain(&self, file: &Name) -> impl Iterator<Item = FileRun> {
+    pub(super) fn chain(&self, file: &FileName) -> impl Iterator<Item = FileRun> {
         let successor = |hash: Option<Hash>| self.successors.get(&hash?).map(|branch| self.archives[branch.start]);
         // The limit stops a cycle, which renamed files could form.
         iter::successors(successor(file.hash()), move |run| successor(run.hash())).take(self.archives.len())
     }
 
     /// Whether one of the backups, or one of their successors on any branch, ends at `hash`.
-    pub(super) fn leads_to(&self, backups: &[Name], hash: Hash) -> bool {
+    pub(super) fn leads_to(&self, backups: &[FileName], hash: Hash) -> bool {
         backups.iter().any(|backup| backup.hash() == Some(hash)) || self.archived_hashes(backups).contains(&Some(hash))
     }
 
     /// Returns the hashes to which archive files lead from these backups.
-    pub(super) fn archived_hashes(&self, backups: &[Name]) -> BTreeSet<Option<Hash>> {
+    pub(super) fn archived_hashes(&self, backups: &[FileName]) -> BTreeSet<Option<Hash>> {
         self.reachable(backups).map(FileRun::hash).collect()
     }
 
     /// Returns the archive files that these backups lead to, on all branches.
-    pub(super) fn reachable(&self, backups: &[Name]) -> impl Iterator<Item = &FileRun> + use<'_> {
-        let mut hashes = BTreeSet::from_iter(backups.iter().map(Name::hash));
+    pub(super) fn reachable(&self, backups: &[FileName]) -> impl Iterator<Item = &FileRun> + use<'_> {
+        let mut hashes = BTreeSet::from_iter(backups.iter().map(FileName::hash));
         self.archives.iter().filter(move |run| {
             let is_reachable = hashes.contains(&run.previous());
             if is_reachable {
@@ -202,7 +202,7 @@ impl Listing {
     }
 
     /// Returns the nearest backup before a run, and the runs from there through `last`.
-    pub(super) fn chain_to(&self, last: FileRun) -> Option<(Name, Vec<FileRun>)> {
+    pub(super) fn chain_to(&self, last: FileRun) -> Option<(FileName, Vec<FileRun>)> {
         let backups = Vec::from_iter(self.scheduled_backups());
         let bases = BTreeMap::from_iter(backups.iter().map(|backup| (backup.hash(), *backup)));
         let mut by_hash = BTreeMap::new();
@@ -261,7 +261,7 @@ impl Listing {
     }
 
     /// Returns the last moment that a file and its successors cover.
-    pub fn end(&self, file: &Name) -> End {
+    pub fn end(&self, file: &FileName) -> End {
         let mut end = End { time: file.time, index: file.index, revision: file.revision };
         let Some(hash) = file.hash() else { return end };
         // A backup with the same hash proves that nothing has changed until it was taken.
@@ -272,13 +272,13 @@ impl Listing {
     }
 
     /// Whether a backup proves that nothing has changed from the end of a file until a time.
-    pub(super) fn has_backup_after(&self, file: &Name, millis: u64) -> bool {
+    pub(super) fn has_backup_after(&self, file: &FileName, millis: u64) -> bool {
         file.hash().and_then(|hash| self.taken.get(&hash)).is_some_and(|taken| taken.0 >= millis)
     }
 
     /// Returns the backup from which a moment can be restored. Without a moment,
     /// returns the one that leads to the newest state.
-    pub fn base(&self, moment: Option<Moment>) -> Option<Name> {
+    pub fn base(&self, moment: Option<Moment>) -> Option<FileName> {
         let Some(moment) = moment else { return self.newest_base() };
         // Prefer an earlier backup with its archive. Changes to users do not raise the revision, so
         // a backup at exactly this revision may include some from after the moment.
@@ -293,7 +293,7 @@ impl Listing {
         self.backup_names().rfind(|backup| compare(backup.time, backup.revision, moment).is_eq())
     }
 
-    fn newest_base(&self) -> Option<Name> {
+    fn newest_base(&self) -> Option<FileName> {
         let newest = self.backup_names().next_back()?;
         // A manual backup has no archive, so prefer the newest scheduled backup if its archive
         // ends later. The exception is a rollback between the two backups, after which the newer
@@ -322,11 +322,11 @@ impl Listing {
 
     /// Returns the first unusable file after the chain of `base`, unless a scheduled backup lies
     /// between them.
-    pub(super) fn next_unusable(&self, base: Name) -> Option<&FileRun> {
+    pub(super) fn next_unusable(&self, base: FileName) -> Option<&FileRun> {
         let end = self.end(&base);
         let end_hash = self.chain(&base).last().map_or(base.hash(), |run| run.hash());
         // Whether a file comes after the end of the chain.
-        let is_later = |name: &Name| {
+        let is_later = |name: &FileName| {
             // If `base` was taken after a rollback, the abandoned files can have higher revisions.
             // But `next_index` has put `base` at or above them, and they are older. The time is
             // needed because the new archive files have low indexes, too.

@@ -5,7 +5,7 @@ use std::fmt;
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::Name;
+use crate::FileName;
 
 /// A moment that can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct RestorePoint {
 }
 
 impl RestorePoint {
-    pub(crate) fn end_of(file: Name) -> Self {
+    pub(crate) fn end_of(file: FileName) -> Self {
         RestorePoint { revision: file.revision, time: file.time }
     }
 }

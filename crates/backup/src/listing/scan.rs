@@ -1,6 +1,6 @@
 //! Lists the backups and archive files in a target as a stream, with the files of one hour in
-//! memory. [`Scan::list`] summarizes them as [`FileRun`]s, which are runs of consecutive archive
-//! files.
+//! memory. [`TargetScan::list`] summarizes them as [`FileRun`]s, which are runs of consecutive
+//! archive files.
 //!
 //! A path starts with the cluster ID and the time. So a range of paths has the files of one cluster
 //! from some hour on, and a target can list it without the older ones.
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::file_run::FileRun;
 use crate::files::name::{Hash, hour_prefix, is_hour_directory};
-use crate::{Error, ListedFile, Listing, Name, Target};
+use crate::{Error, FileName, ListedFile, Listing, Target};
 
 const HOUR_MILLIS: u64 = 3_600_000;
 
@@ -31,7 +31,7 @@ const USUAL_RUNS: usize = 3;
 
 /// The files of one cluster in a target, from some hour on.
 #[derive(Clone, Copy)]
-pub struct Scan<'a> {
+pub struct TargetScan<'a> {
     pub target: &'a Target,
     pub cluster_id: ClusterId,
     /// The scan starts with the hour that contains this time.
@@ -40,10 +40,10 @@ pub struct Scan<'a> {
     pub is_background: bool,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> TargetScan<'a> {
     /// Returns a scan of all files, at full speed.
     pub fn all(target: &'a Target, cluster_id: ClusterId) -> Self {
-        Scan { target, cluster_id, since: Time(0), is_background: false }
+        TargetScan { target, cluster_id, since: Time(0), is_background: false }
     }
 
     /// Returns the files of each hour that has any, from old to new.
@@ -76,8 +76,8 @@ impl<'a> Scan<'a> {
         self.list_split(&[], select).await
     }
 
-    /// Like [`Scan::list`], but ends a run at each of these hashes, so that the caller can find
-    /// them in the listing.
+    /// Like [`TargetScan::list`], but ends a run at each of these hashes, so that the caller can
+    /// find them in the listing.
     pub(crate) async fn list_split(
         self,
         hashes: &[Hash],
@@ -97,8 +97,8 @@ impl<'a> Scan<'a> {
         self,
         select: &mut impl FnMut(ListedFile) -> Option<ListedFile>,
         boundaries: BTreeSet<Hash>,
-    ) -> Result<Summary, Error> {
-        let mut summary = Summary { boundaries, ..Summary::default() };
+    ) -> Result<ScanSummary, Error> {
+        let mut summary = ScanSummary { boundaries, ..ScanSummary::default() };
         let mut runs_max = EXTRA_RUNS_MAX;
         let mut hours = self.hours();
         while let Some(files) = hours.try_next().await? {
@@ -115,7 +115,7 @@ impl<'a> Scan<'a> {
 
     /// Lists the hours of some runs again, and returns the runs' files in the same order.
     pub async fn files_of(self, runs: &[FileRun]) -> Result<Vec<ListedFile>, Error> {
-        let hour_of = |name: Name| name.time.0 / HOUR_MILLIS;
+        let hour_of = |name: FileName| name.time.0 / HOUR_MILLIS;
         // A run of one file already has that file's name.
         let long = runs.iter().filter(|run| run.files > 1);
         let wanted = Vec::from_iter(BTreeSet::from_iter(long.map(|run| hour_of(run.first))));
@@ -123,7 +123,7 @@ impl<'a> Scan<'a> {
         let mut by_hour = BTreeMap::<u64, Vec<ListedFile>>::new();
         for adjacent in Vec::from_iter(wanted.chunk_by(|hour, next| hour + 1 == *next)) {
             let since = Time(adjacent[0] * HOUR_MILLIS);
-            let mut hours = Scan { since, ..self }.hours_until(Time(adjacent[adjacent.len() - 1] * HOUR_MILLIS));
+            let mut hours = TargetScan { since, ..self }.hours_until(Time(adjacent[adjacent.len() - 1] * HOUR_MILLIS));
             while let Some(files) = hours.try_next().await? {
                 for file in files {
                     by_hour.entry(hour_of(file.name)).or_default().push(file);
@@ -142,7 +142,7 @@ impl<'a> Scan<'a> {
 
 /// The runs of the hours so far.
 #[derive(Default)]
-struct Summary {
+struct ScanSummary {
     runs: Vec<FileRun>,
     /// The hashes at which a run starts or ends.
     boundaries: BTreeSet<Hash>,
@@ -153,7 +153,7 @@ struct Summary {
     is_out_of_order: bool,
 }
 
-impl Summary {
+impl ScanSummary {
     fn add_hour(&mut self, files: &[ListedFile]) {
         let mut linked = files.iter().map(|file| file.name).filter(|name| name.hash().is_some());
         self.is_out_of_order |= linked.any(|name| name.index <= self.index || name.revision < self.revision);
@@ -177,7 +177,7 @@ impl Target {
         let mut clusters = Vec::new();
         let mut entries = list_from("raftkv-0".to_owned());
         while let Some((path, _)) = entries.try_next().await? {
-            if let Some(name) = Name::parse(&path) {
+            if let Some(name) = FileName::parse(&path) {
                 clusters.push(name.cluster_id);
                 entries = list_from(after(&format!("raftkv-{}", name.cluster_id)));
             } else if let Some((other_target, _)) = path.split_once('/')

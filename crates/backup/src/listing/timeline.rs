@@ -18,7 +18,7 @@ use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Kind, Name, RestorePoint, Target, TimelineId};
+use crate::{Error, FileKind, FileName, RestorePoint, Target, TimelineId};
 
 /// A deposed leader may still write its token, so the cluster remembers this many.
 const TOKENS_MAX: usize = 8;
@@ -48,7 +48,7 @@ pub struct Head {
 
 impl Head {
     /// Whether the timeline had this file at that moment.
-    pub fn includes(&self, name: &Name) -> bool {
+    pub fn includes(&self, name: &FileName) -> bool {
         let index_max = if name.is_archive() { self.archive_index } else { self.backup_index };
         name.timeline == self.id && name.index <= index_max
     }
@@ -56,12 +56,12 @@ impl Head {
 
 impl Timeline {
     /// Whether a file is part of this timeline.
-    pub(crate) fn includes(&self, name: &Name) -> bool {
+    pub(crate) fn includes(&self, name: &FileName) -> bool {
         name.timeline == self.id || self.inherits(name)
     }
 
     /// Whether a file is from the past that this timeline shares with another.
-    pub(crate) fn inherits(&self, name: &Name) -> bool {
+    pub(crate) fn inherits(&self, name: &FileName) -> bool {
         self.ancestors.iter().any(|ancestor| ancestor.includes(name))
     }
 
@@ -134,8 +134,8 @@ pub struct TimelineClaim {
 }
 
 impl TimelineClaim {
-    pub fn oldest_backup(&self) -> Option<Name> {
-        Name::parse(self.oldest.as_deref()?)
+    pub fn oldest_backup(&self) -> Option<FileName> {
+        FileName::parse(self.oldest.as_deref()?)
     }
 }
 
@@ -179,9 +179,9 @@ impl Timelines {
 
     /// Whether another timeline has inherited a file, and still retains it. Its cluster may be
     /// down, and need the file for a restore.
-    pub fn is_inherited(&self, name: &Name) -> bool {
+    pub fn is_inherited(&self, name: &FileName) -> bool {
         let mut descendants = self.claims.iter().filter(|claim| !claim.is_deleted && claim.timeline.inherits(name));
-        descendants.any(|claim| name.kind == Kind::Manual || name.is_retained(claim.oldest_backup()))
+        descendants.any(|claim| name.kind == FileKind::Manual || name.is_retained(claim.oldest_backup()))
     }
 
     /// Whether another cluster has taken over a timeline from the one that has these tokens.

@@ -13,10 +13,10 @@ use futures_util::{StreamExt, TryStreamExt};
 use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 
-use crate::files::file::{Condition, Damage, ListedFile};
-use crate::listing::scan::Scan;
+use crate::files::file::{Damage, FileCondition, ListedFile};
+use crate::listing::scan::TargetScan;
 use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
-use crate::{ClusterTimeline, Coverage, Error, Listing, Name, RestorePoint, Span, Target, TimelineId};
+use crate::{ClusterTimeline, Coverage, Error, FileName, Listing, RestorePoint, Span, Target, TimelineId};
 
 /// The first listing starts this long before the newest file. Each further one goes back
 /// [`GROWTH`] times as far.
@@ -25,7 +25,7 @@ const GROWTH: u64 = 8;
 
 /// The recent files of one cluster.
 pub struct Catalog<'a> {
-    pub(crate) scan: Scan<'a>,
+    pub(crate) scan: TargetScan<'a>,
     pub listing: Listing,
     /// The listed files that are marked as damaged. A marker may be stale, so only reading the file
     /// can confirm the damage.
@@ -43,7 +43,7 @@ impl<'a> Catalog<'a> {
     /// Lists a cluster's files, at least from its newest backup on.
     pub async fn open(target: &'a Target, cluster_id: ClusterId) -> Result<Self, Error> {
         let timelines = read_claims(target, cluster_id).await?;
-        Catalog::list_recent(Scan::all(target, cluster_id), timelines, None).await
+        Catalog::list_recent(TargetScan::all(target, cluster_id), timelines, None).await
     }
 
     /// Returns a catalog for each timeline that `wanted` includes. Each catalog also lists the
@@ -86,7 +86,7 @@ impl<'a> Catalog<'a> {
             if *is_deleted {
                 // A deleted timeline still has its files in a replica of the target, or in an
                 // undeleted bucket. Listing the first hours is enough to find them.
-                let files = Scan { since: *newest_since, ..self.scan }.hours().take(2).try_concat().await?;
+                let files = TargetScan { since: *newest_since, ..self.scan }.hours().take(2).try_concat().await?;
                 ids.extend(files.iter().map(|file| file.name.timeline));
             } else {
                 ids.insert(timeline.id);
@@ -101,7 +101,7 @@ impl<'a> Catalog<'a> {
         let id = self.timeline().id;
         let mut descendants = Vec::from_iter(&self.timelines.claims);
         descendants.retain(|claim| !claim.is_deleted);
-        let is_own = |name: &Name| {
+        let is_own = |name: &FileName| {
             name.timeline == id && !descendants.iter().any(|descendant| descendant.timeline.inherits(name))
         };
         self.listing.names().any(|name| !self.timelines.is_deleted(id) || is_own(&name))
@@ -126,7 +126,11 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    async fn list_recent(scan: Scan<'a>, timelines: Timelines, selection: Option<Timeline>) -> Result<Self, Error> {
+    async fn list_recent(
+        scan: TargetScan<'a>,
+        timelines: Timelines,
+        selection: Option<Timeline>,
+    ) -> Result<Self, Error> {
         let mut catalog = Catalog {
             scan,
             listing: Listing::default(),
@@ -172,7 +176,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Makes the next listings show a file as damaged.
-    pub(crate) fn add_damage(&mut self, name: Name, damage: Damage) {
+    pub(crate) fn add_damage(&mut self, name: FileName, damage: Damage) {
         self.found_damage.insert(name.to_string(), damage);
     }
 
@@ -197,7 +201,7 @@ impl<'a> Catalog<'a> {
         if !self.found_damage.is_empty()
             && let Some(damage) = self.found_damage.get(&file.name.to_string())
         {
-            file.condition = Condition::Damaged(*damage);
+            file.condition = FileCondition::Damaged(*damage);
         }
         self.selection.as_ref().is_none_or(|timeline| timeline.includes(&file.name)).then_some(file)
     }
@@ -217,7 +221,7 @@ impl<'a> Catalog<'a> {
 
     /// Returns the backup from which all moments should be restorable, or `None` if all files
     /// count.
-    pub(crate) fn oldest_retained(&self) -> Option<Name> {
+    pub(crate) fn oldest_retained(&self) -> Option<FileName> {
         let claim = self.claim()?;
         // A cluster's first claim names no backup yet.
         claim.oldest_backup().or(self.listing.scheduled_backups().next())

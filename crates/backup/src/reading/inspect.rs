@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use raftkv_base::counted;
-use raftkv_log::offline::{self, Contents, SnapshotFile};
+use raftkv_log::offline::{self, DirectoryContents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
 use raftkv_store::backup::{State, Store, read_corrupt};
 
@@ -13,7 +13,7 @@ use super::restore::{Error, summarize};
 use crate::error::of_cluster;
 
 /// The result of an inspection.
-pub struct Findings {
+pub struct InspectionReport {
     /// The human-readable report.
     pub lines: Vec<String>,
     /// The recoverable state.
@@ -22,14 +22,14 @@ pub struct Findings {
 }
 
 /// Inspects a data directory, a snapshot or a backup, without changing it.
-pub fn inspect(path: &Path) -> Result<Findings, Error> {
+pub fn inspect(path: &Path) -> Result<InspectionReport, Error> {
     if !path.exists() {
         return Err(Error::Missing(path.to_owned()));
     }
     if path.is_dir() { directory(path) } else { file(path) }
 }
 
-fn directory(path: &Path) -> Result<Findings, Error> {
+fn directory(path: &Path) -> Result<InspectionReport, Error> {
     let mut lines = Vec::new();
     if let Some(marked) = offline::marked(path)? {
         lines.push(format!("marked as unsafe: {marked}"));
@@ -49,7 +49,7 @@ fn directory(path: &Path) -> Result<Findings, Error> {
         }
         // The directory has no identity, but a mark or set-aside files show that a member has used
         // it.
-        Ok(None) if !lines.is_empty() => return Ok(Findings { lines, state: None, is_corrupt: true }),
+        Ok(None) if !lines.is_empty() => return Ok(InspectionReport { lines, state: None, is_corrupt: true }),
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
         Err(error @ StartError::Wal(WalError::OtherFormat { .. })) => return Err(error.into()),
         Err(error) => {
@@ -63,7 +63,7 @@ fn directory(path: &Path) -> Result<Findings, Error> {
         Ok(salvaged) => salvaged,
         Err(error) => {
             lines.push(format!("nothing is recoverable: {error}"));
-            return Ok(Findings { lines, state: None, is_corrupt: true });
+            return Ok(InspectionReport { lines, state: None, is_corrupt: true });
         }
     };
     // All other corruption is reported above.
@@ -78,12 +78,12 @@ fn directory(path: &Path) -> Result<Findings, Error> {
                       Otherwise keep the files, and see raftkv recover --help";
         lines.push(advice.to_owned());
     }
-    Ok(Findings { lines, state: Some(salvaged.state.expect_loaded().clone()), is_corrupt })
+    Ok(InspectionReport { lines, state: Some(salvaged.state.expect_loaded().clone()), is_corrupt })
 }
 
 /// Describes the log and the snapshots of a data directory. Returns whether they are intact.
 fn check_files(path: &Path, lines: &mut Vec<String>) -> Result<bool, Error> {
-    let Contents { entries, segments, corruption, snapshots, .. } = offline::contents(path)?;
+    let DirectoryContents { entries, segments, corruption, snapshots, .. } = offline::contents(path)?;
     let files = counted(segments, "file");
     lines.push(match entries {
         Some((first, LogPosition { term, index })) => {
@@ -109,7 +109,7 @@ fn check_files(path: &Path, lines: &mut Vec<String>) -> Result<bool, Error> {
     Ok(is_intact)
 }
 
-fn file(path: &Path) -> Result<Findings, Error> {
+fn file(path: &Path) -> Result<InspectionReport, Error> {
     let mut magic = [0; 8];
     let opened = File::open(path).and_then(|mut file| file.read_exact(&mut magic));
     if opened.is_ok() && magic == *b"raftkvW\n" {
@@ -128,7 +128,7 @@ fn file(path: &Path) -> Result<Findings, Error> {
     } else {
         lines.push(format!("intact: {}", describe(position, &state)));
     }
-    Ok(Findings { lines, state: Some(state), is_corrupt: corruption.is_some() })
+    Ok(InspectionReport { lines, state: Some(state), is_corrupt: corruption.is_some() })
 }
 
 fn describe(position: LogPosition, state: &State) -> String {

@@ -17,7 +17,7 @@ use raftkv_store::moment::Moment;
 use tempfile::NamedTempFile;
 
 use super::restore;
-use crate::files::name::{Hash, Name};
+use crate::files::name::{FileName, Hash};
 use crate::formats::encryption::Identities;
 use crate::formats::{archive, etcd_snapshot};
 use crate::{ARCHIVE_OF_0_2, Error, FLAT_TARGET, ListedFile};
@@ -26,7 +26,7 @@ use crate::{ARCHIVE_OF_0_2, Error, FLAT_TARGET, ListedFile};
 pub struct LocalBackup {
     pub(crate) file: LocalFile,
     /// Its name, if it was chosen from a listing.
-    pub(crate) name: Option<Name>,
+    pub(crate) name: Option<FileName>,
     /// Whether that listing has scheduled backups at its top level, where no archive file is read.
     pub(crate) is_from_flat_target: bool,
     pub(crate) archives: Vec<ListedFile>,
@@ -38,7 +38,7 @@ pub struct LocalBackup {
 /// A backup whose archive files are all on this machine, too.
 pub struct LocalChain {
     pub backup: LocalBackup,
-    pub(crate) archives: Vec<(Name, LocalFile)>,
+    pub(crate) archives: Vec<(FileName, LocalFile)>,
 }
 
 /// A backup or an archive file that can be read on this machine.
@@ -135,7 +135,7 @@ impl LocalBackup {
     pub(crate) fn apply(
         &self,
         state: &mut State,
-        name: Name,
+        name: FileName,
         file: &LocalFile,
         is_wanted: &dyn Fn(&[u8]) -> bool,
         visit: &mut dyn FnMut(PastChange),
@@ -172,8 +172,8 @@ impl LocalFile {
         self.copy.as_ref().map_or(self.url.as_path(), |copy| copy.file.path())
     }
 
-    fn name(&self) -> Option<Name> {
-        Name::parse_file_name(self.url.file_name()?.to_str()?)
+    fn name(&self) -> Option<FileName> {
+        FileName::parse_file_name(self.url.file_name()?.to_str()?)
     }
 
     /// Decrypts `content`. Returns `None` if it is not encrypted and plaintext is allowed.

@@ -4,7 +4,7 @@
 //! bootstrapped after all disks were lost, or an old VM snapshot that ran for a minute.
 
 use super::catalog::Catalog;
-use crate::{ClusterTimeline, Error, Name, RestorePoint, Target};
+use crate::{ClusterTimeline, Error, FileName, RestorePoint, Target};
 
 /// Returns the timelines that `wanted` includes, or all of them. The one that ends last is last.
 pub async fn find(target: &Target, wanted: Option<ClusterTimeline>) -> Result<Vec<Catalog<'_>>, Error> {
@@ -63,13 +63,13 @@ fn facts(catalog: &Catalog<'_>) -> Vec<(&'static str, Option<String>)> {
 }
 
 /// Returns the last file that a restore of the newest state reads.
-fn newest_file(catalog: &Catalog<'_>) -> Option<Name> {
+fn newest_file(catalog: &Catalog<'_>) -> Option<FileName> {
     let base = catalog.listing.base(None)?;
     Some(catalog.listing.chain(&base).last().map_or(base, |run| run.last.name))
 }
 
 /// Says when the revision of the `newest` file was written.
-fn describe_write(catalog: &Catalog<'_>, newest: Name) -> String {
+fn describe_write(catalog: &Catalog<'_>, newest: FileName) -> String {
     let claimed = catalog.claim().and_then(|claim| claim.last_write);
     let archived = catalog.listing.archives.iter().map(|run| RestorePoint::end_of(run.last.name));
     match claimed.into_iter().chain(archived).find(|write| write.revision == newest.revision) {

@@ -11,10 +11,10 @@ use raftkv_store::backup::{InvalidSnapshot, read_revision};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{self};
 
-use crate::files::checksum::Digest;
+use crate::files::checksum::ChecksumHasher;
 use crate::formats::{archive, encryption};
 use crate::listing::timeline::Timelines;
-use crate::storage::content::Content;
+use crate::storage::content::FileContent;
 use crate::{Checksum, Damage, Error, Identities, ListedFile, Target};
 
 /// How many parts may be queued for the thread that checks a file. The download pauses while the
@@ -58,7 +58,7 @@ pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) 
 /// file.
 pub async fn find_damage_in(
     file: ListedFile,
-    content: Content<'_>,
+    content: FileContent<'_>,
     identities: &Identities,
 ) -> Result<Option<Damage>, Error> {
     let is_intact = match file.name.checksum {
@@ -80,12 +80,12 @@ pub async fn find_damage_in(
 /// Returns the checksum of a file, and the result of [`check_format`].
 async fn check_content(
     file: ListedFile,
-    mut content: Content<'_>,
+    mut content: FileContent<'_>,
     identities: &Identities,
 ) -> Result<(Checksum, Option<bool>), Error> {
     let (sender, parts) = mpsc::channel(QUEUED_PARTS_MAX);
     let download = async move {
-        let mut digest = Digest::default();
+        let mut digest = ChecksumHasher::default();
         while let Some(part) = content.try_next().await? {
             digest.add(&part);
             // Sending fails if the check has ended early. The download still runs to its end.

@@ -18,18 +18,18 @@ use tokio::runtime::Handle;
 use tracing::warn;
 
 use super::connect;
-use super::content::{Content, Entries};
+use super::content::{FileContent, FileSizes};
 use super::location::S3Url;
 use super::retry::{Retrier, Retries};
-use crate::files::checksum::Digest;
-use crate::{Checksum, Error, Parts, S3Error};
+use crate::files::checksum::ChecksumHasher;
+use crate::{BackupParts, Checksum, Error, S3Error};
 
 /// The smallest part that S3 accepts, except for the last. One part is in memory at a time.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
 /// Half of S3's limit, because the size of a backup is only an estimate.
 const PARTS_MAX: u64 = 5000;
 
-type Chunks = BoxStream<'static, object_store::Result<Bytes>>;
+type ObjectStream = BoxStream<'static, object_store::Result<Bytes>>;
 
 #[derive(Clone)]
 pub struct Bucket {
@@ -70,7 +70,7 @@ impl Bucket {
     }
 
     /// Lists raftkv's objects in a range of paths. It requests up to 1,000 objects at a time.
-    pub(crate) fn list(&self, paths: Range<String>) -> Entries<'_> {
+    pub(crate) fn list(&self, paths: Range<String>) -> FileSizes<'_> {
         Box::pin(async_stream::try_stream! {
             let directory = self.directory();
             let prefix = format!("{directory}raftkv-");
@@ -106,7 +106,7 @@ impl Bucket {
     }
 
     /// Returns the size and the content of an object, or `None` if it does not exist.
-    pub(crate) async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<(u64, FileContent<'static>)>, Error> {
         match self.read(name).await {
             // Check the error code and not the status 404. A missing bucket has that status too,
             // and so may a proxy that has lost its route.
@@ -116,7 +116,7 @@ impl Bucket {
     }
 
     /// Like [`Bucket::get`], for an object that must exist. An interrupted download resumes.
-    pub(crate) async fn read(&self, name: &str) -> Result<(u64, Content<'static>), Error> {
+    pub(crate) async fn read(&self, name: &str) -> Result<(u64, FileContent<'static>), Error> {
         let key = self.key(name);
         let object = self.request("read", name, || self.client.get(&key)).await?;
         let meta = object.meta.clone();
@@ -144,7 +144,7 @@ impl Bucket {
 
     /// Returns the rest of an object, unless it was replaced. It waits for the first chunk, so that
     /// an attempt without progress counts as a failure.
-    async fn resume(&self, object: &ObjectMeta, offset: u64) -> object_store::Result<Chunks> {
+    async fn resume(&self, object: &ObjectMeta, offset: u64) -> object_store::Result<ObjectStream> {
         let range = (offset > 0).then(|| (offset..).into());
         let options = GetOptions { range, if_match: object.e_tag.clone(), ..GetOptions::default() };
         let mut chunks = self.client.get_opts(&object.location, options).await?.into_stream();
@@ -160,13 +160,13 @@ impl Bucket {
 
     /// Writes an object, reads it back and returns its checksum. The object may exist even after an
     /// error.
-    pub async fn put(&self, name: &str, estimated_bytes: u64, content: impl Parts) -> Result<Checksum, Error> {
+    pub async fn put(&self, name: &str, estimated_bytes: u64, content: impl BackupParts) -> Result<Checksum, Error> {
         let part_bytes = PART_BYTES_MIN.max(estimated_bytes / PARTS_MAX) as usize;
         let mut parts = EqualParts {
             content: content.fuse(),
             part_bytes,
             rest: Bytes::new(),
-            digest: Digest::default(),
+            digest: ChecksumHasher::default(),
             url: self.url(name),
         };
         let first = parts.next().await?;
@@ -206,7 +206,7 @@ impl Bucket {
         name: &str,
         upload: &MultipartId,
         mut part: Vec<u8>,
-        later: &mut EqualParts<impl Parts>,
+        later: &mut EqualParts<impl BackupParts>,
     ) -> Result<(), Error> {
         let key = self.key(name);
         let mut ids = Vec::new();
@@ -303,11 +303,11 @@ struct EqualParts<C> {
     part_bytes: usize,
     /// The bytes that did not fit into the previous part.
     rest: Bytes,
-    digest: Digest,
+    digest: ChecksumHasher,
     url: String,
 }
 
-impl<C: Parts> EqualParts<C> {
+impl<C: BackupParts> EqualParts<C> {
     /// Returns the next part, which is empty after the end.
     async fn next(&mut self) -> Result<Vec<u8>, Error> {
         let mut part = Vec::with_capacity(self.part_bytes);

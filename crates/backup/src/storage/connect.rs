@@ -43,7 +43,8 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
     // The library fetches the credentials in its own way. Only the requests to the bucket get our
     // timeouts and retries.
     let credentials = builder.clone().build()?.credentials().clone();
-    let http = http_client::Client::new(!is_plain).map_err(|error| S3Error::InvalidSettings(error.to_string()))?;
+    let http =
+        http_client::S3HttpClient::new(!is_plain).map_err(|error| S3Error::InvalidSettings(error.to_string()))?;
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     Ok(builder.with_credentials(credentials).with_http_connector(http).with_retry(no_retries).build()?)
 }

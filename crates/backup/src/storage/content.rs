@@ -5,18 +5,18 @@ use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 
 use crate::Error;
-use crate::files::checksum::{Checksum, Digest};
+use crate::files::checksum::{Checksum, ChecksumHasher};
 
 /// The content of a file in a target.
-pub type Content<'a> = BoxStream<'a, Result<Bytes, Error>>;
+pub type FileContent<'a> = BoxStream<'a, Result<Bytes, Error>>;
 
 /// The paths and the sizes of files, sorted by path.
-pub type Entries<'a> = BoxStream<'a, Result<(String, u64), Error>>;
+pub type FileSizes<'a> = BoxStream<'a, Result<(String, u64), Error>>;
 
 impl Checksum {
     /// Reads a file to its end.
-    pub(crate) async fn read(mut content: Content<'_>) -> Result<Self, Error> {
-        let mut digest = Digest::default();
+    pub(crate) async fn read(mut content: FileContent<'_>) -> Result<Self, Error> {
+        let mut digest = ChecksumHasher::default();
         while let Some(part) = content.try_next().await? {
             digest.add(&part);
         }
@@ -24,7 +24,7 @@ impl Checksum {
     }
 
     /// Checks that the target returns exactly what was written.
-    pub(crate) async fn read_back(self, content: Content<'_>, url: String) -> Result<Self, Error> {
+    pub(crate) async fn read_back(self, content: FileContent<'_>, url: String) -> Result<Self, Error> {
         let read = Checksum::read(content).await?;
         if read != self {
             return Err(Error::Mismatch { url, read_bytes: read.bytes, written_bytes: self.bytes });

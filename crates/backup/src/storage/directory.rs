@@ -1,7 +1,7 @@
 //! Stores backups in a directory. This is one kind of [`Target`](crate::Target).
 //!
 //! The directory may be on a network file system that hangs. So all I/O runs in short
-//! [steps](Directory::step), each on a blocking thread and with a timeout.
+//! [steps](BackupDirectory::step), each on a blocking thread and with a timeout.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, ReadDir};
@@ -20,12 +20,12 @@ use rustix::fs::Access;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::content::{Content, Entries};
+use super::content::{FileContent, FileSizes};
 use super::partial_file::PartialFile;
 use super::room::{Room, existing_ancestor};
-use crate::files::checksum::Digest;
+use crate::files::checksum::ChecksumHasher;
 use crate::files::name::is_hour_directory_of_any_version;
-use crate::{Checksum, Error, Name, PARTIAL, Parts, read_chunks};
+use crate::{BackupParts, Checksum, Error, FileName, PARTIAL, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
 const ABSENCE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone)]
-pub struct Directory {
+pub struct BackupDirectory {
     path: PathBuf,
     last_seen: Arc<parking_lot::Mutex<Option<LastSeen>>>,
     turn: Arc<Mutex<()>>,
@@ -72,9 +72,9 @@ impl Presence {
     }
 }
 
-impl Directory {
+impl BackupDirectory {
     pub fn new(path: PathBuf) -> Self {
-        Directory { path, last_seen: Arc::default(), turn: Arc::default() }
+        BackupDirectory { path, last_seen: Arc::default(), turn: Arc::default() }
     }
 
     pub fn url(&self, name: &str) -> String {
@@ -111,7 +111,7 @@ impl Directory {
 
     /// Lists files, including those in the subdirectories of hours. A directory that does not exist
     /// yet is empty.
-    pub fn list(&self, paths: Range<String>) -> Entries<'_> {
+    pub fn list(&self, paths: Range<String>) -> FileSizes<'_> {
         Box::pin(async_stream::try_stream! {
             let mut names = self.sorted_names(paths).await?.into_iter();
             while names.len() > 0 {
@@ -155,15 +155,16 @@ impl Directory {
 
     /// Writes a file and returns its checksum. The file gets its name once it is durable and
     /// verified.
-    pub async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
+    pub async fn put(&self, name: FileName, mut parts: impl BackupParts) -> Result<Checksum, Error> {
         let path = self.path.join(name.to_string());
         // Members that stop may write the same archive file at once, so each gives its unfinished
         // copy a random index.
-        let unfinished = if name.is_archive() { Name { index: RandomState::new().hash_one(0), ..name } } else { name };
+        let unfinished =
+            if name.is_archive() { FileName { index: RandomState::new().hash_one(0), ..name } } else { name };
         let directory = self.create_parent(&path).await?;
         let file_name = unfinished.file_name();
         let mut file = self.step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
-        let mut written = Digest::default();
+        let mut written = ChecksumHasher::default();
         let mut sync_bytes = UNSYNCED_BYTES_MIN;
         while let Some(part) = parts.next().await {
             let mut part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
@@ -221,7 +222,7 @@ impl Directory {
     }
 
     /// Returns the size and the content of a file, or `None` if it does not exist.
-    pub async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+    pub async fn get(&self, name: &str) -> Result<Option<(u64, FileContent<'static>)>, Error> {
         self.check_reachable().await?;
         let path = self.path.join(name);
         let opened = path.clone();

@@ -41,19 +41,19 @@ const DRAIN_RATE_MAX: u64 = 32 << 10;
 const MEASURED_BYTES_MIN: u64 = 64 << 10;
 
 #[derive(Debug, Clone)]
-pub struct Client {
+pub struct S3HttpClient {
     client: reqwest::Client,
     drain_rate: Arc<AtomicU64>,
 }
 
-impl Client {
+impl S3HttpClient {
     /// Without `uses_tls`, the client also works on a machine that has no CA certificates.
     pub fn new(uses_tls: bool) -> reqwest::Result<Self> {
         let mut builder = reqwest::Client::builder().user_agent("raftkv").http1_only().connect_timeout(CONNECT_TIMEOUT);
         if !uses_tls {
             builder = builder.tls_certs_only([]);
         }
-        Ok(Client { client: builder.build()?, drain_rate: Arc::new(DRAIN_RATE_MAX.into()) })
+        Ok(S3HttpClient { client: builder.build()?, drain_rate: Arc::new(DRAIN_RATE_MAX.into()) })
     }
 
     /// Waits for the response to a request of `body_bytes`, as long as `progress` is notified.
@@ -81,14 +81,14 @@ impl Client {
     }
 }
 
-impl HttpConnector for Client {
+impl HttpConnector for S3HttpClient {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Client {
+impl HttpService for S3HttpClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let body_bytes = request.body().content_length() as u64;
         let progress = Arc::new(Notify::new());
@@ -145,10 +145,10 @@ mod tests {
 
     use super::*;
 
-    fn client() -> Client {
+    fn client() -> S3HttpClient {
         // This fails if another test has installed it.
         (*raftkv_tls::provider()).clone().install_default().ok();
-        Client::new(false).unwrap()
+        S3HttpClient::new(false).unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,33 +23,33 @@ pub const BACKUP_FILES: u64 = 3 + ARCHIVE_FILES;
 
 /// An amount of disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskAmount {
     pub bytes: u64,
     pub files: u64,
 }
 
-impl Space {
+impl DiskAmount {
     /// Subtracts bytes and files separately, each down to 0.
-    pub fn saturating_sub(self, other: Space) -> Space {
-        Space { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
+    pub fn saturating_sub(self, other: DiskAmount) -> DiskAmount {
+        DiskAmount { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
     }
 
     pub fn is_zero(self) -> bool {
-        self == Space::default()
+        self == DiskAmount::default()
     }
 }
 
 /// The free space of a target, and what the log needs of it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Room {
-    pub free: Space,
+    pub free: DiskAmount,
     /// What the log may still need at its peak. It is zero if the log is on another disk.
-    pub reserved: Space,
+    pub reserved: DiskAmount,
 }
 
 impl Room {
     pub const UNLIMITED: Room =
-        Room { free: Space { bytes: u64::MAX, files: u64::MAX }, reserved: Space { bytes: 0, files: 0 } };
+        Room { free: DiskAmount { bytes: u64::MAX, files: u64::MAX }, reserved: DiskAmount { bytes: 0, files: 0 } };
 
     /// Measures the disk of a directory, which need not exist yet. This blocks. `state_bytes` is
     /// the estimated size of the log's next snapshot.
@@ -58,7 +58,7 @@ impl Room {
         let stats = rustix::fs::statvfs(&existing)?;
         // A file system that allocates inodes on demand reports none.
         let files = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
-        let free = Space { bytes: stats.f_bavail * stats.f_frsize, files };
+        let free = DiskAmount { bytes: stats.f_bavail * stats.f_frsize, files };
         // The data directory may have been moved, and backups must then go on.
         if fs::metadata(&existing)?.dev() != fs::metadata(existing_ancestor(log.data_dir())?)?.dev() {
             return Ok(Room { free, ..Room::default() });
@@ -67,15 +67,16 @@ impl Room {
     }
 
     /// Returns the room on the disk of a log that may grow by `growth_bytes`.
-    pub fn shared(free: Space, growth_bytes: u64) -> Room {
-        let reserved = Space { bytes: growth_bytes, files: LOG_FILES + growth_bytes / LOG_FILE_BYTES };
+    pub fn shared(free: DiskAmount, growth_bytes: u64) -> Room {
+        let reserved = DiskAmount { bytes: growth_bytes, files: LOG_FILES + growth_bytes / LOG_FILE_BYTES };
         Room { free, reserved }
     }
 
     /// Returns how much more free space it would take to hold both the log's reserve and new files
     /// of the size `wanted`.
-    pub fn shortage(&self, wanted: Space) -> Space {
-        let needed = Space { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files };
+    pub fn shortage(&self, wanted: DiskAmount) -> DiskAmount {
+        let needed =
+            DiskAmount { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files };
         needed.saturating_sub(self.free)
     }
 }

@@ -11,19 +11,19 @@ use futures_util::StreamExt;
 use raftkv_log::DiskUsage;
 
 use super::bucket::{Bucket, PART_BYTES_MIN};
-use super::content::{Content, Entries};
-use super::directory::Directory;
+use super::content::{FileContent, FileSizes};
+use super::directory::BackupDirectory;
 use super::location::Location;
 use super::retry::Retries;
 use super::room::Room;
-use crate::files::checksum::Digest;
-use crate::files::file::{Condition, ListedFile, Marker};
-use crate::files::name::Name;
-use crate::{Checksum, Error, PARTIAL, Parts};
+use crate::files::checksum::ChecksumHasher;
+use crate::files::file::{FileCondition, ListedFile, Marker};
+use crate::files::name::FileName;
+use crate::{BackupParts, Checksum, Error, PARTIAL};
 
 /// The storage of backups. Paths are relative to it.
 pub enum Target {
-    Directory(Directory),
+    Directory(BackupDirectory),
     Bucket(Bucket),
     #[cfg(any(debug_assertions, feature = "testing"))]
     Memory(crate::testing::MemoryTarget),
@@ -46,7 +46,7 @@ impl Target {
         Ok(match location {
             #[cfg(any(debug_assertions, feature = "testing"))]
             Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),
-            Location::Path(path) => Target::Directory(Directory::new(path.clone())),
+            Location::Path(path) => Target::Directory(BackupDirectory::new(path.clone())),
             Location::S3(url) => Target::Bucket(Bucket::open(url, retries).await?),
         })
     }
@@ -57,12 +57,12 @@ impl Target {
     }
 
     /// Like [`Target::url`], for a file from a listing.
-    pub fn url_of(&self, name: Name) -> String {
+    pub fn url_of(&self, name: FileName) -> String {
         self.url(&name.to_string())
     }
 
     /// Lists the files between two paths, including those in subdirectories.
-    pub(crate) fn list(&self, paths: Range<String>) -> Entries<'_> {
+    pub(crate) fn list(&self, paths: Range<String>) -> FileSizes<'_> {
         dispatch!(self, |storage| storage.list(paths))
     }
 
@@ -78,7 +78,12 @@ impl Target {
     }
 
     /// Writes a file, reads it back and returns its checksum.
-    pub(crate) async fn put(&self, name: Name, estimated_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    pub(crate) async fn put(
+        &self,
+        name: FileName,
+        estimated_bytes: u64,
+        parts: impl BackupParts,
+    ) -> Result<Checksum, Error> {
         let parts = match name.checksum {
             Some(_) => parts.left_stream(),
             None => self.add_checksum_marker(name, parts).right_stream(),
@@ -93,9 +98,9 @@ impl Target {
 
     /// Passes the parts through, and writes their checksum marker before the stream ends. The
     /// marker therefore exists before the file does.
-    fn add_checksum_marker(&self, name: Name, mut parts: impl Parts) -> impl Parts {
+    fn add_checksum_marker(&self, name: FileName, mut parts: impl BackupParts) -> impl BackupParts {
         Box::pin(async_stream::try_stream! {
-            let mut digest = Digest::default();
+            let mut digest = ChecksumHasher::default();
             while let Some(part) = parts.next().await {
                 let part = part?;
                 digest.add(&part);
@@ -122,11 +127,11 @@ impl Target {
         dispatch!(self, |storage| storage.replace(path, content).await)
     }
 
-    pub(crate) async fn add_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
+    pub(crate) async fn add_marker(&self, name: FileName, marker: Marker) -> Result<(), Error> {
         self.replace(&marker.path(name), Vec::new()).await
     }
 
-    pub(crate) async fn remove_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
+    pub(crate) async fn remove_marker(&self, name: FileName, marker: Marker) -> Result<(), Error> {
         self.delete_path(&marker.path(name)).await
     }
 
@@ -136,18 +141,18 @@ impl Target {
     }
 
     /// Returns the size and the content of a file, or `None` if it does not exist.
-    pub(crate) async fn get(&self, path: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+    pub(crate) async fn get(&self, path: &str) -> Result<Option<(u64, FileContent<'static>)>, Error> {
         dispatch!(self, |storage| storage.get(path).await)
     }
 
     /// Returns the size of a file, or `None` if it does not exist.
-    pub(crate) async fn size(&self, name: Name) -> Result<Option<u64>, Error> {
+    pub(crate) async fn size(&self, name: FileName) -> Result<Option<u64>, Error> {
         dispatch!(self, |storage| storage.size(&name.to_string()).await)
     }
 
     /// Removes `NAME.partial`, and never the complete file. A write that still uses the partial
     /// file then fails.
-    pub(crate) async fn discard(&self, name: Name) -> Result<(), Error> {
+    pub(crate) async fn discard(&self, name: FileName) -> Result<(), Error> {
         self.delete_path(&format!("{name}{PARTIAL}")).await
     }
 
@@ -159,9 +164,9 @@ impl Target {
             self.remove_marker(file.name, Marker::Checksum(checksum)).await?;
         }
         match file.condition {
-            Condition::Usable => Ok(()),
-            Condition::Unfinished => self.discard(file.name).await,
-            Condition::Absent | Condition::Damaged(_) => self.remove_marker(file.name, Marker::Corrupt).await,
+            FileCondition::Usable => Ok(()),
+            FileCondition::Unfinished => self.discard(file.name).await,
+            FileCondition::Absent | FileCondition::Damaged(_) => self.remove_marker(file.name, Marker::Corrupt).await,
         }
     }
 }
@@ -169,7 +174,12 @@ impl Target {
 /// Uploads a file. If the bytes that are read back differ, a full backup is deleted. An archive
 /// file is kept, because another member may have verified the same file, and released its changes
 /// from the journal.
-async fn put_object(bucket: &Bucket, name: Name, estimated_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+async fn put_object(
+    bucket: &Bucket,
+    name: FileName,
+    estimated_bytes: u64,
+    parts: impl BackupParts,
+) -> Result<Checksum, Error> {
     let written = bucket.put(&name.to_string(), estimated_bytes, parts).await;
     if matches!(written, Err(Error::Mismatch { .. })) && !name.is_archive() {
         bucket.delete(&name.to_string()).await?;

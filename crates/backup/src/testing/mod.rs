@@ -14,10 +14,10 @@ use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
-use crate::files::name::Kind;
-use crate::storage::content::{Content, Entries};
+use crate::files::name::FileKind;
+use crate::storage::content::{FileContent, FileSizes};
 use crate::storage::room::Room;
-use crate::{Checksum, Error, Location, Name, PARTIAL, Parts};
+use crate::{BackupParts, Checksum, Error, FileName, Location, PARTIAL};
 
 const PATH: &str = "/simulated-target";
 
@@ -40,9 +40,9 @@ pub struct MemoryTarget(Arc<Mutex<Storage>>);
 pub struct Storage {
     pub files: BTreeMap<String, Vec<u8>>,
     /// Every file that a member has completed, in order.
-    pub written: Vec<Name>,
+    pub written: Vec<FileName>,
     /// The files that members have deleted, in order.
-    pub deleted: Vec<Name>,
+    pub deleted: Vec<FileName>,
     /// What a copy that receives no deletions has besides `files`, including unfinished files.
     pub removed: BTreeMap<String, Vec<u8>>,
     /// How often members have begun to upload a full backup.
@@ -89,7 +89,7 @@ impl MemoryTarget {
     }
 
     /// Lists a few files per request, so that the target changes during a listing.
-    pub(crate) fn list(&self, mut paths: Range<String>) -> Entries<'_> {
+    pub(crate) fn list(&self, mut paths: Range<String>) -> FileSizes<'_> {
         Box::pin(async_stream::try_stream! {
             loop {
                 self.request("list", "").await?;
@@ -116,12 +116,13 @@ impl MemoryTarget {
         Ok(if self.outage() == Some(Outage::Full) { Room::default() } else { Room::UNLIMITED })
     }
 
-    pub(crate) async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
+    pub(crate) async fn put(&self, name: FileName, mut parts: impl BackupParts) -> Result<Checksum, Error> {
         self.lock().uploads += 1;
         // As in a directory, each writer of an archive file has its own copy.
-        let unfinished = if name.is_archive() { Name { index: u64::MAX - self.lock().uploads, ..name } } else { name };
+        let unfinished =
+            if name.is_archive() { FileName { index: u64::MAX - self.lock().uploads, ..name } } else { name };
         let partial = format!("{unfinished}{PARTIAL}");
-        self.lock().backup_attempts += u64::from(matches!(name.kind, Kind::Scheduled { .. }));
+        self.lock().backup_attempts += u64::from(matches!(name.kind, FileKind::Scheduled { .. }));
         self.request("create", &partial).await?;
         self.lock().files.insert(partial.clone(), Vec::new());
         let mut content = Vec::new();
@@ -137,7 +138,7 @@ impl MemoryTarget {
         Ok(checksum)
     }
 
-    fn publish(&self, partial: &str, name: Name, content: Vec<u8>) -> Result<(), Error> {
+    fn publish(&self, partial: &str, name: FileName, content: Vec<u8>) -> Result<(), Error> {
         let mut storage = self.lock();
         storage.files.remove(partial).ok_or_else(|| error("rename", partial, ErrorKind::NotFound))?;
         storage.removed.insert(partial.to_owned(), content[..content.len() / 2].to_vec());
@@ -156,7 +157,7 @@ impl MemoryTarget {
         Ok(())
     }
 
-    pub(crate) async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<(u64, FileContent<'static>)>, Error> {
         self.request("read", name).await?;
         let content = self.lock().files.get(name).cloned();
         Ok(content.map(|content| (content.len() as u64, stream::iter([Ok(content.into())]).boxed())))
@@ -171,7 +172,7 @@ impl MemoryTarget {
         let mut storage = self.lock();
         if let Some(content) = storage.files.remove(name) {
             storage.removed.insert(name.to_owned(), content);
-            storage.deleted.extend(Name::parse(name));
+            storage.deleted.extend(FileName::parse(name));
         }
         Ok(())
     }

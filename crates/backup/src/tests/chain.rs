@@ -92,8 +92,13 @@ async fn backup_from_another_hour_splits_a_run() {
     for minute in [10, 600] {
         let files = Files::new();
         files.archives(130..=140);
-        let name =
-            Name::new(cluster_id(), Time(minute * MINUTE), 135, 135, Kind::Scheduled { hash: Hash::of(at(135)) });
+        let name = FileName::new(
+            cluster_id(),
+            Time(minute * MINUTE),
+            135,
+            135,
+            FileKind::Scheduled { hash: Hash::of(at(135)) },
+        );
         let backup = files.add_backup(name);
         assert_eq!(bounds(files.listing().await.chain(&backup)), [(136, 139), (140, 140)]);
     }

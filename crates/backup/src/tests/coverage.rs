@@ -3,7 +3,7 @@
 use super::timelines::claim;
 use super::*;
 use crate::listing::timeline::{Timeline, TimelineClaim, Timelines};
-use crate::writing::status::{Record, Success};
+use crate::writing::status::{StatusRecord, WrittenFile};
 use crate::{Coverage, Damage, DamagedFiles, Gap, RestorePoint, Span};
 
 fn point(minute: u64) -> RestorePoint {
@@ -26,7 +26,7 @@ fn minutes_of_gaps(gaps: &[Gap]) -> Vec<(u64, u64)> {
 }
 
 /// Returns a target from minute 55 to 67, with three backups.
-fn filled() -> (Files, Vec<Name>) {
+fn filled() -> (Files, Vec<FileName>) {
     let files = Files::new();
     let mut names = Vec::from([55, 59, 64].map(|minute| files.backup(minute)));
     names.extend(files.archives(55..=67));
@@ -112,11 +112,17 @@ async fn replica_shows_what_its_expired_files_restore() {
 }
 
 /// Returns the record of a cluster whose backups go from minute 1 to 1000.
-fn record_with(gaps: &[Gap]) -> Record {
+fn record_with(gaps: &[Gap]) -> StatusRecord {
     let url = format!("/backups/{}", Files::new().backup(900));
     let last = json!({ "time": Time(0), "member": 1, "url": url, "size_bytes": 1, "revision": 900, "checksum": "" });
-    let last = Some(serde_json::from_value::<Success>(last).unwrap());
-    Record { last, gaps: gaps.to_vec(), oldest: Some(point(1)), newest: Some(point(1000)), ..Record::default() }
+    let last = Some(serde_json::from_value::<WrittenFile>(last).unwrap());
+    StatusRecord {
+        last,
+        gaps: gaps.to_vec(),
+        oldest: Some(point(1)),
+        newest: Some(point(1000)),
+        ..StatusRecord::default()
+    }
 }
 
 fn found(gaps: &[Gap]) -> Coverage {

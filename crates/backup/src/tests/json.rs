@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::Record;
+use crate::StatusRecord;
 use crate::listing::timeline::Timelines;
 
 const TIME: &str = "2026-03-01T14:00:00.250Z";
@@ -43,7 +43,7 @@ fn record_keeps_its_field_names() {
         "round": { "number": 1, "clock_millis": 100 },
         "has_diverged": true,
     });
-    assert_eq!(json!(Record::parse(&written.to_string())), written);
+    assert_eq!(json!(StatusRecord::parse(&written.to_string())), written);
 }
 
 #[test]

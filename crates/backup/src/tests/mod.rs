@@ -22,8 +22,10 @@ use crate::files::file::Marker;
 use crate::files::name::Hash;
 use crate::formats::archive;
 use crate::reading::fetch::Fetch;
-use crate::storage::directory::Directory;
-use crate::{Checksum, ClusterTimeline, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId};
+use crate::storage::directory::BackupDirectory;
+use crate::{
+    Checksum, ClusterTimeline, FileKind, FileName, Identities, Listing, Location, Target, TargetScan, TimelineId,
+};
 
 const MINUTE: u64 = 60_000;
 
@@ -57,7 +59,7 @@ struct Files {
 impl Files {
     fn new() -> Self {
         let directory = TempDir::new().unwrap();
-        let target = Target::Directory(Directory::new(directory.path().to_owned()));
+        let target = Target::Directory(BackupDirectory::new(directory.path().to_owned()));
         Files { directory, target, timeline: TimelineId::default(), has_checksums: true }
     }
 
@@ -71,35 +73,35 @@ impl Files {
         fs::remove_file(self.target.url(&path.to_string())).unwrap();
     }
 
-    fn flip_bit(&self, name: Name) {
+    fn flip_bit(&self, name: FileName) {
         let mut content = fs::read(self.target.url_of(name)).unwrap();
         *content.last_mut().unwrap() ^= 1;
         self.write(name, content);
     }
 
-    fn backup(&self, minute: u64) -> Name {
+    fn backup(&self, minute: u64) -> FileName {
         self.backup_of(at(minute), minute)
     }
 
     /// Adds a backup of a state. `minute` is its time, and the index in its name.
-    fn backup_of(&self, state: JournalPosition, minute: u64) -> Name {
-        let kind = Kind::Scheduled { hash: Hash::of(state) };
-        let name = Name::new(cluster_id(), Time(minute * MINUTE), minute, state.revision, kind);
-        self.add_backup(Name { timeline: self.timeline, keys: Some(state.revision), ..name })
+    fn backup_of(&self, state: JournalPosition, minute: u64) -> FileName {
+        let kind = FileKind::Scheduled { hash: Hash::of(state) };
+        let name = FileName::new(cluster_id(), Time(minute * MINUTE), minute, state.revision, kind);
+        self.add_backup(FileName { timeline: self.timeline, keys: Some(state.revision), ..name })
     }
 
-    fn manual(&self, minute: u64) -> Name {
-        self.add_backup(Name::new(cluster_id(), Time(minute * MINUTE), minute, minute, Kind::Manual))
+    fn manual(&self, minute: u64) -> FileName {
+        self.add_backup(FileName::new(cluster_id(), Time(minute * MINUTE), minute, minute, FileKind::Manual))
     }
 
-    fn add_backup(&self, name: Name) -> Name {
+    fn add_backup(&self, name: FileName) -> FileName {
         self.write(name, "backup");
         self.write(Marker::Checksum(Checksum::of(&[Bytes::from("backup")])).path(name), "");
         name
     }
 
     /// Adds an archive file from each of these minutes to the next.
-    fn archives(&self, minutes: impl IntoIterator<Item = u64>) -> Vec<Name> {
+    fn archives(&self, minutes: impl IntoIterator<Item = u64>) -> Vec<FileName> {
         let mut names = Vec::new();
         for pair in Vec::from_iter(minutes).windows(2) {
             names.push(self.archive(at(pair[0]), at(pair[1]), names.last().copied()));
@@ -107,10 +109,10 @@ impl Files {
         names
     }
 
-    fn archive(&self, start: JournalPosition, end: JournalPosition, previous: Option<Name>) -> Name {
+    fn archive(&self, start: JournalPosition, end: JournalPosition, previous: Option<FileName>) -> FileName {
         let journal = json!({ "bytes_max": 0, "start": start, "end": end, "step_back": [0, 0] });
         let parts = archive::encode(&serde_json::from_value::<Journal>(journal).unwrap(), previous);
-        let name = Name {
+        let name = FileName {
             timeline: self.timeline,
             keys: Some(end.revision),
             checksum: self.has_checksums.then(|| Checksum::of(&parts)),
@@ -120,8 +122,8 @@ impl Files {
         name
     }
 
-    fn scan(&self) -> Scan<'_> {
-        Scan::all(&self.target, cluster_id())
+    fn scan(&self) -> TargetScan<'_> {
+        TargetScan::all(&self.target, cluster_id())
     }
 
     async fn listing(&self) -> Listing {

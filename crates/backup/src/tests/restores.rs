@@ -145,7 +145,7 @@ async fn damaged_newest_file_never_means_an_older_state() {
 #[tokio::test]
 async fn inspect_counts_what_it_cannot_verify() {
     let files = Files::new();
-    let name = Name { is_encrypted: true, ..Files::new().backup(10) };
+    let name = FileName { is_encrypted: true, ..Files::new().backup(10) };
     files.add_backup(name);
     let verification = async || files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
     let first = verification().await;
@@ -153,8 +153,8 @@ async fn inspect_counts_what_it_cannot_verify() {
     assert_eq!((first.files, first.size_bytes, first.unverified_files), (1, 6, 0));
 
     // These files have lost their checksum markers, and lack the format of their names, too.
-    files.write(Name { index: 11, ..name }, "not age");
-    files.write(Name { index: 12, is_encrypted: false, ..name }, "not a snapshot");
+    files.write(FileName { index: 11, ..name }, "not age");
+    files.write(FileName { index: 12, is_encrypted: false, ..name }, "not a snapshot");
     let second = verification().await;
     assert_eq!((second.files, second.unverified_files, second.coverage.damaged.len()), (3, 1, 2));
 }

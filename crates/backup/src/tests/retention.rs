@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::*;
-use crate::Policy;
-use crate::storage::room::{Room, Space};
+use crate::BackupPolicy;
+use crate::storage::room::{DiskAmount, Room};
 use crate::writing::retention::{Receipt, Retention};
 
-const POLICY: Policy = Policy { retention: Duration::from_millis(100 * MINUTE), allows_plaintext: false };
+const POLICY: BackupPolicy = BackupPolicy { retention: Duration::from_millis(100 * MINUTE), allows_plaintext: false };
 
 /// Returns a target with backups at the minutes 10, 20 and 30, and their receipts.
 fn filled() -> (Files, Vec<Receipt>) {
@@ -71,7 +71,7 @@ async fn leftovers_expire_and_other_timelines_stay() {
 
 #[test]
 fn log_reserves_bytes_and_inodes() {
-    let space = |mebibytes: u64, files| Space { bytes: mebibytes << 20, files };
+    let space = |mebibytes: u64, files| DiskAmount { bytes: mebibytes << 20, files };
     let room = Room::shared(space(170, 45), 160 << 20);
     assert_eq!(room.reserved, space(160, 42));
     assert_eq!((room.shortage(space(10, 3)), room.shortage(space(11, 5))), (space(0, 0), space(1, 2)));

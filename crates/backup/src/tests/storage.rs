@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{TryStreamExt, stream};
 
 use super::*;
-use crate::files::file::{Condition, subject_of};
+use crate::files::file::{FileCondition, subject_of};
 use crate::{Damage, ListedFile};
 
 async fn listed(files: &Files) -> Vec<ListedFile> {
@@ -18,24 +18,24 @@ async fn markers_show_what_has_happened_to_a_file() {
     let name = Files::new().backup(10);
     let checksum = files.target.put(name, 0, stream::iter([Ok(Bytes::from("content"))])).await.unwrap();
     let condition = async || listed(&files).await[0].condition;
-    assert_eq!((listed(&files).await[0].checksum, condition().await), (Some(checksum), Condition::Usable));
+    assert_eq!((listed(&files).await[0].checksum, condition().await), (Some(checksum), FileCondition::Usable));
     files.target.add_marker(name, Marker::Corrupt).await.unwrap();
-    assert_eq!(condition().await, Condition::Damaged(Damage::Corrupt));
+    assert_eq!(condition().await, FileCondition::Damaged(Damage::Corrupt));
     files.write(name, "cut");
-    assert_eq!(condition().await, Condition::Damaged(Damage::WrongSize));
+    assert_eq!(condition().await, FileCondition::Damaged(Damage::WrongSize));
     files.remove(name);
-    assert_eq!(condition().await, Condition::Absent);
+    assert_eq!(condition().await, FileCondition::Absent);
     files.target.delete(listed(&files).await[0]).await.unwrap();
     assert_eq!(listed(&files).await, []);
 
     files.write(format!("{name}.partial"), "");
-    assert_eq!(condition().await, Condition::Unfinished);
+    assert_eq!(condition().await, FileCondition::Unfinished);
     // A copy that receives no deletions has the file, and all that earlier attempts have left.
     files.add_backup(name);
     files.target.add_marker(name, Marker::Checksum(checksum)).await.unwrap();
     assert_eq!(files.plan_newest().await.unwrap(), [10]);
     files.target.discard(name).await.unwrap();
-    assert_eq!(condition().await, Condition::Usable);
+    assert_eq!(condition().await, FileCondition::Usable);
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn subdirectory_comes_and_goes_with_its_files() {
     let names = Files { timeline: TimelineId(7), ..Files::new() }.archives(1..=3);
     for &name in &names {
         files.target.put(name, 0, stream::empty()).await.unwrap();
-        assert_eq!(Name::from_url(&files.target.url_of(name)), Some(name));
+        assert_eq!(FileName::from_url(&files.target.url_of(name)), Some(name));
     }
     let entries = || files.directory.path().read_dir().unwrap().count();
     for file in listed(&files).await {
@@ -71,7 +71,7 @@ async fn clusters_are_found_among_other_files() {
     files.archives(1..=9);
     let others = [1, u64::MAX].map(|id| ClusterId::new(id).unwrap());
     for cluster_id in others {
-        files.add_backup(Name { cluster_id, ..Files::new().backup(10) });
+        files.add_backup(FileName { cluster_id, ..Files::new().backup(10) });
     }
     files.write(format!("{}.partial", Files::new().backup(0)), "");
     files.write("raftkv-backups.txt", "");

@@ -22,7 +22,7 @@ pub fn claim(timeline: Timeline, renewed: u64) -> TimelineClaim {
 
 /// Returns a target whose first timeline goes from minute 10 to 14. A copy from minute 11 starts the
 /// second at minute 20, with the sequence number 5.
-async fn with_copy(first_renewed: u64) -> (Files, Vec<Name>) {
+async fn with_copy(first_renewed: u64) -> (Files, Vec<FileName>) {
     let mut files = Files::new();
     files.backup(10);
     files.archives(10..=14);
@@ -77,7 +77,7 @@ async fn several_timelines_always_need_the_flag() {
 async fn rollback_between_manual_backups_is_no_guess() {
     let files = Files::new();
     let earlier = files.manual(30);
-    files.add_backup(Name { revision: 5, ..Files::new().manual(40) });
+    files.add_backup(FileName { revision: 5, ..Files::new().manual(40) });
     assert_fails(files.plan_newest().await, format!("{earlier}, which has writes"));
     assert_fails(files.plan_before(35).await, "only the time at which it was taken");
     assert_eq!(files.plan_revision(30).await.unwrap(), [30]);

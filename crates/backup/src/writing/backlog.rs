@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use raftkv_store::backup::JournalExtent;
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use tokio::time::Instant;
 
 /// A change usually reaches the archive within 10 s.
@@ -17,14 +17,14 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 /// journal's start. Once it reaches 5, the journal's current end becomes the next sample. If that
 /// has not happened by 12:01, the backups are behind.
 #[derive(Default)]
-pub struct Backlog {
+pub struct ArchiveLag {
     /// The end of the journal at some time, and that time.
     sample: Option<(u64, Instant)>,
 }
 
-impl Backlog {
+impl ArchiveLag {
     /// Returns a problem if the backups of this `leader` are too far behind.
-    pub fn observe(&mut self, leader: u64, journal: JournalExtent, has_backup: bool) -> Option<Problem> {
+    pub fn observe(&mut self, leader: u64, journal: JournalExtent, has_backup: bool) -> Option<ClusterProblem> {
         let is_archived = self.sample.is_some_and(|(offset, _)| offset <= journal.start.offset);
         // An archived change can be restored only on top of a full backup.
         if is_archived && has_backup {
@@ -54,7 +54,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_change_that_waits_a_minute_is_reported() {
-        let mut backlog = Backlog::default();
+        let mut backlog = ArchiveLag::default();
         for (seconds, offsets, has_backup, is_behind, story) in [
             (0, [0, 0], false, false, "the first backup begins"),
             (60, [0, 0], false, true, "it takes long"),

@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 use raftkv_log::metrics::add;
 use raftkv_store::moment::Time;
 
-use super::status::{BackupStatus, Record};
+use super::status::{BackupStatus, StatusRecord};
 
 /// The metrics of scheduled backups, and the status that they show.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Metrics {
     }
 
     pub(crate) fn show(&self, status: BackupStatus) {
-        let Record { last, error, oldest, newest, .. } = &status.record;
+        let StatusRecord { last, error, oldest, newest, .. } = &status.record;
         self.oldest.set(timestamp(oldest.map(|point| point.time)));
         self.newest.set(timestamp(newest.map(|point| point.time)));
         self.gaps.set(status.record.gaps.len() as i64);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftkv_store::settings::{
     BACKUP_ALLOW_PLAINTEXT, BACKUP_RECIPIENTS, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
 };
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 
 use crate::Recipients;
 
@@ -18,7 +18,7 @@ const PLAINTEXT_FORBIDDEN: u64 = 1;
 
 /// How long the cluster keeps backups, and whether it may stop encrypting them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Policy {
+pub struct BackupPolicy {
     /// How long a moment stays restorable.
     pub retention: Duration,
     /// Whether a member without public keys (`--backup-recipients`) may end the encryption of the
@@ -26,7 +26,7 @@ pub struct Policy {
     pub allows_plaintext: bool,
 }
 
-impl Policy {
+impl BackupPolicy {
     /// Returns what a member with this policy announces.
     pub fn to_settings(self, has_target: bool, recipients: &Recipients) -> MemberSettings {
         let plaintext = if self.allows_plaintext { PLAINTEXT_ALLOWED } else { PLAINTEXT_FORBIDDEN };
@@ -39,18 +39,18 @@ impl Policy {
         settings.into_iter().map(|(name, setting)| (name.to_owned(), setting)).collect()
     }
 
-    /// Returns the policy in effect. Use [`Policy::agreed`] for a step that cannot be undone.
-    pub(crate) fn in_effect(settings: &SharedSettings) -> Policy {
-        Policy::read(|name| settings.value(name)).expect("a member with a schedule announces its policy")
+    /// Returns the policy in effect. Use [`BackupPolicy::agreed`] for a step that cannot be undone.
+    pub(crate) fn in_effect(settings: &SharedSettings) -> BackupPolicy {
+        BackupPolicy::read(|name| settings.value(name)).expect("a member with a schedule announces its policy")
     }
 
     /// Returns the policy in effect if all voters have announced theirs.
-    pub(crate) fn agreed(settings: &SharedSettings) -> Option<Policy> {
-        Policy::read(|name| settings.agreed(name))
+    pub(crate) fn agreed(settings: &SharedSettings) -> Option<BackupPolicy> {
+        BackupPolicy::read(|name| settings.agreed(name))
     }
 
-    fn read(value: impl Fn(&str) -> Option<u64>) -> Option<Policy> {
-        Some(Policy {
+    fn read(value: impl Fn(&str) -> Option<u64>) -> Option<BackupPolicy> {
+        Some(BackupPolicy {
             retention: Duration::from_millis(value(BACKUP_RETENTION)?),
             allows_plaintext: value(BACKUP_ALLOW_PLAINTEXT)? == PLAINTEXT_ALLOWED,
         })
@@ -59,7 +59,7 @@ impl Policy {
 
 /// Returns a problem for each voter that lacks a target or public keys although another has them,
 /// or whose keys differ from those of most voters.
-pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<Problem> {
+pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<ClusterProblem> {
     let mut problems = Vec::new();
     for flag in [BACKUP_TO, BACKUP_RECIPIENTS] {
         let values = Vec::from_iter(settings.by_voter(flag).map(|(id, setting)| (id, setting.value)));
@@ -83,12 +83,12 @@ pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<Problem> {
 mod tests {
     use super::*;
 
-    const CAUTIOUS: Policy = Policy { retention: Duration::from_secs(1000), allows_plaintext: false };
-    const MISTYPED: Policy = Policy { retention: Duration::from_secs(3), allows_plaintext: true };
+    const CAUTIOUS: BackupPolicy = BackupPolicy { retention: Duration::from_secs(1000), allows_plaintext: false };
+    const MISTYPED: BackupPolicy = BackupPolicy { retention: Duration::from_secs(3), allows_plaintext: true };
 
-    fn agreed_with_mistyped(other: MemberSettings) -> Option<Policy> {
+    fn agreed_with_mistyped(other: MemberSettings) -> Option<BackupPolicy> {
         let own = MISTYPED.to_settings(true, &Recipients::default());
-        Policy::agreed(&SharedSettings { voters: [(1, own.clone()), (2, other)].into(), own })
+        BackupPolicy::agreed(&SharedSettings { voters: [(1, own.clone()), (2, other)].into(), own })
     }
 
     #[test]

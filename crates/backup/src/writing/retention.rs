@@ -1,8 +1,8 @@
 //! Decides which scheduled backups and archive files may be deleted.
 //!
 //! File names cannot be trusted for this: another cluster or a wrong clock may have produced them.
-//! So the replicated [`Record`](crate::Record) has [`Receipt`]s for the backups that this cluster
-//! has taken, and a file expires only if it precedes such a backup.
+//! So the replicated [`StatusRecord`](crate::StatusRecord) has [`Receipt`]s for the backups that
+//! this cluster has taken, and a file expires only if it precedes such a backup.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::listing::file_run::FileRun;
-use crate::{Listing, Name, Policy, TimelineId};
+use crate::{BackupPolicy, FileName, Listing, TimelineId};
 
 /// This many of the newest receipts are never thinned out.
 const RECENT_RECEIPTS: usize = 16;
@@ -31,7 +31,7 @@ pub struct Receipt {
 
 impl Receipt {
     /// Appends the receipt for a new backup, and thins out the older ones.
-    pub fn append(receipts: &mut Vec<Receipt>, name: Name, clock_millis: u64, policy: &Policy) {
+    pub fn append(receipts: &mut Vec<Receipt>, name: FileName, clock_millis: u64, policy: &BackupPolicy) {
         receipts.push(Receipt { name: name.to_string(), clock_millis });
 
         // Of the last three older receipts, drop the middle one if its neighbors are close
@@ -47,18 +47,18 @@ impl Receipt {
     }
 
     /// Whether a `later` receipt follows within one of the [`STEPS`].
-    fn is_within_step_of(&self, later: &Receipt, policy: &Policy) -> bool {
+    fn is_within_step_of(&self, later: &Receipt, policy: &BackupPolicy) -> bool {
         let step_millis = policy.retention.as_millis() as u64 / STEPS;
         later.clock_millis <= self.clock_millis + step_millis
     }
 
-    pub fn name(&self) -> Option<Name> {
-        Name::parse(&self.name)
+    pub fn name(&self) -> Option<FileName> {
+        FileName::parse(&self.name)
     }
 
     /// Whether both the monotonic clock and Unix time say that the backup is older than the
     /// retention.
-    fn is_expired(&self, policy: &Policy, now: Time, clock_millis: u64) -> bool {
+    fn is_expired(&self, policy: &BackupPolicy, now: Time, clock_millis: u64) -> bool {
         let retention_millis = policy.retention.as_millis() as u64;
         self.clock_millis + retention_millis <= clock_millis
             && self.name().is_some_and(|name| name.time.0 + retention_millis <= now.0)
@@ -71,7 +71,7 @@ pub struct Retention<'a> {
     /// The writer's timeline, and its ancestors that an operator has deleted.
     timelines: BTreeSet<TimelineId>,
     /// The usable scheduled backups, from old to new. Some may be from an ancestor of the timeline.
-    scheduled: Vec<Name>,
+    scheduled: Vec<FileName>,
 }
 
 impl<'a> Retention<'a> {
@@ -80,13 +80,19 @@ impl<'a> Retention<'a> {
     }
 
     /// Returns the backup of a receipt, if the target has it.
-    fn find(&self, receipt: &Receipt) -> Option<Name> {
+    fn find(&self, receipt: &Receipt) -> Option<FileName> {
         receipt.name().filter(|name| self.scheduled.contains(name))
     }
 
     /// Returns the first backup to keep, and drops the receipts before it. Returns `None` if the
     /// policy lets no file expire yet.
-    pub fn expire(&self, receipts: &mut Vec<Receipt>, policy: &Policy, now: Time, clock_millis: u64) -> Option<Name> {
+    pub fn expire(
+        &self,
+        receipts: &mut Vec<Receipt>,
+        policy: &BackupPolicy,
+        now: Time,
+        clock_millis: u64,
+    ) -> Option<FileName> {
         // The newest expired backup is itself kept: restoring the oldest moments within the
         // retention starts from it.
         let is_expired = |receipt: &Receipt| receipt.is_expired(policy, now, clock_millis);
@@ -100,7 +106,7 @@ impl<'a> Retention<'a> {
     ///
     /// Each file comes after its predecessor. So a deletion from the end leaves no orphans if it is
     /// interrupted.
-    pub fn files_before(&self, first_kept: Name) -> Vec<FileRun> {
+    pub fn files_before(&self, first_kept: FileName) -> Vec<FileRun> {
         let Listing { backups, archives, damaged, unfinished, absent, .. } = self.listing;
         let (older, kept) = self.scheduled.split_at(self.position(first_kept));
         // The archive runs that some backups lead to, each identified by the hash at its start.
@@ -122,7 +128,7 @@ impl<'a> Retention<'a> {
         runs
     }
 
-    fn position(&self, name: Name) -> usize {
+    fn position(&self, name: FileName) -> usize {
         self.scheduled.iter().position(|backup| *backup == name).expect("the backup is from this listing")
     }
 }

@@ -1,19 +1,19 @@
 //! The outcome of scheduled backups, as the leader replicates it and as `/status` shows it.
 //!
-//! The leader keeps a [`Record`] in the store. So every member can report on the backups, and a new
-//! leader continues where the last one stopped.
+//! The leader keeps a [`StatusRecord`] in the store. So every member can report on the backups, and
+//! a new leader continues where the last one stopped.
 
 use std::fmt;
 
 use raftkv_base::counted;
 use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;
 use crate::listing::timeline::{Timeline, WriterTokens};
-use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
+use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, FileName, Gap, RestorePoint, Span};
 
 /// The record names at most this many damaged files, other timelines and other clusters.
 const NAMED_MAX: usize = 8;
@@ -23,13 +23,13 @@ const STOP_THE_CLONE: &str = "stop the clone, or give it another --backup-to";
 /// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct StatusRecord {
     /// The last full backup.
-    pub last: Option<Success>,
+    pub last: Option<WrittenFile>,
     /// The last failure, unless an attempt has succeeded since.
     pub error: Option<FailedAttempt>,
     /// The newest archive file.
-    pub archive: Option<Success>,
+    pub archive: Option<WrittenFile>,
     /// The gaps within the retention, from old to new. Only the last can be open.
     pub gaps: Vec<Gap>,
     /// The first and the last moment that can be restored. There may be gaps between them.
@@ -63,7 +63,7 @@ pub struct Record {
     #[serde(skip_serializing_if = "WriterTokens::is_empty")]
     pub(crate) tokens: WriterTokens,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) round: Option<Round>,
+    pub(crate) round: Option<VerificationRound>,
     /// Whether a clone or a rollback continues the chain, so that the next backup must start a new
     /// one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -72,7 +72,7 @@ pub struct Record {
 
 /// The last finished round of the periodic verification. Each round reads a share of the files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Round {
+pub(crate) struct VerificationRound {
     pub number: u64,
     /// The cluster's monotonic clock at its start.
     pub clock_millis: u64,
@@ -104,7 +104,7 @@ impl fmt::Display for OtherTimeline {
 
 /// A backup or an archive file that the leader has written and verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Success {
+pub struct WrittenFile {
     /// The file has all changes up to this time.
     pub time: Time,
     pub member: u64,
@@ -117,9 +117,9 @@ pub struct Success {
     pub recipients: Option<String>,
 }
 
-impl Success {
-    pub(crate) fn name(&self) -> Option<Name> {
-        Name::from_url(&self.url)
+impl WrittenFile {
+    pub(crate) fn name(&self) -> Option<FileName> {
+        FileName::from_url(&self.url)
     }
 
     pub(crate) fn checksum(&self) -> Option<Checksum> {
@@ -134,9 +134,9 @@ pub struct FailedAttempt {
     pub message: String,
 }
 
-impl Record {
+impl StatusRecord {
     /// Parses a record. An unreadable one counts as empty.
-    pub fn parse(json: &str) -> Record {
+    pub fn parse(json: &str) -> StatusRecord {
         serde_json::from_str(json).unwrap_or_default()
     }
 
@@ -171,7 +171,7 @@ impl Record {
     }
 
     /// Ends the open gap, if there is one, with a full backup.
-    pub(crate) fn close_gap(&mut self, backup: Name) {
+    pub(crate) fn close_gap(&mut self, backup: FileName) {
         if let Some(gap) = self.gaps.last_mut() {
             gap.until.get_or_insert(RestorePoint::end_of(backup));
         }
@@ -184,7 +184,7 @@ impl Record {
     /// `before` is the record as of the start of the check.
     pub(crate) fn apply_check(
         &mut self,
-        before: &Record,
+        before: &StatusRecord,
         Coverage { spans, mut gaps, damaged }: Coverage,
     ) -> Vec<String> {
         let mut losses = self.set_damaged(damaged);
@@ -246,29 +246,29 @@ impl Record {
     }
 
     /// Returns the first backup that the retention keeps. The target may have lost it.
-    pub(crate) fn oldest_backup(&self) -> Option<Name> {
+    pub(crate) fn oldest_backup(&self) -> Option<FileName> {
         self.receipts.first()?.name()
     }
 
     /// Whether a receipt proves that a backup was once complete.
-    pub(crate) fn has_receipt(&self, backup: Name) -> bool {
+    pub(crate) fn has_receipt(&self, backup: FileName) -> bool {
         self.receipts.iter().any(|receipt| receipt.name() == Some(backup))
     }
 
-    pub(crate) fn last_backup(&self) -> Option<Name> {
+    pub(crate) fn last_backup(&self) -> Option<FileName> {
         self.last.as_ref()?.name()
     }
 
     /// Returns the last backup, or the newest archive file if that continues it.
-    pub(crate) fn newest_file(&self) -> Option<&Success> {
+    pub(crate) fn newest_file(&self) -> Option<&WrittenFile> {
         let backup = self.last_backup()?;
-        let is_later = |archive: &&Success| archive.name().is_some_and(|name| name.revision > backup.revision);
+        let is_later = |archive: &&WrittenFile| archive.name().is_some_and(|name| name.revision > backup.revision);
         self.archive.as_ref().filter(is_later).or(self.last.as_ref())
     }
 
     /// Returns the names of the last backup and of the newest archive file.
-    pub(crate) fn newest_files(&self) -> Vec<Name> {
-        self.last.iter().chain(&self.archive).filter_map(Success::name).collect()
+    pub(crate) fn newest_files(&self) -> Vec<FileName> {
+        self.last.iter().chain(&self.archive).filter_map(WrittenFile::name).collect()
     }
 }
 
@@ -290,13 +290,13 @@ pub struct BackupStatus {
     /// The moments that can be restored, from old to new.
     pub spans: Vec<Span>,
     #[serde(flatten)]
-    pub record: Record,
+    pub record: StatusRecord,
 }
 
 impl BackupStatus {
     /// Returns the problems for the verdict. `id` is the member that has this status.
-    pub(crate) fn problems(&self, id: u64) -> Vec<Problem> {
-        let Record { error, verify_error, gaps, other_timelines, .. } = &self.record;
+    pub(crate) fn problems(&self, id: u64) -> Vec<ClusterProblem> {
+        let StatusRecord { error, verify_error, gaps, other_timelines, .. } = &self.record;
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
             let cause = format!("backups are failing on member {member}: {message}");
@@ -342,7 +342,7 @@ mod tests {
             unarchived_bytes: 0,
             log_lacks_space: false,
             spans: Vec::new(),
-            record: Record { verify_error: Some(failure), ..Record::default() },
+            record: StatusRecord { verify_error: Some(failure), ..StatusRecord::default() },
         };
         assert!(ProblemKind::BackupFailing.is_in(&status.problems(1)));
     }

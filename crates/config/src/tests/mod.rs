@@ -11,7 +11,7 @@ use raftkv_test_support::requirements::require_program;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use crate::kind::Kind;
+use crate::kind::FlagKind;
 use crate::sources::variable_for;
 use crate::{Config, sources};
 
@@ -60,7 +60,7 @@ type Meaning = Option<String>;
 
 struct Flag {
     name: String,
-    kind: Kind,
+    kind: FlagKind,
     example: Value,
 }
 
@@ -69,7 +69,7 @@ impl Flag {
     fn all() -> Vec<Flag> {
         let mut flags = Vec::new();
         for arg in serve().get_arguments().filter(|arg| arg.get_id() != "temporary") {
-            let (name, kind) = (arg.get_long().unwrap().to_owned(), Kind::of(arg));
+            let (name, kind) = (arg.get_long().unwrap().to_owned(), FlagKind::of(arg));
             assert!(arg.get_action().takes_values(), "declare --{name} with switch(), so that it takes false");
             let protective = protective_flags().get(&name).cloned();
             assert_eq!(

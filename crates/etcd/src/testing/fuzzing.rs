@@ -8,29 +8,29 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use raftkv_channels::Request;
 use raftkv_front_end::http::body::BufferedBody;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::{Api, Limits};
 use raftkv_store::command::Command;
 use raftkv_store::testing::{Member, caller};
 use raftkv_store::{Caller, Service};
 use tokio::task::yield_now;
 
-use crate::call::{Call, Input, Reply};
+use crate::call::{CallInput, CallResponse, GrpcCall};
 use crate::encoding::{Encoding, Splitter, grpc_prefix};
 use crate::methods::{METHODS, Method};
-use crate::{Etcd, Queued};
+use crate::{EtcdServices, Queued};
 
 /// Turns of the scheduler after which a call counts as waiting, like a watch or a lock.
 const TURNS_MAX: usize = 200;
 
 /// A client connection without a socket.
-pub struct Connection(Etcd);
+pub struct Connection(EtcdServices);
 
 impl Connection {
     pub fn new(service: Service, caller: Caller) -> Self {
         let api = Api::new(service, raftkv_front_end::Availability::always(), Arc::default(), Limits::default());
         let (closing, is_waiting, last_password) = Default::default();
-        let client = Arc::new(Client {
+        let client = Arc::new(ConnectedClient {
             api,
             options: Arc::default(),
             caller,
@@ -41,7 +41,7 @@ impl Connection {
             closing,
             is_waiting,
         });
-        Connection(Etcd::new(&client, client.caller.clone()))
+        Connection(EtcdServices::new(&client, client.caller.clone()))
     }
 
     /// Sends JSON requests to a gateway path, and returns a response for each. They share a stream
@@ -52,12 +52,15 @@ impl Connection {
     /// Panics if a call fails.
     pub async fn send(&self, path: &str, requests: Vec<Bytes>) -> Vec<Bytes> {
         let method = Method::of_gateway(path).expect("the path exists");
-        let run = async |input: Input<'_>, count: usize| {
+        let run = async |input: CallInput<'_>, count: usize| {
             let (etcd, encoding, request_bytes_max) = (self.0.clone(), Encoding::Json, method.request_bytes_max());
-            let call = Call { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: true };
+            let call =
+                GrpcCall { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: true };
             match (method.run)(call, &mut { method.operation }).await.expect(path) {
-                Reply::Response(response) => vec![response],
-                Reply::Stream(responses) => responses.take(count).map(|response| response.expect(path)).collect().await,
+                CallResponse::Response(response) => vec![response],
+                CallResponse::Stream(responses) => {
+                    responses.take(count).map(|response| response.expect(path)).collect().await
+                }
             }
         };
         if method.is_client_streaming {
@@ -65,7 +68,8 @@ impl Connection {
             return run(queue(self.0.api.service.position().revision, requests.into_iter().map(Ok)), count).await;
         }
         let call = async |bytes| {
-            run(Input::Request(&mut BufferedBody { bytes, charge: self.0.caller.account.charge_request() }), 1).await
+            run(CallInput::Request(&mut BufferedBody { bytes, charge: self.0.caller.account.charge_request() }), 1)
+                .await
         };
         join_all(requests.into_iter().map(call)).await.concat()
     }
@@ -88,7 +92,7 @@ pub fn call(bytes: &[u8]) {
         if encoding == Encoding::Grpc {
             body.bytes = [&grpc_prefix(request.len() as u32), request].concat().into();
         }
-        Input::Request(&mut body)
+        CallInput::Request(&mut body)
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let account = caller.account.clone();
@@ -100,8 +104,9 @@ pub fn call(bytes: &[u8]) {
         let Connection(etcd) = Connection::new(member.service.clone(), caller);
         let served = async {
             let request_bytes_max = method.request_bytes_max();
-            let call = Call { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: false };
-            if let Ok(Reply::Stream(responses)) = (method.run)(call, &mut { method.operation }).await {
+            let call =
+                GrpcCall { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: false };
+            if let Ok(CallResponse::Stream(responses)) = (method.run)(call, &mut { method.operation }).await {
                 responses.count().await;
             }
         };
@@ -188,7 +193,7 @@ fn long_mutated_requests_pass() {
 fn queue(
     revision: u64,
     requests: impl Iterator<Item = Result<Bytes, tonic::Status>> + Send + 'static,
-) -> Input<'static> {
+) -> CallInput<'static> {
     let queued = requests.map(move |request| Ok(Queued { request: request?, revision: Some(revision) }));
-    Input::Stream(stream::iter(queued).boxed())
+    CallInput::Stream(stream::iter(queued).boxed())
 }

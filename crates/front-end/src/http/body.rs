@@ -14,7 +14,7 @@ use raftkv_memory_budget::Charge;
 use raftkv_store as store;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-use super::client::Client;
+use super::client::ConnectedClient;
 use super::error::ApiError;
 use super::request_body::RequestBody;
 use crate::{Api, Limits};
@@ -37,7 +37,7 @@ pub struct BufferedBody {
 }
 
 /// Reads a body that will become a value.
-pub async fn value(client: &Client, body: &mut RequestBody) -> Result<BufferedBody, ApiError> {
+pub async fn value(client: &ConnectedClient, body: &mut RequestBody) -> Result<BufferedBody, ApiError> {
     let max = client.api.service.value_bytes_max();
     read(client, body, max, || ApiError::write_failed(store::Error::ValueTooLarge { max })).await
 }
@@ -46,7 +46,7 @@ pub async fn value(client: &Client, body: &mut RequestBody) -> Result<BufferedBo
 ///
 /// If the declared length is too large, the body is rejected before the client sends it.
 pub async fn read(
-    client: &Client,
+    client: &ConnectedClient,
     body: &mut RequestBody,
     max: usize,
     too_large: impl Fn() -> ApiError,
@@ -56,7 +56,7 @@ pub async fn read(
 
 /// Like [`read`], for a body whose first chunk may declare its length, as in gRPC.
 pub async fn read_framed(
-    client: &Client,
+    client: &ConnectedClient,
     body: &mut RequestBody,
     max: usize,
     too_large: impl Fn() -> ApiError,
@@ -158,10 +158,10 @@ pub async fn drain(body: &mut RequestBody) -> bool {
 /// The timeouts for one body. The timer is created on the first wait.
 struct BodyTimeout<'a> {
     limits: &'a Limits,
-    timer: Option<Timer>,
+    timer: Option<BodyTimer>,
 }
 
-struct Timer {
+struct BodyTimer {
     /// When the whole body must have arrived.
     body_deadline: Instant,
     sleep: Pin<Box<Sleep>>,
@@ -191,7 +191,7 @@ impl BodyTimeout<'_> {
     fn reset_timer(&mut self) {
         let now = Instant::now();
         let chunk_deadline = now + self.limits.body_idle_timeout;
-        let timer = self.timer.get_or_insert_with(|| Timer {
+        let timer = self.timer.get_or_insert_with(|| BodyTimer {
             body_deadline: now + self.limits.body_timeout,
             sleep: Box::pin(sleep_until(chunk_deadline)),
         });

@@ -15,7 +15,7 @@ use super::options::Options;
 use crate::Api;
 
 /// The server's view of one client connection.
-pub struct Client {
+pub struct ConnectedClient {
     pub api: Arc<Api>,
     pub options: Arc<Options>,
     /// The client as its certificate identifies it. A request may name another user.
@@ -33,7 +33,7 @@ pub struct Client {
     pub is_waiting: AtomicBool,
 }
 
-impl Client {
+impl ConnectedClient {
     pub fn new(
         api: Arc<Api>,
         options: Arc<Options>,
@@ -42,7 +42,7 @@ impl Client {
     ) -> io::Result<Self> {
         let caller = api.caller("HTTP/1", connection)?;
         let is_local = connection.local_addr()?.ip().is_loopback();
-        Ok(Client {
+        Ok(ConnectedClient {
             api,
             options,
             caller,
@@ -57,7 +57,7 @@ impl Client {
 
     /// Returns this client after it has turned out to speak HTTP/2.
     pub fn over_http2(self) -> Self {
-        Client { caller: Caller { protocol: "HTTP/2", ..self.caller }, is_http2: true, ..self }
+        ConnectedClient { caller: Caller { protocol: "HTTP/2", ..self.caller }, is_http2: true, ..self }
     }
 
     /// Returns the caller of one request. A proxy may send the requests of several users on one

@@ -34,7 +34,7 @@ pub async fn reserve_json(charge: &mut Charge, json: &[u8]) -> Result<(), store:
 
 /// Returns an upper bound on the fields and list items in a JSON text, without parsing it.
 fn count_items(json: &[u8]) -> usize {
-    let mut lexer = Lexer::default();
+    let mut lexer = StringTracker::default();
     let mut items = 0;
     for &byte in json {
         let is_outside_strings = lexer.is_outside_strings(byte);
@@ -47,12 +47,12 @@ fn count_items(json: &[u8]) -> usize {
 
 /// Tracks which bytes of a JSON text are inside strings, where brackets and commas mean nothing.
 #[derive(Debug, Default)]
-pub struct Lexer {
+pub struct StringTracker {
     is_in_string: bool,
     is_escaped: bool,
 }
 
-impl Lexer {
+impl StringTracker {
     /// Consumes the next byte, and returns whether it is outside of all strings.
     pub fn is_outside_strings(&mut self, byte: u8) -> bool {
         match byte {

@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use raftkv_log::metrics::{self as log, Peer, Reason};
+use raftkv_log::metrics::{self as log, PeerLabel, ReasonLabel};
 
 use super::series::family;
 use super::{counter, gauge};
@@ -49,7 +49,7 @@ fn sample_store(to: &mut Registry, api: &Api) {
 }
 
 fn sample_log(to: &mut Registry, log: &log::Metrics) {
-    let timed_out = |reason| log.proposals_timed_out.get(&Reason { reason }).map_or(0, |count| count.get());
+    let timed_out = |reason| log.proposals_timed_out.get(&ReasonLabel { reason }).map_or(0, |count| count.get());
     counter(
         to,
         "server_leader_changes_seen",
@@ -71,10 +71,10 @@ fn sample_log(to: &mut Registry, log: &log::Metrics) {
 
 fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
     let peers = log.peer_round_trips.lock().clone();
-    let mut relabel = |name, help, label, counters: &Family<Peer, Counter>| {
+    let mut relabel = |name, help, label, counters: &Family<PeerLabel, Counter>| {
         let mut series = Vec::new();
         for &peer in peers.keys() {
-            if let Some(counter) = counters.get(&Peer { peer }) {
+            if let Some(counter) = counters.get(&PeerLabel { peer }) {
                 series.push((vec![(label, id_label(peer))], counter.clone()));
             }
         }
@@ -86,7 +86,7 @@ fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
 
     let mut active = Vec::new();
     for &peer in peers.keys() {
-        if let Some(is_up) = log.peer_up.get(&Peer { peer }) {
+        if let Some(is_up) = log.peer_up.get(&PeerLabel { peer }) {
             let labels = vec![("Local", id_label(id)), ("Remote", id_label(peer))];
             active.push((labels, is_up.clone()));
         }

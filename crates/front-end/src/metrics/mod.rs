@@ -24,7 +24,7 @@ use raftkv_store::verdict::Verdict;
 use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
 pub use self::grpc::{GrpcMethod, GrpcMetrics};
-pub use self::requests::{Measurement, Operation, Outcome, Protocol, Requests};
+pub use self::requests::{Operation, OutcomeLabel, ProtocolLabel, RequestMeasurement, Requests};
 use crate::Api;
 
 /// A gauge with one label.
@@ -203,7 +203,7 @@ fn to_text_format(registry: &Registry) -> String {
 mod tests {
     use std::time::Duration;
 
-    use raftkv_log::metrics::Peer;
+    use raftkv_log::metrics::PeerLabel;
 
     use super::*;
 
@@ -220,7 +220,7 @@ mod tests {
     fn first_request_creates_its_operations_series() {
         let metrics = Metrics::default();
         let started = Instant::now() - Duration::from_secs(3);
-        metrics.requests.measure(Protocol::Redis, Operation::Put, started).conclude(Outcome::Ok);
+        metrics.requests.measure(ProtocolLabel::Redis, Operation::Put, started).conclude(OutcomeLabel::Ok);
         let text = metrics.encode();
         for series in [
             r#"raftkv_requests_total{protocol="redis",operation="put",outcome="ok"} 1"#,
@@ -238,7 +238,7 @@ mod tests {
         let one = Metrics::default();
         let other = Metrics::default();
         one.log.raft_term.set(7);
-        one.log.peer_sent_bytes.get_or_create(&Peer { peer: 2 }).inc_by(10);
+        one.log.peer_sent_bytes.get_or_create(&PeerLabel { peer: 2 }).inc_by(10);
         assert!(one.encode().contains("raftkv_raft_term 7\n"));
         assert!(one.encode().contains("raftkv_peer_sent_bytes_total{peer=\"2\"} 10\n"));
         assert!(other.encode().contains("raftkv_raft_term 0\n"));

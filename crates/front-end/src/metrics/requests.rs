@@ -14,20 +14,20 @@ use super::series::{Labels, family};
 
 /// The front end that serves a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
-pub enum Protocol {
+pub enum ProtocolLabel {
     Http,
     /// gRPC and the JSON gateway.
     Etcd,
     Redis,
 }
 
-impl Protocol {
+impl ProtocolLabel {
     /// Returns the value of the label `protocol`.
     fn label(self) -> &'static str {
         match self {
-            Protocol::Http => "http",
-            Protocol::Etcd => "etcd",
-            Protocol::Redis => "redis",
+            ProtocolLabel::Http => "http",
+            ProtocolLabel::Etcd => "etcd",
+            ProtocolLabel::Redis => "redis",
         }
     }
 }
@@ -86,7 +86,7 @@ impl Operation {
 
 /// How a request has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
-pub enum Outcome {
+pub enum OutcomeLabel {
     /// Includes a missing key and a condition that does not hold.
     Ok,
     /// Rejected because it is invalid or not permitted.
@@ -99,25 +99,25 @@ pub enum Outcome {
     Canceled,
 }
 
-impl Outcome {
+impl OutcomeLabel {
     /// Returns the value of the label `outcome`.
     fn label(self) -> &'static str {
         match self {
-            Outcome::Ok => "ok",
-            Outcome::ClientError => "client_error",
-            Outcome::ServerError => "server_error",
-            Outcome::Unknown => "unknown",
-            Outcome::Canceled => "canceled",
+            OutcomeLabel::Ok => "ok",
+            OutcomeLabel::ClientError => "client_error",
+            OutcomeLabel::ServerError => "server_error",
+            OutcomeLabel::Unknown => "unknown",
+            OutcomeLabel::Canceled => "canceled",
         }
     }
 }
 
-impl From<raftkv_store::Outcome> for Outcome {
+impl From<raftkv_store::Outcome> for OutcomeLabel {
     fn from(outcome: raftkv_store::Outcome) -> Self {
         match outcome {
-            raftkv_store::Outcome::Rejected => Outcome::ClientError,
-            raftkv_store::Outcome::Unavailable => Outcome::ServerError,
-            raftkv_store::Outcome::Unknown => Outcome::Unknown,
+            raftkv_store::Outcome::Rejected => OutcomeLabel::ClientError,
+            raftkv_store::Outcome::Unavailable => OutcomeLabel::ServerError,
+            raftkv_store::Outcome::Unknown => OutcomeLabel::Unknown,
         }
     }
 }
@@ -128,20 +128,26 @@ const BOUNDS_SECONDS: [f64; 16] =
 
 /// The metrics of all requests.
 #[derive(Debug, Default)]
-pub struct Requests([[Row; Operation::VARIANTS.len()]; Protocol::VARIANTS.len()]);
+pub struct Requests([[Row; Operation::VARIANTS.len()]; ProtocolLabel::VARIANTS.len()]);
 
 impl Requests {
     /// Returns the measurement of a request that arrived at `started`.
-    pub fn measure(&self, protocol: Protocol, operation: Operation, started: Instant) -> Measurement<'_> {
-        Measurement { requests: self, protocol, operation, started: Some(started), outcome: Outcome::Canceled }
+    pub fn measure(&self, protocol: ProtocolLabel, operation: Operation, started: Instant) -> RequestMeasurement<'_> {
+        RequestMeasurement {
+            requests: self,
+            protocol,
+            operation,
+            started: Some(started),
+            outcome: OutcomeLabel::Canceled,
+        }
     }
 
     /// Returns the number of finished requests of a protocol.
-    pub fn total(&self, protocol: Protocol) -> u64 {
+    pub fn total(&self, protocol: ProtocolLabel) -> u64 {
         self.0[protocol as usize].iter().map(Row::total).sum()
     }
 
-    fn row(&self, protocol: Protocol, operation: Operation) -> &Row {
+    fn row(&self, protocol: ProtocolLabel, operation: Operation) -> &Row {
         &self.0[protocol as usize][operation as usize]
     }
 
@@ -149,7 +155,7 @@ impl Requests {
     pub(super) fn sample(&self, to: &mut Registry) {
         let mut counts = Vec::new();
         let mut latencies = Vec::new();
-        for &protocol in Protocol::VARIANTS {
+        for &protocol in ProtocolLabel::VARIANTS {
             for &operation in Operation::VARIANTS {
                 let row = self.row(protocol, operation);
                 if row.total() == 0 {
@@ -171,7 +177,7 @@ impl Requests {
 /// The requests of one protocol and operation.
 #[derive(Debug)]
 struct Row {
-    outcomes: [Counter; Outcome::VARIANTS.len()],
+    outcomes: [Counter; OutcomeLabel::VARIANTS.len()],
     latency: Histogram,
 }
 
@@ -189,7 +195,7 @@ impl Row {
     /// Returns a series for each outcome. Zeros are included, because PromQL's `rate` misses the
     /// first increase of a new series.
     fn by_outcome(&self, labels: &Labels) -> impl Iterator<Item = (Labels, Counter)> {
-        Outcome::VARIANTS.iter().map(|&outcome| {
+        OutcomeLabel::VARIANTS.iter().map(|&outcome| {
             let mut labels = labels.clone();
             labels.push(("outcome", outcome.label().into()));
             (labels, self.outcomes[outcome as usize].clone())
@@ -200,22 +206,22 @@ impl Row {
 /// A request in progress. Dropping the measurement counts the request, so aborted requests count
 /// too.
 #[derive(Debug)]
-pub struct Measurement<'a> {
+pub struct RequestMeasurement<'a> {
     requests: &'a Requests,
-    protocol: Protocol,
+    protocol: ProtocolLabel,
     /// A front end may correct this value after decoding the request.
     pub operation: Operation,
     /// `None` if the request stays out of the latency histogram.
     started: Option<Instant>,
     /// `Canceled` until `conclude` sets another outcome.
-    outcome: Outcome,
+    outcome: OutcomeLabel,
 }
 
-impl Measurement<'_> {
+impl RequestMeasurement<'_> {
     /// Sets the outcome. The first call wins, so a handler can report a more exact outcome than the
     /// dispatcher later derives from the status.
-    pub fn conclude(&mut self, outcome: Outcome) {
-        if self.outcome == Outcome::Canceled {
+    pub fn conclude(&mut self, outcome: OutcomeLabel) {
+        if self.outcome == OutcomeLabel::Canceled {
             self.outcome = outcome;
         }
     }
@@ -231,7 +237,7 @@ impl Measurement<'_> {
     }
 }
 
-impl Drop for Measurement<'_> {
+impl Drop for RequestMeasurement<'_> {
     fn drop(&mut self) {
         let row = self.requests.row(self.protocol, self.operation);
         row.outcomes[self.outcome as usize].inc();
@@ -239,7 +245,7 @@ impl Drop for Measurement<'_> {
         // histogram with them. For example, a wrong password takes a second.
         if let Some(started) = self.started
             && self.operation.is_timed()
-            && !matches!(self.outcome, Outcome::ClientError | Outcome::Canceled)
+            && !matches!(self.outcome, OutcomeLabel::ClientError | OutcomeLabel::Canceled)
         {
             row.latency.observe(started.elapsed().as_secs_f64());
         }

@@ -46,7 +46,7 @@ const READ_BYTES: usize = 4 << 10;
 /// filter turns itself off. Malformed input passes unchanged, and h2 rejects it.
 pub struct AuthorityFilter<S> {
     stream: S,
-    state: State,
+    state: RewriteState,
     /// Bytes from the client that are not examined yet: at most a header block and one read.
     input: BytesMut,
     /// Bytes that are ready for h2.
@@ -56,7 +56,7 @@ pub struct AuthorityFilter<S> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum RewriteState {
     BeforeFirstRequest,
     /// The client sends its authority again whenever its dynamic table has dropped the entry.
     Replacing,
@@ -67,7 +67,7 @@ impl<S> AuthorityFilter<S> {
     pub fn new(stream: S) -> Self {
         AuthorityFilter {
             stream,
-            state: State::BeforeFirstRequest,
+            state: RewriteState::BeforeFirstRequest,
             input: BytesMut::new(),
             output: Bytes::new(),
             passing_bytes: PREFACE_BYTES,
@@ -80,19 +80,19 @@ impl<S> AuthorityFilter<S> {
             let Some(head) = FrameHead::parse(&self.input) else { return false };
             if head.kind == HEADERS {
                 match HeaderBlock::parse(head, &self.input) {
-                    Parsed::Incomplete => return false,
-                    Parsed::Complete(block) => {
+                    ParsedHeaders::Incomplete => return false,
+                    ParsedHeaders::Complete(block) => {
                         if let Some(frame) = block.rewrite() {
                             let wire_bytes = block.wire_bytes;
                             self.input.advance(wire_bytes);
                             self.output = frame.into();
-                            self.state = State::Replacing;
+                            self.state = RewriteState::Replacing;
                             return true;
                         }
                     }
-                    Parsed::Unusable => {}
+                    ParsedHeaders::Unusable => {}
                 }
-                if self.state == State::BeforeFirstRequest {
+                if self.state == RewriteState::BeforeFirstRequest {
                     self.turn_off();
                     return true;
                 }
@@ -108,7 +108,7 @@ impl<S> AuthorityFilter<S> {
 
     fn turn_off(&mut self) {
         self.output = std::mem::take(&mut self.input).freeze();
-        self.state = State::Off;
+        self.state = RewriteState::Off;
     }
 }
 
@@ -116,7 +116,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.output.is_empty() {
-            if this.state == State::Off {
+            if this.state == RewriteState::Off {
                 return Pin::new(&mut this.stream).poll_read(cx, buffer);
             }
             let has_advanced = this.advance();
@@ -142,7 +142,7 @@ struct HeaderBlock<'a> {
     wire_bytes: usize,
 }
 
-enum Parsed<'a> {
+enum ParsedHeaders<'a> {
     Complete(HeaderBlock<'a>),
     /// The rest of the block has not arrived yet.
     Incomplete,
@@ -152,25 +152,25 @@ enum Parsed<'a> {
 
 impl<'a> HeaderBlock<'a> {
     /// Parses the block at the start of `input`, whose first frame has the head `first`.
-    fn parse(first: FrameHead, input: &'a [u8]) -> Parsed<'a> {
+    fn parse(first: FrameHead, input: &'a [u8]) -> ParsedHeaders<'a> {
         let mut block = HeaderBlock { head: first, payloads: Vec::new(), wire_bytes: 0 };
         while block.payloads.len() < BLOCK_FRAMES_MAX {
-            let Some(head) = FrameHead::parse(&input[block.wire_bytes..]) else { return Parsed::Incomplete };
+            let Some(head) = FrameHead::parse(&input[block.wire_bytes..]) else { return ParsedHeaders::Incomplete };
             let start = block.wire_bytes + FRAME_HEAD_BYTES;
             block.wire_bytes = start + head.length;
             let is_continuation = head.kind == CONTINUATION && head.stream_id == first.stream_id;
             let is_in_block = block.payloads.is_empty() || is_continuation;
             if !is_in_block || block.wire_bytes > BLOCK_BYTES_MAX {
-                return Parsed::Unusable;
+                return ParsedHeaders::Unusable;
             }
 
-            let Some(payload) = input.get(start..block.wire_bytes) else { return Parsed::Incomplete };
+            let Some(payload) = input.get(start..block.wire_bytes) else { return ParsedHeaders::Incomplete };
             block.payloads.push(payload);
             if head.flags & END_HEADERS != 0 {
-                return Parsed::Complete(block);
+                return ParsedHeaders::Complete(block);
             }
         }
-        Parsed::Unusable
+        ParsedHeaders::Unusable
     }
 
     /// Returns the block as one frame with a valid authority, or `None` to leave it unchanged.

@@ -20,18 +20,18 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use raftkv_etcd::gateway;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{CLOSE, HttpResponse};
 use raftkv_net::Connection;
 use tracing::debug;
 
-use super::http1_socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
+use super::http1_socket::{Http1Socket, READ_BUFFER_BYTES_MAX, SharedConnection};
 use crate::dispatch::{self, HEAD_BYTES_MAX};
 use crate::rest::SharedEvents;
 
 /// Serves the requests of a connection, and then closes it.
-pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: Connection) {
+pub async fn serve(client: Arc<ConnectedClient>, events: &Arc<SharedEvents>, connection: Connection) {
     let connection = SharedConnection::new(connection);
     let server = Http1Server { client: &client, events, connection: &connection, last_response: Mutex::default() };
     let outcome = server.serve_requests().await;
@@ -60,7 +60,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
 
 /// The server side of one connection.
 struct Http1Server<'a> {
-    client: &'a Arc<Client>,
+    client: &'a Arc<ConnectedClient>,
     events: &'a Arc<SharedEvents>,
     connection: &'a SharedConnection,
     /// hyper runs one request at a time, so the lock is never contended.
@@ -81,7 +81,7 @@ impl Http1Server<'_> {
     async fn serve_requests(&self) -> hyper::Result<()> {
         let client = self.client;
         let buffer = client.account().charge(0);
-        let socket = Socket { connection: self.connection, is_tls: client.is_tls, buffer, request_bytes: 0 };
+        let socket = Http1Socket { connection: self.connection, is_tls: client.is_tls, buffer, request_bytes: 0 };
         let service = service_fn(|request| self.respond(request));
         let mut serving =
             pin!(hyper_settings(client.api.limits.header_timeout).serve_connection(TokioIo::new(socket), service));
@@ -115,8 +115,8 @@ impl Http1Server<'_> {
         Ok(response)
     }
 
-    /// Completes if the client disconnects during [`Client::wait`], for example while it waits for a
-    /// lock.
+    /// Completes if the client disconnects during [`ConnectedClient::wait`], for example while it
+    /// waits for a lock.
     fn until_waiting_client_leaves(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
             let is_waiting = self.client.is_waiting.load(Ordering::Relaxed);

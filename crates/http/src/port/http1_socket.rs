@@ -16,7 +16,7 @@ pub const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// A connection that one task uses in two places. The lock is never contended.
 pub type SharedConnection = Mutex<Connection>;
 
-pub struct Socket<'a> {
+pub struct Http1Socket<'a> {
     pub connection: &'a SharedConnection,
     pub is_tls: bool,
     /// Covers hyper's read buffer, which grows with the largest request and never shrinks.
@@ -25,7 +25,7 @@ pub struct Socket<'a> {
     pub request_bytes: usize,
 }
 
-impl AsyncRead for Socket<'_> {
+impl AsyncRead for Http1Socket<'_> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
         ready!(Pin::new(&mut *self.connection.lock()).poll_read(cx, buffer))?;
@@ -38,7 +38,7 @@ impl AsyncRead for Socket<'_> {
     }
 }
 
-impl AsyncWrite for Socket<'_> {
+impl AsyncWrite for Http1Socket<'_> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }

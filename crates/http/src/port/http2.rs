@@ -22,7 +22,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use raftkv_etcd as etcd;
 use raftkv_etcd::{gateway, grpc};
 use raftkv_front_end::http::body;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::{ApiError, X_ERROR_CODE};
 use raftkv_front_end::http::request_body::{Consumption, RequestBody};
 use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
@@ -33,7 +33,7 @@ use tokio::time::{Instant, interval_at, timeout};
 use tonic::Status;
 use tracing::debug;
 
-use super::http2_socket::Socket;
+use super::http2_socket::Http2Socket;
 use super::receive_buffer::stream_bytes;
 use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::rest::SharedEvents;
@@ -89,10 +89,10 @@ fn builder(limits: &Limits) -> Builder<TokioExecutor> {
 
 /// Serves requests until the connection ends. Closes it if it is idle, if the client leaves a
 /// response unread, or if the server stops.
-pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connection: Connection) {
+pub async fn serve(client: Arc<ConnectedClient>, events: Arc<SharedEvents>, mut connection: Connection) {
     let limits = &client.api.limits;
     // The events for a paused watcher may fill the socket, so writes get the long `pause_timeout`.
-    // `Activity` enforces the short `write_timeout` for all other responses.
+    // `ConnectionActivity` enforces the short `write_timeout` for all other responses.
     connection.set_write_timeout(limits.pause_timeout);
     let connection = Http2Connection::new(connection);
     let Http2Connection { socket, activity, .. } = &connection;
@@ -120,7 +120,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
                 response.headers_mut().remove(CONNECTION);
                 (may_stay_unread, response)
             };
-            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_stay_unread }))
+            Ok::<_, Infallible>(response.map(|body| ChunkedBody { body, rest: Bytes::new(), stream, may_stay_unread }))
         })
     });
     let mut served = pin!(builder(limits).serve_connection(socket.io(), service));
@@ -179,7 +179,7 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
             let (Parts { method, headers, .. }, mut body) = request.into_parts();
             body::read_rest(&api, &method, &mut body).await;
             let response = rejection_response(why, headers);
-            Ok::<_, Infallible>(response.map(|body| Chunks {
+            Ok::<_, Infallible>(response.map(|body| ChunkedBody {
                 body,
                 rest: Bytes::new(),
                 stream,
@@ -210,25 +210,25 @@ fn rejection_response(why: ConnectionRejection, headers: HeaderMap) -> HttpRespo
 
 /// The socket of a connection and the accounting of its requests, for [`serve`] and [`reject`].
 struct Http2Connection {
-    socket: Socket,
+    socket: Http2Socket,
     account: Account,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     consumption: Arc<Consumption>,
 }
 
 impl Http2Connection {
     fn new(connection: Connection) -> Self {
         let account = connection.account().clone();
-        let socket = Socket::new(connection);
+        let socket = Http2Socket::new(connection);
         let consumption = socket.consumption();
         Http2Connection { socket, account, activity: Arc::default(), consumption }
     }
 
     /// Charges a new request to the memory budget. The request counts as in progress until the
-    /// [`Stream`] is dropped.
-    fn begin_request(&self, request: Request<Incoming>) -> (Request<RequestBody>, Stream) {
+    /// [`ActiveStream`] is dropped.
+    fn begin_request(&self, request: Request<Incoming>) -> (Request<RequestBody>, ActiveStream) {
         let request = request.map(|body| RequestBody::new(body, Some(self.consumption.clone())));
-        let stream = Stream::begin(&self.activity, &self.account, &request);
+        let stream = ActiveStream::begin(&self.activity, &self.account, &request);
         (request, stream)
     }
 
@@ -259,18 +259,18 @@ impl Http2Connection {
 
 /// Counts a connection's requests and unread responses, to detect idle and stuck clients.
 #[derive(Debug, Default)]
-struct Activity {
+struct ConnectionActivity {
     /// Requests in progress.
     streams: AtomicUsize,
-    /// Whether a request has ended since the last call of [`Activity::was_idle`].
+    /// Whether a request has ended since the last call of [`ConnectionActivity::was_idle`].
     has_ended: AtomicBool,
-    /// The number of calls of [`Activity::is_stuck`].
+    /// The number of calls of [`ConnectionActivity::is_stuck`].
     checks: AtomicUsize,
     /// Unread response chunks, indexed by the parity of `checks` when they began to wait.
     unread: [AtomicUsize; 2],
 }
 
-impl Activity {
+impl ConnectionActivity {
     /// Returns whether there was no request since the last call.
     fn was_idle(&self) -> bool {
         let has_ended = self.has_ended.swap(false, Ordering::Relaxed);
@@ -288,20 +288,20 @@ impl Activity {
 }
 
 /// A request in progress.
-struct Stream {
-    activity: Arc<Activity>,
-    /// The index in [`Activity::unread`] that counts this response's pending chunk.
+struct ActiveStream {
+    activity: Arc<ConnectionActivity>,
+    /// The index in [`ConnectionActivity::unread`] that counts this response's pending chunk.
     unread: Option<usize>,
     _charge: Charge,
 }
 
-impl Stream {
-    fn begin(activity: &Arc<Activity>, account: &Account, request: &Request<RequestBody>) -> Self {
+impl ActiveStream {
+    fn begin(activity: &Arc<ConnectionActivity>, account: &Account, request: &Request<RequestBody>) -> Self {
         let headers = request.headers();
         let target_bytes = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let _charge = account.charge(stream_bytes(headers.len()) + dispatch::header_bytes(headers) + target_bytes);
         activity.streams.fetch_add(1, Ordering::Relaxed);
-        Stream { activity: activity.clone(), unread: None, _charge }
+        ActiveStream { activity: activity.clone(), unread: None, _charge }
     }
 
     /// Records that a chunk is waiting for the client.
@@ -319,7 +319,7 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
+impl Drop for ActiveStream {
     fn drop(&mut self) {
         self.record_read();
         self.activity.has_ended.store(true, Ordering::Relaxed);
@@ -329,16 +329,16 @@ impl Drop for Stream {
 
 /// Splits a response body into chunks, to notice a client that has stopped reading. hyper polls for
 /// the next chunk only when flow control has let the previous chunk through.
-struct Chunks<B> {
+struct ChunkedBody<B> {
     body: B,
     /// The part of the body's current frame that hyper has not received yet.
     rest: Bytes,
-    stream: Stream,
+    stream: ActiveStream,
     /// Whether the client may leave the response unread without being disconnected.
     may_stay_unread: bool,
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for ChunkedBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 

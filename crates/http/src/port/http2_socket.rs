@@ -3,7 +3,7 @@
 //!
 //! h2 flushes after each DATA frame of more than 256 bytes. A gRPC response then takes two writes,
 //! because its trailers follow the data. So this socket ignores h2's flushes, and the connection's
-//! task calls [`Socket::poll_drain`] once, when h2 has nothing more to write.
+//! task calls [`Http2Socket::poll_drain`] once, when h2 has nothing more to write.
 //!
 //! A *batch* is as many incoming frames as the memory budget has room for. See `receive_buffer.rs`.
 
@@ -28,27 +28,27 @@ const UNSENT_BYTES_MAX: usize = 16 << 10;
 
 /// Clones share the connection within one task, so the lock is never contended.
 #[derive(Clone)]
-pub struct Socket(Arc<Mutex<Shared>>);
+pub struct Http2Socket(Arc<Mutex<SharedSocket>>);
 
-struct Shared {
+struct SharedSocket {
     connection: Connection,
     received: ReceiveBuffer,
     /// The collected writes. The buffer is freed after each drain, so an idle connection has none.
     unsent: BytesMut,
     /// Covers `unsent` and the responses to the current batch while the client does not read.
     blocked: Charge,
-    progress: Progress,
+    progress: DrainProgress,
 }
 
-/// What has happened since the last [`Socket::poll_drain`].
+/// What has happened since the last [`Http2Socket::poll_drain`].
 #[derive(Default)]
-struct Progress {
+struct DrainProgress {
     has_written: bool,
     is_write_blocked: bool,
     is_batch_full: bool,
 }
 
-impl Progress {
+impl DrainProgress {
     fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.has_written |= written.is_ready();
         self.is_write_blocked = written.is_pending();
@@ -56,12 +56,13 @@ impl Progress {
     }
 }
 
-impl Socket {
+impl Http2Socket {
     pub fn new(connection: Connection) -> Self {
         let received = ReceiveBuffer::new(connection.account());
         let blocked = connection.account().charge(0);
-        let shared = Shared { connection, received, unsent: BytesMut::new(), blocked, progress: Progress::default() };
-        Socket(Arc::new(Mutex::new(shared)))
+        let shared =
+            SharedSocket { connection, received, unsent: BytesMut::new(), blocked, progress: DrainProgress::default() };
+        Http2Socket(Arc::new(Mutex::new(shared)))
     }
 
     /// Returns the counters in which the request bodies record what they have read.
@@ -75,7 +76,7 @@ impl Socket {
     }
 
     /// Returns the stream for hyper.
-    pub fn io(&self) -> TokioIo<Join<AuthorityFilter<Socket>, Socket>> {
+    pub fn io(&self) -> TokioIo<Join<AuthorityFilter<Http2Socket>, Http2Socket>> {
         TokioIo::new(tokio::io::join(AuthorityFilter::new(self.clone()), self.clone()))
     }
 
@@ -84,7 +85,7 @@ impl Socket {
         let shared = &mut *self.0.lock();
         shared.received.update();
         let written = shared.poll_write_unsent(cx);
-        let Progress { has_written, is_write_blocked, is_batch_full } = std::mem::take(&mut shared.progress);
+        let DrainProgress { has_written, is_write_blocked, is_batch_full } = std::mem::take(&mut shared.progress);
 
         // The next batch starts only if the client reads its responses. Otherwise h2 would queue
         // any number of them.
@@ -102,7 +103,7 @@ impl Socket {
     }
 }
 
-impl Shared {
+impl SharedSocket {
     fn poll_write_unsent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             let polled = Pin::new(&mut self.connection).poll_write(cx, &self.unsent);
@@ -115,9 +116,9 @@ impl Shared {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for Http2Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Shared { connection, received, progress, .. } = &mut *self.0.lock();
+        let SharedSocket { connection, received, progress, .. } = &mut *self.0.lock();
         let room_bytes = connection.account().room_bytes();
         if received.is_batch_full(room_bytes) {
             // No waker is registered here: `poll_drain` wakes the task when the next batch starts.
@@ -137,7 +138,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for Http2Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }

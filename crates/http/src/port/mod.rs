@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_front_end::Api;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::options::Options;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol, TLS_FIRST_BYTE, Tls};
@@ -70,23 +70,23 @@ pub async fn serve(
 ) {
     let limits = api.limits.net.clone();
     let open = api.metrics.client_connections.clone();
-    let port = Port { api, options: Arc::new(options), events: Arc::default() };
+    let port = HttpProtocol { api, options: Arc::new(options), events: Arc::default() };
     raftkv_net::serve(listeners, tls, port, limits, open, stop).await;
 }
 
 #[derive(Clone)]
-struct Port {
+struct HttpProtocol {
     api: Arc<Api>,
     options: Arc<Options>,
     /// The recently encoded watch events, which all connections share.
     events: Arc<SharedEvents>,
 }
 
-impl Protocol for Port {
+impl Protocol for HttpProtocol {
     const PORT: raftkv_net::Port = raftkv_net::Port::Client;
 
     async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
-        let Ok(client) = Client::new(self.api, self.options, &connection, stopping) else { return };
+        let Ok(client) = ConnectedClient::new(self.api, self.options, &connection, stopping) else { return };
         let mut charge = client.account().charge(SILENT_BYTES);
         let protocol = {
             let Api { availability, limits, .. } = &*client.api;

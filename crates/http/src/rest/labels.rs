@@ -1,7 +1,7 @@
 //! Names the operation and the outcome of an HTTP request, for the metrics.
 
 use hyper::{Method, StatusCode};
-use raftkv_front_end::metrics::{Operation, Outcome};
+use raftkv_front_end::metrics::{Operation, OutcomeLabel};
 
 use super::target::Route;
 use super::v1;
@@ -23,15 +23,15 @@ pub fn operation(method: &Method, path: &str) -> Operation {
 }
 
 /// Returns the outcome of a response.
-pub fn outcome(operation: Operation, status: StatusCode) -> Outcome {
+pub fn outcome(operation: Operation, status: StatusCode) -> OutcomeLabel {
     match status {
         // A missing key and a false condition are regular results, as with etcd and Redis.
-        StatusCode::NOT_FOUND if matches!(operation, Operation::Get | Operation::Delete) => Outcome::Ok,
-        StatusCode::PRECONDITION_FAILED => Outcome::Ok,
-        StatusCode::CONFLICT if operation == Operation::Lock => Outcome::Ok,
-        StatusCode::GATEWAY_TIMEOUT => Outcome::Unknown,
-        _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Outcome::ServerError,
-        _ if status.is_client_error() => Outcome::ClientError,
-        _ => Outcome::Ok,
+        StatusCode::NOT_FOUND if matches!(operation, Operation::Get | Operation::Delete) => OutcomeLabel::Ok,
+        StatusCode::PRECONDITION_FAILED => OutcomeLabel::Ok,
+        StatusCode::CONFLICT if operation == Operation::Lock => OutcomeLabel::Ok,
+        StatusCode::GATEWAY_TIMEOUT => OutcomeLabel::Unknown,
+        _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => OutcomeLabel::ServerError,
+        _ if status.is_client_error() => OutcomeLabel::ClientError,
+        _ => OutcomeLabel::Ok,
     }
 }

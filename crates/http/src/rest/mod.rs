@@ -21,7 +21,7 @@ use std::sync::Arc;
 use hyper::header::HeaderValue;
 use hyper::http::uri::Authority;
 use hyper::{Method, Uri};
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
@@ -38,7 +38,7 @@ pub(super) use self::v1::{PREFIX as V1_PREFIX, SharedEvents};
 
 /// A request before it is routed.
 pub struct HttpRequest<'a> {
-    pub(super) client: &'a Arc<Client>,
+    pub(super) client: &'a Arc<ConnectedClient>,
     pub(super) method: &'a Method,
     pub(super) uri: &'a Uri,
     pub(super) headers: Headers,
@@ -66,7 +66,7 @@ fn is_public(method: &Method, path: &str) -> bool {
 }
 
 /// Waits for an election for as long as `X-Leader-Timeout` allows.
-async fn has_leader_within(client: &Client, header: &HeaderValue) -> Result<bool, ApiError> {
+async fn has_leader_within(client: &ConnectedClient, header: &HeaderValue) -> Result<bool, ApiError> {
     let invalid = || ApiError::bad_request(format!("X-Leader-Timeout is {header:?}; use a duration such as 500ms"));
     let time = header.to_str().ok().and_then(duration::parse).ok_or_else(invalid)?;
     Ok(timeout(time, client.api.wait_for_leader()).await.unwrap_or(false))

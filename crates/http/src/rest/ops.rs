@@ -5,7 +5,7 @@ use hyper::http::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
 use raftkv_front_end::Api;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
 use raftkv_json_types::{Health, Status, Versions};
@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::HttpRequest;
-use super::target::{RESERVED, Route, Service};
+use super::target::{OpsEndpoint, RESERVED, Route};
 
 const ALLOW: &str = "GET, HEAD";
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
@@ -23,7 +23,7 @@ const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.
 pub async fn respond(
     request: &HttpRequest<'_>,
     kv: Session<'_>,
-    service: Option<Service>,
+    service: Option<OpsEndpoint>,
     builder: ResponseBuilder,
 ) -> HttpResponse {
     let result = match (request.method, service) {
@@ -57,44 +57,44 @@ fn not_public() -> ApiError {
 }
 
 /// The response of an endpoint.
-struct Content {
+struct OpsContent {
     status: StatusCode,
     media_type: HeaderValue,
     body: String,
 }
 
-fn to_response(result: Result<Content, ApiError>, builder: ResponseBuilder) -> HttpResponse {
+fn to_response(result: Result<OpsContent, ApiError>, builder: ResponseBuilder) -> HttpResponse {
     match result {
-        Ok(Content { status, media_type, body }) => builder.content(status, media_type, body),
+        Ok(OpsContent { status, media_type, body }) => builder.content(status, media_type, body),
         Err(rejection) => builder.rejection(&rejection),
     }
 }
 
-async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: Service) -> Result<Content, ApiError> {
+async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: OpsEndpoint) -> Result<OpsContent, ApiError> {
     request.headers.reject_unused()?;
-    if service == Service::Status {
+    if service == OpsEndpoint::Status {
         let body = status(request.client, kv).await?;
-        return Ok(Content { status: StatusCode::OK, media_type: JSON, body });
+        return Ok(OpsContent { status: StatusCode::OK, media_type: JSON, body });
     }
     public_content(&request.client.api, request.uri, service).await
 }
 
-async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Content, ApiError> {
+async fn public_content(api: &Api, uri: &Uri, service: OpsEndpoint) -> Result<OpsContent, ApiError> {
     let (media_type, body) = match service {
-        Service::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api)),
-        Service::Health => {
+        OpsEndpoint::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api)),
+        OpsEndpoint::Health => {
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let health = Health { health: reason.is_empty().to_string(), reason: reason.to_owned() };
-            return Ok(Content { status, media_type: JSON, body: json_line(&health) });
+            return Ok(OpsContent { status, media_type: JSON, body: json_line(&health) });
         }
         // Any response proves liveness.
-        Service::Livez => (TEXT, "ok\n".into()),
-        Service::Readyz => {
+        OpsEndpoint::Livez => (TEXT, "ok\n".into()),
+        OpsEndpoint::Readyz => {
             ready(api).await?;
             (TEXT, "ok\n".into())
         }
-        Service::Version => {
+        OpsEndpoint::Version => {
             let server = api.limits.etcd_version;
             let cluster = server.without_patch().to_string();
             let versions = Versions {
@@ -107,9 +107,9 @@ async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Conten
             (JSON, json_line(&versions))
         }
         // Only the metrics port gets here. On the client port, `content` serves `/status`.
-        Service::Status => return Err(not_public()),
+        OpsEndpoint::Status => return Err(not_public()),
     };
-    Ok(Content { status: StatusCode::OK, media_type, body })
+    Ok(OpsContent { status: StatusCode::OK, media_type, body })
 }
 
 /// Returns etcd's reason for an unhealthy member, or an empty string.
@@ -137,7 +137,7 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
     Err(unavailable(format!("not ready: {why}")))
 }
 
-async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
+async fn status(client: &ConnectedClient, kv: Session<'_>) -> Result<String, ApiError> {
     let limit = client.api.limits.probe_timeout;
     let member = match timeout(limit, kv.status()).await {
         Ok(status) => status.map_err(ApiError::read_failed)?,

@@ -15,7 +15,7 @@ use raftkv_front_end::Api;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{BYTES, HttpResponse, ResponseBuilder};
-use raftkv_store::{self as store, Change, Header, KeyValue, LeaseOption, Member, Session};
+use raftkv_store::{self as store, ClusterChange, Header, KeyValue, LeaseOption, Member, Session};
 
 use super::HttpRequest;
 use super::parameters::Parameters;
@@ -127,7 +127,7 @@ async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]
     let change = read_change(request, id).await.map_err(|error| suggest_key_request(request, error))?;
     let membership = kv.membership().await.map_err(ApiError::write)?;
     reject_if_key(kv, id).await?;
-    if let Change::Add(member) = &change
+    if let ClusterChange::Add(member) = &change
         && let Some(existing) = membership.find_member(member.id).await.map_err(ApiError::change)?.value
         && existing.urls != member.urls
     {
@@ -142,12 +142,12 @@ async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]
     membership.reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
 }
 
-async fn read_change(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Change, ApiError> {
+async fn read_change(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<ClusterChange, ApiError> {
     if request.method == Method::POST {
         let id = member_id(id, "not applied: POST /{id} adds the member with that numeric ID")?;
-        Ok(Change::Add(Member { id, urls: read_urls(request.client, request.body).await? }))
+        Ok(ClusterChange::Add(Member { id, urls: read_urls(request.client, request.body).await? }))
     } else {
-        Ok(Change::Remove(member_id(id, "not applied: DELETE /{id} removes the member with that numeric ID")?))
+        Ok(ClusterChange::Remove(member_id(id, "not applied: DELETE /{id} removes the member with that numeric ID")?))
     }
 }
 

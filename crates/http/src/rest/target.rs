@@ -20,14 +20,14 @@ pub const RESERVED: &str = "api/… v1/… v2/… v3/… v3beta/… raft/… ui/
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     Key,
-    Service(Service),
+    Service(OpsEndpoint),
     /// A reserved name without a service.
     Reserved,
 }
 
 /// The services for operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Service {
+pub enum OpsEndpoint {
     Metrics,
     /// Compatible with etcd's `/health`.
     Health,
@@ -40,12 +40,12 @@ pub enum Service {
 impl Route {
     pub fn of(key: &[u8]) -> Self {
         match key {
-            b"metrics" => Route::Service(Service::Metrics),
-            b"health" => Route::Service(Service::Health),
-            b"livez" => Route::Service(Service::Livez),
-            b"readyz" => Route::Service(Service::Readyz),
-            b"version" => Route::Service(Service::Version),
-            b"status" => Route::Service(Service::Status),
+            b"metrics" => Route::Service(OpsEndpoint::Metrics),
+            b"health" => Route::Service(OpsEndpoint::Health),
+            b"livez" => Route::Service(OpsEndpoint::Livez),
+            b"readyz" => Route::Service(OpsEndpoint::Readyz),
+            b"version" => Route::Service(OpsEndpoint::Version),
+            b"status" => Route::Service(OpsEndpoint::Status),
             _ if RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => Route::Reserved,
             _ => Route::Key,
         }
@@ -115,8 +115,8 @@ mod tests {
     #[test]
     fn reserved_key_is_rejected_in_any_spelling() {
         let named = |path: &str| Route::of(&key(&path.parse().unwrap()).unwrap());
-        assert_eq!(named("/metrics"), Route::Service(Service::Metrics));
-        assert_eq!(named("/%6detrics"), Route::Service(Service::Metrics));
+        assert_eq!(named("/metrics"), Route::Service(OpsEndpoint::Metrics));
+        assert_eq!(named("/%6detrics"), Route::Service(OpsEndpoint::Metrics));
         assert_eq!(named("/%61pi/v1"), Route::Reserved);
         assert_eq!(named("/raft/stream"), Route::Reserved);
         for key in ["/metricsx", "/metrics/", "/api", "//api/", "/v4/", "/API/", "/x/api/"] {

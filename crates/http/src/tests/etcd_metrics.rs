@@ -1,7 +1,7 @@
 //! Tests the metrics that have etcd's names.
 
 use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
-use raftkv_log::metrics::{Peer, Reason};
+use raftkv_log::metrics::{PeerLabel, ReasonLabel};
 use raftkv_test_support::grpc::{Client, code};
 
 use super::*;
@@ -81,7 +81,7 @@ async fn watch_is_open_until_its_client_cancels_it() {
 async fn log_and_store_appear_under_the_names_of_etcd() {
     let server = Server::with_quota(Limits::default(), OriginPolicy::default(), 1 << 30).await;
     server.other_client().put(b"k", b"v").await.unwrap();
-    let (log, peer) = (&server.metrics.log, Peer { peer: 26 });
+    let (log, peer) = (&server.metrics.log, PeerLabel { peer: 26 });
     log.round_trips_to(26).observe(3.0);
     log.wal_fsync_seconds.observe(1.5);
     log.peer_up.get_or_create(&peer).set(1);
@@ -89,7 +89,7 @@ async fn log_and_store_appear_under_the_names_of_etcd() {
     log.peer_received_bytes.get_or_create(&peer).inc_by(3);
     log.peer_dropped_messages.get_or_create(&peer).inc_by(4);
     for (reason, count) in [("rejected", 1), ("unknown", 2), ("read", 4)] {
-        log.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);
+        log.proposals_timed_out.get_or_create(&ReasonLabel { reason }).inc_by(count);
     }
     let metrics = server.ask(get("metrics")).await;
     let expected = r#"etcd_server_version{server_version="3.7.0"} 1

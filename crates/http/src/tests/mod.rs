@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use raftkv_channels as channel;
 use raftkv_channels::{
-    Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
+    ChangeFailure, ClusterChange, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
     StateCopy, Writes,
 };
 use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
@@ -30,7 +30,7 @@ use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits};
 use raftkv_log::Handle;
-use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
+use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, RaftRole, SnapshotStatus, WalStatus};
 use raftkv_log::testing::Applier;
 use raftkv_memory_budget::Budget;
 use raftkv_store::state::{Results, State};
@@ -232,7 +232,7 @@ impl Node {
                 channel::respond(reply, Err(ChangeFailure::Unknown));
             }
             // It accepts odd IDs only.
-            (Request::Reconfigure { change: Change::Join(_), reply }, _) => channel::respond(reply, Ok(5)),
+            (Request::Reconfigure { change: ClusterChange::Join(_), reply }, _) => channel::respond(reply, Ok(5)),
             (Request::Reconfigure { change, reply }, _) => {
                 let id = change.member();
                 channel::respond(reply, if id % 2 == 1 { Ok(id) } else { Err(Conflict::LastVoter(id).into()) });
@@ -284,12 +284,12 @@ fn status(commit: u64) -> NodeStatus {
         id: 7,
         bootstrap_hash: "0123456789abcdef".into(),
         cluster_id: Some(CLUSTER_ID.into()),
-        role: Role::Leader,
+        role: RaftRole::Leader,
         term: 3,
         leader: 7,
         commit,
         position: raftkv_log::status::Position {
-            role: Role::Leader,
+            role: RaftRole::Leader,
             term: 3,
             leader: 7,
             stored: commit,

@@ -18,13 +18,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
-use raftkv_node::Policy;
+use raftkv_node::SnapshotPolicy;
 use raftkv_transport::unix_micros;
 use raftkv_wal as wal;
 use raftkv_wal::Recovered;
 use raftkv_wal::disk::{Disk, RealDisk};
+use raftkv_wal::identity::{DirectoryIdentity, DirectoryLock};
 pub use raftkv_wal::identity::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
-use raftkv_wal::identity::{Identity, Lock};
 use raftkv_wal::locked_disk::{Durability, LockedDisk};
 use raftkv_wal::mark::{Mark, Marked, Remedy};
 pub use raftkv_wal::snapshot::Trailer;
@@ -124,7 +124,7 @@ fn new_cluster_in(dir: &DataDir) -> NewCluster<'_> {
 }
 
 /// The log and the snapshots in a data directory.
-pub struct Contents {
+pub struct DirectoryContents {
     /// The first index and the last position, or `None` if the log has no entries.
     pub entries: Option<(u64, LogPosition)>,
     /// The number of log segments.
@@ -140,7 +140,7 @@ pub struct Contents {
 /// # Errors
 ///
 /// Fails if the log or snapshot directory cannot be listed.
-pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
+pub fn contents(data_dir: &Path) -> Result<DirectoryContents, wal::Error> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let (Recovered { entries, segments, .. }, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
     let bounds = entries.last().map(|last_index| {
@@ -154,7 +154,7 @@ pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
     for position in snapshot_dir.list()? {
         snapshots.push((position, snapshot_dir.path(position.index, position.term)));
     }
-    Ok(Contents { entries: bounds, segments, corruption, snapshots })
+    Ok(DirectoryContents { entries: bounds, segments, corruption, snapshots })
 }
 
 /// Restores the newest intact snapshot in memory, and applies the later entries up to the first
@@ -170,7 +170,7 @@ pub fn salvage<S: StateMachine>(data_dir: &Path) -> Result<Salvaged<S>, StartErr
 /// Returns whether a restore or a recovery has written the directory, and no member has added an
 /// entry since. Returns false for an unreadable directory.
 pub fn is_newly_restored(data_dir: &Path) -> bool {
-    let Ok(Some(identity)) = Identity::load(&RealDisk, data_dir) else { return false };
+    let Ok(Some(identity)) = DirectoryIdentity::load(&RealDisk, data_dir) else { return false };
     let Ok((log, None)) = Recovered::read(Arc::new(RealDisk), &data_dir.join(LOG_DIR)) else { return false };
     let is_alone = matches!(&log.initial_members[..], [only] if only.id == identity.member);
     is_alone && identity.cluster_id.is_some() && log.entries.last().is_none()
@@ -180,7 +180,7 @@ pub fn is_newly_restored(data_dir: &Path) -> bool {
 ///
 /// This misses a directory on NFS.
 pub fn is_in_use(path: &Path) -> bool {
-    path.join(IDENTITY).exists() && Lock::is_held(path)
+    path.join(IDENTITY).exists() && DirectoryLock::is_held(path)
 }
 
 /// Returns the mark that keeps a member from using a data directory, if it has one.
@@ -215,7 +215,7 @@ fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
 /// Locks a directory and holds it open, so that a volume that is mounted later stays unchanged.
 fn locked_dir(path: &Path) -> Result<DataDir, wal::Error> {
     let dir = real_dir(path)?;
-    let disk = LockedDisk::new(Lock::take(path)?, path, Durability::Durable)?;
+    let disk = LockedDisk::new(DirectoryLock::take(path)?, path, Durability::Durable)?;
     Ok(DataDir { disk: Arc::new(disk), ..dir })
 }
 
@@ -224,6 +224,6 @@ fn real_dir(path: &Path) -> Result<DataDir, wal::Error> {
     wal::reject_directory_of_0_2(&RealDisk, path)?;
     let disk = Arc::new(RealDisk);
     let path = path.to_owned();
-    let policy = Policy::default();
+    let policy = SnapshotPolicy::default();
     Ok(DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, replay_hook: None, metrics: Arc::default() })
 }

@@ -11,7 +11,7 @@ use raft::eraftpb::HardState;
 use raftkv_cluster::{ClusterId, Member, bootstrap_hash};
 use raftkv_wal as wal;
 use raftkv_wal::disk::Disk;
-use raftkv_wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::identity::{DirectoryIdentity, IDENTITY, LOG_DIR, SNAPSHOT_DIR};
 use raftkv_wal::mark::Mark;
 use raftkv_wal::set_aside::SET_ASIDE;
 use raftkv_wal::snapshot::{Meta, Snapshots};
@@ -49,7 +49,7 @@ impl NewCluster<'_> {
         let has_files = |name| self.disk.list(&self.data_dir.join(name)).map(|files| !files.is_empty());
         Ok(has_files(LOG_DIR)?
             || has_files(SNAPSHOT_DIR)?
-            || Identity::load(self.disk.as_ref(), self.data_dir)?.is_some_and(|identity| identity.has_log))
+            || DirectoryIdentity::load(self.disk.as_ref(), self.data_dir)?.is_some_and(|identity| identity.has_log))
     }
 
     /// Marks the restore as unfinished, and empties the log and snapshot directories.
@@ -59,7 +59,10 @@ impl NewCluster<'_> {
         // A restore writes the identity last. So if there is one, an operator may have put a
         // member's files back after the restore failed. Move them aside instead of deleting them.
         if disk.size(&data_dir.join(LOG_DIR).join(IDENTITY))?.is_some()
-            || matches!(Identity::load(disk.as_ref(), data_dir), Ok(Some(Identity { has_log: true, .. })))
+            || matches!(
+                DirectoryIdentity::load(disk.as_ref(), data_dir),
+                Ok(Some(DirectoryIdentity { has_log: true, .. }))
+            )
         {
             set_aside::move_files(disk.as_ref(), data_dir, &data_dir.join(format!("{SET_ASIDE}-{}", self.now_micros)))?;
         }
@@ -73,7 +76,11 @@ impl NewCluster<'_> {
 
     /// Creates the data directory of a new cluster from what the member with this `identity` has
     /// salvaged. That member keeps its ID and URLs, and the IDs of the others are not used again.
-    pub fn recover<S: StateMachine>(&self, identity: &Identity, salvaged: &Salvaged<S>) -> Result<(), StartError> {
+    pub fn recover<S: StateMachine>(
+        &self,
+        identity: &DirectoryIdentity,
+        salvaged: &Salvaged<S>,
+    ) -> Result<(), StartError> {
         let id = identity.member;
         let Salvaged { meta, state, .. } = salvaged;
         let own = meta.members.iter().find(|member| member.id == id).ok_or(StartError::NotListed { id })?;
@@ -123,7 +130,7 @@ impl NewCluster<'_> {
         let snapshot = Some(meta.position());
         wal.append(&[Append { number: 1, snapshot, hard_state: Some(hard_state), ..Append::default() }])?;
 
-        let identity = Identity {
+        let identity = DirectoryIdentity {
             bootstrap_hash: bootstrap_hash(&initial_members),
             member: id,
             directory_id: random()?,

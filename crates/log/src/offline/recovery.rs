@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use raftkv_wal as wal;
 use raftkv_wal::disk::DiskError;
-use raftkv_wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::identity::{DirectoryIdentity, IDENTITY, LOG_DIR, SNAPSHOT_DIR};
 use raftkv_wal::mark::Mark;
 use raftkv_wal::set_aside::{self, OLD_CLUSTER};
 
@@ -27,7 +27,7 @@ pub struct LockedDir {
     dir: DataDir,
     /// The directory with the member's files: `dir`, or its set-aside copy.
     source: PathBuf,
-    identity: Identity,
+    identity: DirectoryIdentity,
 }
 
 impl LockedDir {
@@ -45,7 +45,7 @@ impl LockedDir {
             let has_files =
                 |name| dir.disk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
             if (has_files(LOG_DIR)? || has_files(SNAPSHOT_DIR)?)
-                && let Some(identity) = Identity::salvage(dir.disk.as_ref(), &source)?
+                && let Some(identity) = DirectoryIdentity::salvage(dir.disk.as_ref(), &source)?
                 && identity.member != 0
             {
                 return Ok(LockedDir { dir, source, identity });
@@ -124,7 +124,7 @@ fn swap(dir: &DataDir) -> Result<PathBuf, wal::Error> {
     // The old files go into a directory that is named after the new directory ID, which is unique.
     // An interrupted swap may already have moved the new identity file into place.
     let identity_dir = if exists(&new.join(IDENTITY))? { &new } else { data_dir };
-    let identity = Identity::load(disk, identity_dir)?;
+    let identity = DirectoryIdentity::load(disk, identity_dir)?;
     let directory_id = identity.map_or(0, |identity| identity.directory_id);
     let old = data_dir.join(format!("{OLD_CLUSTER}-{directory_id:016x}"));
     disk.create_dir(&old)?;
@@ -197,9 +197,9 @@ mod tests {
         }
     }
 
-    fn create_files(dir: &Path, member: u64) -> Identity {
+    fn create_files(dir: &Path, member: u64) -> DirectoryIdentity {
         fs::create_dir_all(dir).unwrap();
-        let identity = Identity::create(&RealDisk, dir, 7, member, None).unwrap();
+        let identity = DirectoryIdentity::create(&RealDisk, dir, 7, member, None).unwrap();
         for name in [SNAPSHOT_DIR, LOG_DIR] {
             fs::create_dir_all(dir.join(name).join(member.to_string())).unwrap();
         }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     fn assert_has_files(dir: &Path, member: u64) {
-        assert_eq!(Identity::load(&RealDisk, dir).unwrap().unwrap().member, member);
+        assert_eq!(DirectoryIdentity::load(&RealDisk, dir).unwrap().unwrap().member, member);
         for name in [SNAPSHOT_DIR, LOG_DIR] {
             assert!(dir.join(name).join(member.to_string()).exists(), "{name} of member {member}");
         }

@@ -3,9 +3,9 @@
 //!
 //! For example, the machine of member 3 starts with an empty disk and the usual list of three URLs.
 //! `find_cluster` sees that members 1 and 2 report the same cluster ID. `enter` finds that their
-//! log lists member 3 at this URL, with another directory ID, and returns a [`Step::Join`] that
-//! replaces member 3. If no member had responded, `bootstrap` would wait for the initial members
-//! instead.
+//! log lists member 3 at this URL, with another directory ID, and returns a [`StartupStep::Join`]
+//! that replaces member 3. If no member had responded, `bootstrap` would wait for the initial
+//! members instead.
 //!
 //! The terms in this file:
 //!
@@ -112,7 +112,7 @@ pub(super) fn wait<T>(what: WaitsFor, message: impl Into<String>) -> Result<T, B
 
 /// What an empty data directory does next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum StartupStep {
     /// Start as member `id`. Without a cluster ID, this bootstraps a new cluster.
     Create { id: u64, cluster_id: Option<ClusterId>, initial_members: Vec<Member>, members: Vec<Member> },
     /// Ask the member at this peer URL to add `member`. An ID of 0 asks for a new one. `replaces`
@@ -199,7 +199,7 @@ impl Startup {
         directory: &EmptyDirectory,
         format: u32,
         survey: &Survey,
-    ) -> Result<Step, Blocked> {
+    ) -> Result<StartupStep, Blocked> {
         match self.find_cluster(directory, survey)? {
             Some((url, view)) => self.enter(own, directory.directory_id, format, url, view, survey),
             None => self.bootstrap(own, directory, survey),
@@ -254,7 +254,7 @@ impl Startup {
         // At a new address, the member would join without replacing its old ID, which would remain
         // in the member list.
         let step = self.enter(own, directory.directory_id, format, url, view, survey)?;
-        if let Step::Join { replaces: None, .. } = step
+        if let StartupStep::Join { replaces: None, .. } = step
             && let Standing::Listed(Member { id, urls }) = standing
             && !own.is_at(urls)
         {
@@ -378,7 +378,7 @@ impl Startup {
         url: &PeerUrl,
         view: &ClusterView,
         survey: &Survey,
-    ) -> Result<Step, Blocked> {
+    ) -> Result<StartupStep, Blocked> {
         if !self.belongs_to(own, directory_id, view, survey) {
             let why = format!(
                 "the cluster at {url} has the members {}, but this member's list lacks a majority of its voters. \
@@ -394,7 +394,7 @@ impl Startup {
 
         let start_as = |id| {
             let ClusterView { cluster_id, initial_members, members, .. } = view.clone();
-            Step::Create { id, cluster_id, initial_members, members }
+            StartupStep::Create { id, cluster_id, initial_members, members }
         };
         // The cluster may already have assigned an ID to this directory.
         let assigned = view.members.iter().find(|member| view.directories.get(&member.id) == Some(&directory_id));
@@ -414,7 +414,11 @@ impl Startup {
                 );
                 return wait(Operator, why);
             }
-            return Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: own.clone(), replaces: None });
+            return Ok(StartupStep::Join {
+                url: choose_join_url(url, view, &views)?,
+                member: own.clone(),
+                replaces: None,
+            });
         };
 
         // The leader replaces only a member at the requested URLs. So request the predecessor's
@@ -424,7 +428,7 @@ impl Startup {
         if has_run_with_other_directory(id, directory_id, &views) {
             self.check_replacement(own, id, has_responded(id, &views))?;
             let url = choose_join_url(url, view, &views)?;
-            return Ok(Step::Join { url, member: Member { id: 0, urls }, replaces: Some(id) });
+            return Ok(StartupStep::Join { url, member: Member { id: 0, urls }, replaces: Some(id) });
         }
 
         // The predecessor seems never to have started, so this member can take its ID. Only the
@@ -435,7 +439,7 @@ impl Startup {
         if is_from_leader || (view.leader == 0 && others_have_responded) {
             return Ok(start_as(id));
         }
-        Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: Member { id, urls }, replaces: None })
+        Ok(StartupStep::Join { url: choose_join_url(url, view, &views)?, member: Member { id, urls }, replaces: None })
     }
 
     /// Checks that this machine may replace member `id`, which the log lists at its address.
@@ -477,7 +481,7 @@ impl Startup {
     }
 
     /// Bootstraps a new cluster, unless any other member may have data.
-    fn bootstrap(&self, own: &Member, directory: &EmptyDirectory, survey: &Survey) -> Result<Step, Blocked> {
+    fn bootstrap(&self, own: &Member, directory: &EmptyDirectory, survey: &Survey) -> Result<StartupStep, Blocked> {
         let listed = if self.members.is_empty() { vec![own.clone()] } else { self.members.clone() };
         // Only a member of the list may bootstrap, and only if it was not told to join.
         if self.join.is_some() || listed.iter().all(|entry| entry.id != own.id) {
@@ -509,7 +513,7 @@ impl Startup {
         if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
             return wait(PeerWithData, "checking for an existing cluster before bootstrapping a new one");
         }
-        Ok(Step::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
+        Ok(StartupStep::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
     }
 
     /// Checks that no peer may have data or knows of an earlier cluster, and that all seeds were

@@ -23,22 +23,22 @@ use std::pin::pin;
 use std::time::Duration;
 
 use raftkv_base::{Backoff, blocking};
-use raftkv_channels::{ChangeFailure, Conflict, Directory, JoinRequest};
+use raftkv_channels::{ChangeFailure, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::settings::MemberSettings;
 use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use raftkv_wal as wal;
-use raftkv_wal::identity::Identity;
-use raftkv_wal::mark::{Marked, Operation, Remedy};
+use raftkv_wal::identity::DirectoryIdentity;
+use raftkv_wal::mark::{DirectoryOperation, Marked, Remedy};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use self::address::{Machine, StoredMember};
-use self::decision::{Blocked, Step, UnsafeDirectory, WaitsFor};
+use self::decision::{Blocked, StartupStep, UnsafeDirectory, WaitsFor};
 use self::environment::Environment;
-use self::monitor::{Monitor, Origin};
+use self::monitor::{DirectoryOrigin, Monitor};
 use self::survey::Survey;
 use crate::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
 use crate::options::{StartError, Startup};
@@ -96,11 +96,11 @@ fn new_monitor<S: StateMachine>(flags: &Startup, opened: &Opened<S>, own_urls: &
         let remote_urls = flags.join.iter().flatten().filter(|url| !url.is_loopback());
         invitations.extend(remote_urls.map(|url| url.with_port(own_urls[0].port())));
         expected = flags.expected_members(opened.replay.former_members(), own_urls);
-        Origin::Restored { replaces: opened.identity.replaces.clone() }
+        DirectoryOrigin::Restored { replaces: opened.identity.replaces.clone() }
     } else if opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none() {
-        Origin::BootstrappedAlone
+        DirectoryOrigin::BootstrappedAlone
     } else {
-        Origin::Cluster
+        DirectoryOrigin::Cluster
     };
 
     Monitor { seeds: flags.seeds(), origin, invitations, expected, trusts_former_members: flags.replaces_etcd }
@@ -175,7 +175,7 @@ struct Opener<'a, E> {
     former_peers: BTreeSet<PeerUrl>,
     /// What the old files of a healing member say about it. Empty for any other member.
     healing: FormerMember,
-    retry: Retry,
+    retry: StartupRetry,
 }
 
 impl<'a, E: Environment> Opener<'a, E> {
@@ -192,7 +192,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             listening_since: None,
             former_peers,
             healing: FormerMember::default(),
-            retry: Retry::new(),
+            retry: StartupRetry::new(),
         }
     }
 
@@ -200,8 +200,9 @@ impl<'a, E: Environment> Opener<'a, E> {
         if let Some(marked) = self.data_dir.marked()? {
             match marked.mark.remedy() {
                 Remedy::Heal => self.set_aside::<S>(marked).await?,
-                Remedy::Finish(Operation::SetAside) => self.data_dir.set_aside()?,
-                Remedy::Finish(Operation::Restore | Operation::Recovery) | Remedy::WaitForOperator => {
+                Remedy::Finish(DirectoryOperation::SetAside) => self.data_dir.set_aside()?,
+                Remedy::Finish(DirectoryOperation::Restore | DirectoryOperation::Recovery)
+                | Remedy::WaitForOperator => {
                     return Err(wal::Error::Marked(marked).into());
                 }
             }
@@ -242,7 +243,7 @@ impl<'a, E: Environment> Opener<'a, E> {
     /// is safe.
     async fn resume<S: StateMachine>(&mut self, opened: Opened<S>) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, environment, .. } = *self;
-        let Identity { member: id, directory_id, .. } = opened.identity.clone();
+        let DirectoryIdentity { member: id, directory_id, .. } = opened.identity.clone();
         let boot = opened.recovered.boot;
         let is_restored = opened.is_restored();
         let initial_members = opened.recovered.initial_members.clone();
@@ -388,7 +389,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                 self.check_memory(&directory, &survey)?;
             }
             let blocked = match step {
-                Ok(Step::Create { id, cluster_id, initial_members, members }) => {
+                Ok(StartupStep::Create { id, cluster_id, initial_members, members }) => {
                     let hash = bootstrap_hash(&initial_members);
                     let opened = data_dir.create(hash, id, cluster_id, &initial_members, self.boot)?;
                     let action =
@@ -396,8 +397,8 @@ impl<'a, E: Environment> Opener<'a, E> {
                     info!("first start: {action}");
                     return Ok(OpenedMember { opened, members, own_urls: own.urls });
                 }
-                Ok(Step::Join { url, member: Member { id, urls }, replaces }) => {
-                    let directory = Some(Directory { directory_id, command_format: S::newest_format() });
+                Ok(StartupStep::Join { url, member: Member { id, urls }, replaces }) => {
+                    let directory = Some(JoinerDirectory { directory_id, command_format: S::newest_format() });
                     self.join(url, &JoinRequest { id, urls, stays_learner: false, directory, replaces }).await
                 }
                 Err(blocked) => blocked,
@@ -527,15 +528,15 @@ impl<'a, E: Environment> Opener<'a, E> {
 }
 
 /// Paces the attempts to start, and logs why the member waits.
-struct Retry {
+struct StartupRetry {
     backoff: Backoff,
     reason: String,
     logged_at: Instant,
 }
 
-impl Retry {
+impl StartupRetry {
     fn new() -> Self {
-        Retry { backoff: BACKOFF, reason: String::new(), logged_at: Instant::now() }
+        StartupRetry { backoff: BACKOFF, reason: String::new(), logged_at: Instant::now() }
     }
 
     async fn after(&mut self, reason: String) {

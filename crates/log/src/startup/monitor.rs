@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftkv_channels::{Directory, JoinRequest};
+use raftkv_channels::{JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
 use raftkv_cluster::{ClusterId, Member, PeerUrl, format_urls};
-use raftkv_transport::Event;
+use raftkv_transport::PeerEvent;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -33,7 +33,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Monitor {
     /// The URLs from the flags.
     pub(super) seeds: Vec<PeerUrl>,
-    pub(super) origin: Origin,
+    pub(super) origin: DirectoryOrigin,
     /// The peer URLs that this member invites until they have joined, so that they do not
     /// bootstrap.
     pub(super) invitations: Vec<PeerUrl>,
@@ -45,7 +45,7 @@ pub struct Monitor {
 }
 
 /// How a member got its data directory.
-pub(super) enum Origin {
+pub(super) enum DirectoryOrigin {
     /// It joined a cluster, or bootstrapped one with others.
     Cluster,
     BootstrappedAlone,
@@ -57,7 +57,7 @@ pub(super) enum Origin {
 
 impl Monitor {
     /// Runs the monitor until the node has stopped, and sends it the results as events.
-    pub async fn run(self, environment: impl Environment, node: mpsc::Sender<Event>) {
+    pub async fn run(self, environment: impl Environment, node: mpsc::Sender<PeerEvent>) {
         tokio::select! {
             biased;
             () = node.closed() => {}
@@ -66,7 +66,7 @@ impl Monitor {
     }
 
     /// Takes surveys and acts on them. Returns `None` when the node has stopped.
-    async fn watch(self, environment: impl Environment, node: &mpsc::Sender<Event>) -> Option<()> {
+    async fn watch(self, environment: impl Environment, node: &mpsc::Sender<PeerEvent>) -> Option<()> {
         let mut due = Instant::now();
         let mut located = BTreeMap::new();
         let mut other_versions = BTreeSet::new();
@@ -90,7 +90,7 @@ impl Monitor {
             let own = describe(node).await?;
             let mut urls = environment.take_inbound_peers();
             urls.extend(foreign.iter().cloned());
-            let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
+            let is_restored_alone = matches!(self.origin, DirectoryOrigin::Restored { .. }) && own.members.len() == 1;
             let is_idle = own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty();
             if is_idle && Instant::now() < due {
                 self.trust_members(&environment, &own, &mut ahead);
@@ -113,7 +113,7 @@ impl Monitor {
 
             located = locate_peers(&own, &survey);
             for (peer, url) in located.clone() {
-                node.send(Event::Located { peer, url }).await.ok()?;
+                node.send(PeerEvent::Located { peer, url }).await.ok()?;
             }
             if own.is_moving && own.leader != 0 {
                 own_move.request(&environment, &own, &located).await;
@@ -134,10 +134,10 @@ impl Monitor {
 
     /// Tells the node which voters its peers know, and whether another cluster expects it.
     /// Returns `None` if the node has stopped.
-    async fn report_clusters(&self, own: &ClusterView, survey: &Survey, node: &mpsc::Sender<Event>) -> Option<()> {
+    async fn report_clusters(&self, own: &ClusterView, survey: &Survey, node: &mpsc::Sender<PeerEvent>) -> Option<()> {
         for (_, view) in survey.views() {
             if own.cluster_id.is_some() && view.cluster_id == own.cluster_id {
-                node.send(Event::PeerVoters { voters: view.voters.clone() }).await.ok()?;
+                node.send(PeerEvent::PeerVoters { voters: view.voters.clone() }).await.ok()?;
             }
         }
         if let Some(event) = self.find_other_cluster(own, survey) {
@@ -153,7 +153,7 @@ impl Monitor {
         own: &ClusterView,
         survey: &Survey,
         reported: &mut BTreeSet<PeerUrl>,
-        node: &mpsc::Sender<Event>,
+        node: &mpsc::Sender<PeerEvent>,
     ) -> Option<()> {
         let found = self.foreign_members(own, survey);
         for url in found.difference(reported) {
@@ -164,7 +164,7 @@ impl Monitor {
         }
         if found != *reported {
             *reported = found;
-            node.send(Event::ForeignMembers { urls: reported.iter().cloned().collect() }).await.ok()?;
+            node.send(PeerEvent::ForeignMembers { urls: reported.iter().cloned().collect() }).await.ok()?;
         }
         Some(())
     }
@@ -185,23 +185,23 @@ impl Monitor {
     }
 
     /// Returns the event that stops this node if its address belongs to another cluster.
-    fn find_other_cluster(&self, own: &ClusterView, survey: &Survey) -> Option<Event> {
+    fn find_other_cluster(&self, own: &ClusterView, survey: &Survey) -> Option<PeerEvent> {
         match &self.origin {
-            Origin::Cluster => {
+            DirectoryOrigin::Cluster => {
                 let (url, _) = survey.views().find(|(_, view)| preempts(view, own))?;
-                Some(Event::Preempted { by: url.clone() })
+                Some(PeerEvent::Preempted { by: url.clone() })
             }
-            Origin::BootstrappedAlone => {
+            DirectoryOrigin::BootstrappedAlone => {
                 let (url, _) = survey.views().find(|(_, view)| displaces(view, own))?;
-                Some(Event::Displaced { by: url.clone() })
+                Some(PeerEvent::Displaced { by: url.clone() })
             }
-            Origin::Restored { replaces } if own.members.len() == 1 => {
+            DirectoryOrigin::Restored { replaces } if own.members.len() == 1 => {
                 // A replaced cluster does not count: its members stop when they reach this one.
                 let is_other = |id: &ClusterId| own.cluster_id != Some(*id) && !replaces.contains(id);
                 let (url, _) = survey.clusters_expecting(&self.seeds, &own.urls).find(|(_, id)| is_other(id))?;
-                Some(Event::OtherCluster { at: url.clone() })
+                Some(PeerEvent::OtherCluster { at: url.clone() })
             }
-            Origin::Restored { .. } => None,
+            DirectoryOrigin::Restored { .. } => None,
         }
     }
 }
@@ -259,7 +259,7 @@ impl Move {
         // Without peers, `max(1)` avoids a division by zero, and `nth` finds nothing.
         let Some(url) = peers.values().nth(self.attempts % peers.len().max(1)) else { return };
         self.attempts += 1;
-        let directory = Some(Directory { directory_id: own.directory_id(), command_format: own.command_format });
+        let directory = Some(JoinerDirectory { directory_id: own.directory_id(), command_format: own.command_format });
         let request = JoinRequest { id: own.id, urls: own.urls.clone(), directory, ..JoinRequest::default() };
         let error = match environment.join(url, &request).await {
             Ok(Ok(_)) => return,
@@ -278,9 +278,9 @@ impl Move {
 }
 
 /// Returns the node's view of its cluster, or `None` if it has stopped.
-async fn describe(node: &mpsc::Sender<Event>) -> Option<ClusterView> {
+async fn describe(node: &mpsc::Sender<PeerEvent>) -> Option<ClusterView> {
     let (reply, view) = oneshot::channel();
-    node.send(Event::Describe { reply }).await.ok()?;
+    node.send(PeerEvent::Describe { reply }).await.ok()?;
     view.await.ok()
 }
 
@@ -290,7 +290,7 @@ async fn invite_while(
     is_missing: impl Fn(&ClusterView) -> bool,
     url: PeerUrl,
     environment: impl Environment,
-    node: mpsc::Sender<Event>,
+    node: mpsc::Sender<PeerEvent>,
 ) {
     while let Some(own) = describe(&node).await.filter(&is_missing) {
         environment.clone().invite(url.clone(), own).await;
@@ -300,7 +300,7 @@ async fn invite_while(
 
 /// Keeps inviting a member from before the restore until it has joined, or an operator has added
 /// it.
-async fn invite_former_member(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<Event>) {
+async fn invite_former_member(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<PeerEvent>) {
     let urls = [url.clone()];
     let is_missing = |own: &ClusterView| awaits(own, &urls);
     if describe(&node).await.as_ref().is_some_and(is_missing) {

@@ -28,7 +28,7 @@ impl<S: StateMachine> Handle<S> {
         own_urls: Vec<PeerUrl>,
     ) -> Self {
         let (_, settings) = watch::channel(SharedSettings::default());
-        let in_flight_bytes_max = raftkv_node::Policy::default().in_flight_bytes_max();
+        let in_flight_bytes_max = raftkv_node::SnapshotPolicy::default().in_flight_bytes_max();
         Handle {
             is_new_member: false,
             id: 1,

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftkv_log::{Change, Handle, Member, Options, PeerUrl, Replica, Startup, TestCluster};
+use raftkv_log::{ClusterChange, Handle, Member, Options, PeerUrl, Replica, Startup, TestCluster};
 use raftkv_log::{Error, Replicated, Timestamp, Typed};
 use raftkv_log::{SecretSource, Tls, TlsSources};
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,7 @@ async fn member_joins_with_tls_and_is_removed() -> Result<(), Error> {
     assert_eq!(second.handle().read(|workers| workers.deadlines.len()).await?, 1);
 
     let (log, id) = (first.handle(), second.handle().id());
-    log.reconfigure(Change::Remove(id)).await?;
+    log.reconfigure(ClusterChange::Remove(id)).await?;
     assert_eq!(log.status().await?.members.len(), 1);
     Ok(())
 }

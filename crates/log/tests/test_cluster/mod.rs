@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftkv_log::{Change, Error, LogPosition, StateMachine, TestCluster, Timestamp, WriteSnapshot};
+use raftkv_log::{ClusterChange, Error, LogPosition, StateMachine, TestCluster, Timestamp, WriteSnapshot};
 
 const NONE: u8 = 0;
 const SNAPSHOT_FAILS: u8 = 1;
@@ -223,7 +223,7 @@ async fn added_members_outlive_the_first() {
 async fn removed_member_does_not_fail_the_test() {
     let mut cluster = TestCluster::<Register<NONE>>::start(3);
     let leader = cluster.leader().await;
-    let removed = cluster.handle(leader).reconfigure(Change::Remove(leader % 3 + 1)).await.unwrap();
+    let removed = cluster.handle(leader).reconfigure(ClusterChange::Remove(leader % 3 + 1)).await.unwrap();
     assert!(cluster.handle(removed).barrier().await.is_err());
     cluster.assert_equal_states().await;
 }

@@ -8,28 +8,28 @@ use crate::limits::check_deadline;
 
 /// Parses a JSON text. It keeps the open arrays and objects on a stack, instead of recursing.
 pub fn decode(lua: &Lua, text: &[u8]) -> Result<Value, Stop> {
-    let mut decoder = Decoder { lexer: Lexer { lua, text, start: 0, end: 0 }, open: Vec::new() };
-    let mut step = Step::Begin(decoder.lexer.next()?);
+    let mut decoder = JsonDecoder { lexer: Lexer { lua, text, start: 0, end: 0 }, open: Vec::new() };
+    let mut step = DecodeStep::Begin(decoder.lexer.next()?);
     loop {
         step = match step {
-            Step::Begin(token) => decoder.begin(token)?,
-            Step::Store(value) => decoder.store(value)?,
-            Step::Done(value) => return Ok(value),
+            DecodeStep::Begin(token) => decoder.begin(token)?,
+            DecodeStep::Store(value) => decoder.store(value)?,
+            DecodeStep::Done(value) => return Ok(value),
         };
     }
 }
 
 /// What the decoder does next.
-enum Step {
+enum DecodeStep {
     /// Read the value that starts with this token.
-    Begin(Token),
+    Begin(JsonToken),
     /// Add this complete value to the innermost open table.
     Store(Value),
     /// Return this outermost value.
     Done(Value),
 }
 
-struct Decoder<'a> {
+struct JsonDecoder<'a> {
     lexer: Lexer<'a>,
     open: Vec<OpenTable>,
 }
@@ -41,13 +41,13 @@ struct OpenTable {
     key: Value,
 }
 
-impl Decoder<'_> {
+impl JsonDecoder<'_> {
     /// Reads a scalar or an empty table, or opens a table.
-    fn begin(&mut self, token: Token) -> Result<Step, Stop> {
+    fn begin(&mut self, token: JsonToken) -> Result<DecodeStep, Stop> {
         let bracket = match token {
-            Token::Scalar(value) => return Ok(Step::Store(value)),
-            Token::Punctuation(bracket @ (b'[' | b'{')) => bracket,
-            Token::Punctuation(_) | Token::End | Token::Invalid(_) => {
+            JsonToken::Scalar(value) => return Ok(DecodeStep::Store(value)),
+            JsonToken::Punctuation(bracket @ (b'[' | b'{')) => bracket,
+            JsonToken::Punctuation(_) | JsonToken::End | JsonToken::Invalid(_) => {
                 return Err(self.lexer.unexpected("value", &token));
             }
         };
@@ -58,39 +58,40 @@ impl Decoder<'_> {
         }
 
         let first = self.lexer.next()?;
-        let is_empty = matches!((bracket, &first), (b'[', Token::Punctuation(b']')) | (b'{', Token::Punctuation(b'}')));
+        let is_empty =
+            matches!((bracket, &first), (b'[', JsonToken::Punctuation(b']')) | (b'{', JsonToken::Punctuation(b'}')));
         if is_empty {
-            return Ok(Step::Store(Value::Table(self.lexer.lua.create_table()?)));
+            return Ok(DecodeStep::Store(Value::Table(self.lexer.lua.create_table()?)));
         }
         let (key, token) = if bracket == b'[' { (Value::Integer(1), first) } else { self.lexer.field(first)? };
         self.open.push(OpenTable { table: self.lexer.lua.create_table()?, key });
-        Ok(Step::Begin(token))
+        Ok(DecodeStep::Begin(token))
     }
 
     /// Stores a value, and reads the comma, the closing bracket or the end of the text after it.
-    fn store(&mut self, value: Value) -> Result<Step, Stop> {
+    fn store(&mut self, value: Value) -> Result<DecodeStep, Stop> {
         let lexer = &mut self.lexer;
         let Some(OpenTable { table, key }) = self.open.last_mut() else {
             let token = lexer.next()?;
-            let Token::End = token else { return Err(lexer.unexpected("the end", &token)) };
-            return Ok(Step::Done(value));
+            let JsonToken::End = token else { return Err(lexer.unexpected("the end", &token)) };
+            return Ok(DecodeStep::Done(value));
         };
         table.raw_set(&*key, value)?;
 
         match (lexer.next()?, key) {
-            (Token::Punctuation(b','), Value::Integer(index)) => {
+            (JsonToken::Punctuation(b','), Value::Integer(index)) => {
                 *index += 1;
-                Ok(Step::Begin(lexer.next()?))
+                Ok(DecodeStep::Begin(lexer.next()?))
             }
-            (Token::Punctuation(b','), key) => {
+            (JsonToken::Punctuation(b','), key) => {
                 let token = lexer.next()?;
                 let (name, first) = lexer.field(token)?;
                 *key = name;
-                Ok(Step::Begin(first))
+                Ok(DecodeStep::Begin(first))
             }
-            (Token::Punctuation(b']'), Value::Integer(_)) | (Token::Punctuation(b'}'), Value::String(_)) => {
+            (JsonToken::Punctuation(b']'), Value::Integer(_)) | (JsonToken::Punctuation(b'}'), Value::String(_)) => {
                 let closed = self.open.pop().expect("a table is open");
-                Ok(Step::Store(Value::Table(closed.table)))
+                Ok(DecodeStep::Store(Value::Table(closed.table)))
             }
             (other, Value::Integer(_)) => Err(lexer.unexpected("comma or array end", &other)),
             (other, _) => Err(lexer.unexpected("comma or object end", &other)),
@@ -98,7 +99,7 @@ impl Decoder<'_> {
     }
 }
 
-enum Token {
+enum JsonToken {
     Scalar(Value),
     Punctuation(u8),
     End,
@@ -115,19 +116,19 @@ struct Lexer<'a> {
 }
 
 impl Lexer<'_> {
-    fn next(&mut self) -> Result<Token, Stop> {
+    fn next(&mut self) -> Result<JsonToken, Stop> {
         let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r');
         self.start = self.end + self.text[self.end..].iter().take_while(is_space).count();
         match self.text.get(self.start) {
             // As in `cjson`, a NUL byte ends the text.
-            None | Some(0) => Ok(Token::End),
+            None | Some(0) => Ok(JsonToken::End),
             Some(byte @ (b'[' | b']' | b'{' | b'}' | b',' | b':')) => {
                 self.end = self.start + 1;
                 // One check for each element of an array or object is enough.
                 if *byte == b',' {
                     check_deadline(self.lua)?;
                 }
-                Ok(Token::Punctuation(*byte))
+                Ok(JsonToken::Punctuation(*byte))
             }
             Some(b'"') => self.string(),
             Some(_) => Ok(self.word()),
@@ -135,17 +136,17 @@ impl Lexer<'_> {
     }
 
     /// Reads the colon after a field's name. Returns the name, and the first token of the value.
-    fn field(&mut self, name: Token) -> Result<(Value, Token), Stop> {
-        let Token::Scalar(name @ Value::String(_)) = name else {
+    fn field(&mut self, name: JsonToken) -> Result<(Value, JsonToken), Stop> {
+        let JsonToken::Scalar(name @ Value::String(_)) = name else {
             return Err(self.unexpected("object key string", &name));
         };
         let separator = self.next()?;
-        let Token::Punctuation(b':') = separator else { return Err(self.unexpected("colon", &separator)) };
+        let JsonToken::Punctuation(b':') = separator else { return Err(self.unexpected("colon", &separator)) };
         Ok((name, self.next()?))
     }
 
     /// Reads a quoted string. `start` advances meanwhile, so that it points to an invalid escape.
-    fn string(&mut self) -> Result<Token, Stop> {
+    fn string(&mut self) -> Result<JsonToken, Stop> {
         let quote = self.start;
         let mut unescaped = Vec::new();
         self.start += 1;
@@ -163,12 +164,12 @@ impl Lexer<'_> {
                         unescaped.extend_from_slice(plain);
                         &unescaped
                     };
-                    return Ok(Token::Scalar(Value::String(self.lua.create_string(whole)?)));
+                    return Ok(JsonToken::Scalar(Value::String(self.lua.create_string(whole)?)));
                 }
                 [b'\\', b'u', ..] => match unicode_escape(rest) {
                     // Each UTF-16 unit was written as the 6 bytes `\uXXXX`.
                     Some(character) => (character, 6 * character.len_utf16()),
-                    None => return Ok(Token::Invalid("invalid unicode escape code")),
+                    None => return Ok(JsonToken::Invalid("invalid unicode escape code")),
                 },
                 [b'\\', b'b', ..] => ('\x08', 2),
                 [b'\\', b'f', ..] => ('\x0c', 2),
@@ -176,8 +177,8 @@ impl Lexer<'_> {
                 [b'\\', b'r', ..] => ('\r', 2),
                 [b'\\', b't', ..] => ('\t', 2),
                 [b'\\', byte @ (b'"' | b'/' | b'\\'), ..] => (char::from(*byte), 2),
-                [b'\\', ..] => return Ok(Token::Invalid("invalid escape code")),
-                _ => return Ok(Token::Invalid("unexpected end of string")),
+                [b'\\', ..] => return Ok(JsonToken::Invalid("invalid escape code")),
+                _ => return Ok(JsonToken::Invalid("unexpected end of string")),
             };
             unescaped.extend_from_slice(plain);
             unescaped.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
@@ -186,7 +187,7 @@ impl Lexer<'_> {
     }
 
     /// Reads a literal or a number.
-    fn word(&mut self) -> Token {
+    fn word(&mut self) -> JsonToken {
         let rest = &self.text[self.start..];
         let is_word = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
         let word = &rest[..rest.iter().take_while(is_word).count()];
@@ -198,23 +199,23 @@ impl Lexer<'_> {
             [b'.', ..] => None,
             _ => str::from_utf8(word).ok().and_then(number).map(Value::Number),
         };
-        value.map_or(Token::Invalid("invalid token"), Token::Scalar)
+        value.map_or(JsonToken::Invalid("invalid token"), JsonToken::Scalar)
     }
 
-    fn unexpected(&self, expected: &str, token: &Token) -> Stop {
+    fn unexpected(&self, expected: &str, token: &JsonToken) -> Stop {
         let found = match token {
-            Token::Scalar(Value::String(_)) => "T_STRING",
-            Token::Scalar(Value::Number(_)) => "T_NUMBER",
-            Token::Scalar(Value::Boolean(_)) => "T_BOOLEAN",
-            Token::Scalar(_) => "T_NULL",
-            Token::Punctuation(b'[') => "T_ARR_BEGIN",
-            Token::Punctuation(b']') => "T_ARR_END",
-            Token::Punctuation(b'{') => "T_OBJ_BEGIN",
-            Token::Punctuation(b'}') => "T_OBJ_END",
-            Token::Punctuation(b':') => "T_COLON",
-            Token::Punctuation(_) => "T_COMMA",
-            Token::End => "T_END",
-            Token::Invalid(fault) => fault,
+            JsonToken::Scalar(Value::String(_)) => "T_STRING",
+            JsonToken::Scalar(Value::Number(_)) => "T_NUMBER",
+            JsonToken::Scalar(Value::Boolean(_)) => "T_BOOLEAN",
+            JsonToken::Scalar(_) => "T_NULL",
+            JsonToken::Punctuation(b'[') => "T_ARR_BEGIN",
+            JsonToken::Punctuation(b']') => "T_ARR_END",
+            JsonToken::Punctuation(b'{') => "T_OBJ_BEGIN",
+            JsonToken::Punctuation(b'}') => "T_OBJ_END",
+            JsonToken::Punctuation(b':') => "T_COLON",
+            JsonToken::Punctuation(_) => "T_COMMA",
+            JsonToken::End => "T_END",
+            JsonToken::Invalid(fault) => fault,
         };
         Stop::Invalid(format!("Expected {expected} but found {found} at character {}", self.start + 1))
     }

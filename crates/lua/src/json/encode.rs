@@ -14,7 +14,7 @@ use crate::number;
 
 pub fn encode(lua: &Lua, value: Value) -> Result<Vec<u8>, Stop> {
     let budget = *lua.app_data_ref::<OutputLimit>().expect("each run sets the limit");
-    let mut encoder = Encoder { lua, text: Vec::new(), budget, open: Vec::new() };
+    let mut encoder = JsonEncoder { lua, text: Vec::new(), budget, open: Vec::new() };
     let mut next = Some(value);
     while let Some(value) = next {
         check_deadline(lua)?;
@@ -24,34 +24,34 @@ pub fn encode(lua: &Lua, value: Value) -> Result<Vec<u8>, Stop> {
     Ok(encoder.text)
 }
 
-struct Encoder<'a> {
+struct JsonEncoder<'a> {
     lua: &'a Lua,
     text: Vec<u8>,
     /// Covers the text, and the keys of the open tables.
     budget: OutputLimit,
-    open: Vec<(Table, Keys)>,
+    open: Vec<(Table, RemainingKeys)>,
 }
 
 /// The keys of a table that are still to be written.
-enum Keys {
+enum RemainingKeys {
     Array(RangeInclusive<i64>),
-    Object(vec::IntoIter<Field>),
+    Object(vec::IntoIter<TableKey>),
 }
 
 /// A copy of a key. A reference for each key would overflow mlua's stack of references.
-struct Field {
+struct TableKey {
     name: Vec<u8>,
     /// The original key if it is a number, to look up the value. `name` then has its text.
     number: Option<Value>,
 }
 
-impl Field {
+impl TableKey {
     fn size_bytes(&self) -> usize {
-        size_of::<Field>() + self.name.len()
+        size_of::<TableKey>() + self.name.len()
     }
 }
 
-impl Encoder<'_> {
+impl JsonEncoder<'_> {
     /// Writes a value, or only the opening bracket of a table.
     fn begin(&mut self, value: Value) -> Result<(), Stop> {
         match value {
@@ -64,8 +64,8 @@ impl Encoder<'_> {
             Value::Table(table) => {
                 let (bracket, keys) = match array_length(self.lua, &table)? {
                     // This includes the empty table, which becomes `{}`.
-                    0 => (b"{", Keys::Object(self.fields(&table)?.into_iter())),
-                    length => (b"[", Keys::Array(1..=length)),
+                    0 => (b"{", RemainingKeys::Object(self.fields(&table)?.into_iter())),
+                    length => (b"[", RemainingKeys::Array(1..=length)),
                 };
                 self.open.push((table, keys));
                 self.write(bracket)
@@ -78,7 +78,7 @@ impl Encoder<'_> {
     fn advance(&mut self) -> Result<Option<Value>, Stop> {
         while let Some((table, keys)) = self.open.last_mut() {
             match keys {
-                Keys::Array(indexes) => {
+                RemainingKeys::Array(indexes) => {
                     if let Some(index) = indexes.next() {
                         let value = table.raw_get(index)?;
                         self.write_separator()?;
@@ -86,7 +86,7 @@ impl Encoder<'_> {
                     }
                     self.write(b"]")?;
                 }
-                Keys::Object(fields) => {
+                RemainingKeys::Object(fields) => {
                     if let Some(field) = fields.next() {
                         let value = match &field.number {
                             Some(number) => table.raw_get(number)?,
@@ -112,13 +112,13 @@ impl Encoder<'_> {
     }
 
     /// Returns copies of a table's keys, sorted by name.
-    fn fields(&mut self, table: &Table) -> Result<Vec<Field>, Stop> {
+    fn fields(&mut self, table: &Table) -> Result<Vec<TableKey>, Stop> {
         let mut fields = Vec::new();
         for pair in table.pairs::<Value, Value>() {
             check_deadline(self.lua)?;
             let field = match pair?.0 {
-                Value::String(name) => Field { name: name.as_bytes().to_vec(), number: None },
-                key => Field { name: number_text(&key, "table key must be a number or string")?, number: Some(key) },
+                Value::String(name) => TableKey { name: name.as_bytes().to_vec(), number: None },
+                key => TableKey { name: number_text(&key, "table key must be a number or string")?, number: Some(key) },
             };
             self.budget.spend(field.size_bytes())?;
             fields.push(field);

@@ -9,7 +9,7 @@ pub mod deadlines;
 
 use raft::eraftpb::{Entry, EntryType};
 use raftkv_channels as channel;
-use raftkv_channels::{Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
+use raftkv_channels::{Commit, CommitSender, ReadReply, RequestId, WriteReply, Writes};
 use raftkv_cluster::ClusterId;
 
 use self::commit_notifier::CommitNotifier;
@@ -72,7 +72,7 @@ impl<A> Commits<A> {
         &mut self,
         entry: Entry,
         members: &mut Members,
-        reply_to: impl FnMut(RequestId) -> Option<Responder<A>>,
+        reply_to: impl FnMut(RequestId) -> Option<WriteReply<A>>,
     ) -> Result<(), Stopped> {
         self.published = entry.index;
         self.batch.push(commit(entry, members, reply_to)?);
@@ -143,7 +143,7 @@ impl<A> Commits<A> {
 pub fn commit<A>(
     entry: Entry,
     members: &mut Members,
-    mut reply_to: impl FnMut(RequestId) -> Option<Responder<A>>,
+    mut reply_to: impl FnMut(RequestId) -> Option<WriteReply<A>>,
 ) -> Result<Commit<A>, Stopped> {
     let Entry { index, term, .. } = entry;
     match entry.get_entry_type() {

@@ -25,7 +25,7 @@ use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageT
 use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
 use raftkv_channels::{Rejection, Writes};
 use raftkv_cluster::LogPosition;
-use raftkv_cluster::status::{Progress, ProgressState, Role};
+use raftkv_cluster::status::{Progress, ProgressState, RaftRole};
 use raftkv_wal::snapshot::{Meta, TermHashes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -42,7 +42,7 @@ use crate::formats::notice::Notice;
 ///
 /// The other limits on writes in flight derive from this constant. Raft uses it for its uncommitted
 /// entries. The pending writes, the WAL's queue, the commit backlog and the service's large writes
-/// use `Policy::in_flight_bytes_max`.
+/// use `SnapshotPolicy::in_flight_bytes_max`.
 pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
 
 /// The raft state machine of one node.
@@ -209,12 +209,12 @@ impl Core {
         self.raft.role() == StateRole::Leader
     }
 
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> RaftRole {
         match self.raft.role() {
-            StateRole::Leader => Role::Leader,
-            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-            StateRole::Follower if self.raft.is_voter() => Role::Follower,
-            StateRole::Follower => Role::Learner,
+            StateRole::Leader => RaftRole::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
+            StateRole::Follower if self.raft.is_voter() => RaftRole::Follower,
+            StateRole::Follower => RaftRole::Learner,
         }
     }
 
@@ -303,7 +303,7 @@ impl Core {
 
         // A learner never campaigns, so raft would remember an unreachable leader forever.
         let knows_leader = self.raft.leader() != raft::INVALID_ID;
-        if self.role() == Role::Learner && knows_leader && self.raft.has_election_timed_out() {
+        if self.role() == RaftRole::Learner && knows_leader && self.raft.has_election_timed_out() {
             self.raft.become_leaderless_follower();
         }
     }
@@ -317,7 +317,7 @@ impl Core {
     /// A follower that campaigns late waits one minimum timeout longer. As a candidate, it retries
     /// as early as any other, because no other voter has won by then.
     fn election_timeout(&self) -> usize {
-        let delay = if self.campaigns_late() && self.role() == Role::Follower { self.election_ticks } else { 0 };
+        let delay = if self.campaigns_late() && self.role() == RaftRole::Follower { self.election_ticks } else { 0 };
         let random = xxh3_64_with_seed(&self.raft.term().to_le_bytes(), self.seed) % self.election_ticks as u64;
         delay + self.election_ticks + random as usize
     }

@@ -415,11 +415,11 @@ fn follower_restoring_snapshot_does_not_campaign() {
     let write = core.handle_ready().writes.pop().unwrap();
     assert!(core.is_restoring());
     (0..40).for_each(|_| core.tick());
-    assert_eq!(core.role(), Role::Follower);
+    assert_eq!(core.role(), RaftRole::Follower);
     core.persisted(write.number);
     assert!(core.handle_ready().restored.is_some());
     (0..40).for_each(|_| core.tick());
-    assert_eq!(core.role(), Role::Candidate);
+    assert_eq!(core.role(), RaftRole::Candidate);
 }
 
 /// The leader's disk and the followers work in parallel.

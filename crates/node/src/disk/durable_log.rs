@@ -21,7 +21,7 @@ use raftkv_channels::Space;
 use raftkv_cluster::quorum;
 use raftkv_cluster::status::WalStatus;
 use raftkv_transport::{DiskLatency, PeerCheck};
-use raftkv_wal::writer::{Event, Writer};
+use raftkv_wal::writer::{WalEvent, Writer};
 use raftkv_wal::{Append, FreeSpace};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ pub enum OnDurable {
 /// The node's handle to the log. It never blocks on the disk: events report durable appends.
 pub struct DurableLog {
     writer: Writer,
-    events: mpsc::UnboundedReceiver<Event>,
+    events: mpsc::UnboundedReceiver<WalEvent>,
     /// Appends that are not durable yet, oldest first.
     in_flight: VecDeque<InFlight>,
     last_number: u64,
@@ -116,7 +116,7 @@ impl LatencySampler {
 }
 
 impl DurableLog {
-    pub fn new(writer: Writer, events: mpsc::UnboundedReceiver<Event>, reserve_bytes: u64) -> Self {
+    pub fn new(writer: Writer, events: mpsc::UnboundedReceiver<WalEvent>, reserve_bytes: u64) -> Self {
         DurableLog {
             writer,
             events,
@@ -150,17 +150,17 @@ impl DurableLog {
         !self.is_full() && self.writer.lacks_spare_for(self.refused_bytes)
     }
 
-    pub async fn next_event(&mut self) -> Option<Event> {
+    pub async fn next_event(&mut self) -> Option<WalEvent> {
         self.events.recv().await
     }
 
-    pub fn try_next_event(&mut self) -> Option<Event> {
+    pub fn try_next_event(&mut self) -> Option<WalEvent> {
         self.events.try_recv().ok()
     }
 
-    pub fn on_event(&mut self, event: Event, core: &mut Core) -> Result<(), Stopped> {
+    pub fn on_event(&mut self, event: WalEvent, core: &mut Core) -> Result<(), Stopped> {
         match event {
-            Event::Persisted { number } => {
+            WalEvent::Persisted { number } => {
                 self.latency.on_persisted(number);
                 while let Some(append) = self.in_flight.pop_front_if(|append| append.number <= number) {
                     match append.then {
@@ -170,8 +170,8 @@ impl DurableLog {
                     }
                 }
             }
-            Event::FreeSpace(free_space) => self.on_free_space(free_space),
-            Event::Failed(error) => return Err(error.into()),
+            WalEvent::FreeSpace(free_space) => self.on_free_space(free_space),
+            WalEvent::Failed(error) => return Err(error.into()),
         }
         Ok(())
     }
@@ -331,7 +331,7 @@ impl DurableLog {
         let writer = self.writer;
         blocking::run(move || writer.close()).await;
         while let Ok(event) = self.events.try_recv() {
-            if let Event::Failed(error) = event {
+            if let WalEvent::Failed(error) = event {
                 return Err(error.into());
             }
         }
@@ -436,7 +436,7 @@ mod tests {
         assert!(!log.reserve_commands([available].into_iter()) && !is_full_for(&log, Space::Takes));
         assert!(!log.reserve_commands([available - RESERVE_BYTES as usize + 1].into_iter()));
         assert!(log.reserve_commands([available - RESERVE_BYTES as usize].into_iter()));
-        log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+        log.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let is_full = [Space::Takes, Space::Keeps, Space::Frees].map(|space| is_full_for(&log, space));
         assert_eq!(is_full, [true, false, false]);
         assert!(log.reserve(1) && is_full_for(&log, Space::Keeps));
@@ -452,7 +452,7 @@ mod tests {
         for (free_space, full) in
             [(FreeSpace::Ok, false), (FreeSpace::Full, true), (FreeSpace::Full, true), (FreeSpace::Ok, false)]
         {
-            log.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
+            log.on_event(WalEvent::FreeSpace(free_space), &mut core).unwrap();
             assert_eq!(log.is_full(), full);
         }
     }
@@ -492,8 +492,8 @@ mod tests {
         let (log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
         let (sender, events) = mpsc::unbounded_channel();
         let error = DiskError { operation: "write", path: "/data/wal".into(), source: io::Error::other("bad sector") };
-        sender.send(Event::Persisted { number: 1 }).unwrap();
-        sender.send(Event::Failed(error.into())).unwrap();
+        sender.send(WalEvent::Persisted { number: 1 }).unwrap();
+        sender.send(WalEvent::Failed(error.into())).unwrap();
         let stopped = DurableLog { events, ..log }.close().await.unwrap_err();
         assert!(format!("{stopped:?}").contains("bad sector"), "{stopped}");
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use raftkv_cluster::quorum;
 use raftkv_cluster::status::FindingKind;
-use raftkv_transport::Header;
+use raftkv_transport::MessageHeader;
 use serde::{Deserialize, Serialize};
 
 /// What a member knows about its own integrity. It is both the request and the response.
@@ -16,7 +16,7 @@ pub struct IntegrityReport {
     pub member: u64,
     /// The sender's boot number and tick. They order reports that overtake each other.
     pub sent_at: (u64, u64),
-    pub header: Header,
+    pub header: MessageHeader,
     pub voters: Vec<u64>,
     pub faults: Faults,
     /// How the sender compares with each peer.

@@ -1,13 +1,13 @@
 //! The log format of membership changes.
 //!
 //! Raft's `ConfChangeV2` has only member IDs. Its context field carries the rest as JSON: the
-//! request ID, and the full [`Change`] with its URLs.
+//! request ID, and the full [`ClusterChange`] with its URLs.
 
 use std::collections::BTreeMap;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
-use raftkv_channels::{Change, JoinRequest, RequestId};
+use raftkv_channels::{ClusterChange, JoinRequest, RequestId};
 use raftkv_cluster::Member;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoggedChange {
     pub request: RequestId,
-    pub change: Change,
+    pub change: ClusterChange,
 }
 
 impl LoggedChange {
@@ -57,9 +57,9 @@ pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a 
         }
         let Some(logged) = LoggedChange::of(&change) else { continue };
         let member = match logged.change {
-            Change::Add(member) | Change::Move(member) => member,
-            Change::Join(JoinRequest { id, urls, .. }) => Member { id, urls },
-            Change::Remove(_) | Change::Promote(_) | Change::Lead(_) => continue,
+            ClusterChange::Add(member) | ClusterChange::Move(member) => member,
+            ClusterChange::Join(JoinRequest { id, urls, .. }) => Member { id, urls },
+            ClusterChange::Remove(_) | ClusterChange::Promote(_) | ClusterChange::Lead(_) => continue,
         };
         members.insert(member.id, member);
     }
@@ -83,18 +83,19 @@ mod tests {
         let text = |change| serde_json::to_string(&LoggedChange { request, change }).unwrap();
         let request = r#"{"request":{"node":1,"boot":2,"counter":3},"change":"#;
         assert_eq!(
-            text(Change::Add(member(4, 9004))),
+            text(ClusterChange::Add(member(4, 9004))),
             format!(r#"{request}{{"add":{{"id":4,"urls":["http://127.0.0.1:9004"]}}}}}}"#)
         );
-        assert_eq!(text(Change::Remove(4)), format!(r#"{request}{{"remove":4}}}}"#));
-        assert_eq!(text(Change::Promote(4)), format!(r#"{request}{{"promote":4}}}}"#));
+        assert_eq!(text(ClusterChange::Remove(4)), format!(r#"{request}{{"remove":4}}}}"#));
+        assert_eq!(text(ClusterChange::Promote(4)), format!(r#"{request}{{"promote":4}}}}"#));
     }
 
     #[test]
     fn members_in_the_log_have_their_newest_address() {
         let entry = |member: Member| {
             let request = RequestId { node: 1, boot: 1, counter: 1 };
-            let change = LoggedChange { request, change: Change::Add(member) }.to_raft(ConfChangeType::AddNode, 2);
+            let change =
+                LoggedChange { request, change: ClusterChange::Add(member) }.to_raft(ConfChangeType::AddNode, 2);
             let data = change.write_to_bytes().unwrap().into();
             Entry { entry_type: EntryType::EntryConfChangeV2, data, ..Entry::default() }
         };

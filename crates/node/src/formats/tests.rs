@@ -1,9 +1,9 @@
 //! Checks that members still understand and send the JSON of version 0.3.
 
-use raftkv_channels::{Change, ChangeFailure, Conflict, LeaderPriority, Rejection};
+use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, LeaderPriority, Rejection};
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::health::{HealthReport, Severity};
-use raftkv_cluster::status::{MemberHealth, Position, Role};
+use raftkv_cluster::status::{MemberHealth, Position, RaftRole};
 use raftkv_wal::snapshot::Meta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -39,7 +39,7 @@ fn recorded_messages_survive_a_round_trip() {
         let recorded: Value = serde_json::from_str(json).expect(line);
         let sent = match kind {
             "call" => round_trip::<Call>(json),
-            "change" => round_trip::<Change>(json),
+            "change" => round_trip::<ClusterChange>(json),
             "change-response" => round_trip::<LeaderResponse>(json),
             "conflict" => round_trip::<Conflict>(json),
             "fitness" => round_trip::<LeaderPriority>(json),
@@ -50,7 +50,7 @@ fn recorded_messages_survive_a_round_trip() {
             "position" => round_trip::<Position>(json),
             "rejection" => round_trip::<Rejection>(json),
             "report" => round_trip::<Report>(json),
-            "role" => round_trip::<Role>(json),
+            "role" => round_trip::<RaftRole>(json),
             "severity" => round_trip::<Severity>(json),
             "snapshot-meta" => round_trip::<Meta>(json),
             _ => panic!("unknown kind: {line}"),

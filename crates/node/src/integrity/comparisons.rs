@@ -9,7 +9,7 @@ use std::sync::Arc;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::FindingKind;
-use raftkv_transport::{Hashes, Header};
+use raftkv_transport::{Hashes, MessageHeader};
 use raftkv_wal::snapshot::Meta;
 
 use super::log_comparison::{LogComparison, PeerEntry, compare_logs, continues_log, term_hash};
@@ -19,7 +19,7 @@ use crate::formats::integrity_report::{Comparison, is_quorum};
 
 /// How a peer differs from this member.
 #[derive(Debug, Clone, Copy)]
-pub struct Difference {
+pub struct PeerDifference {
     pub peer: u64,
     pub kind: FindingKind,
     pub index: u64,
@@ -59,7 +59,7 @@ impl Comparisons {
 
     /// Compares the hashes at a peer's applied index. If this member has not applied that entry
     /// yet, the peer does the comparison instead, at this member's applied index.
-    pub fn compare(&mut self, peer: u64, header: &Header, core: &Core, now: u64) {
+    pub fn compare(&mut self, peer: u64, header: &MessageHeader, core: &Core, now: u64) {
         let Some(Hashes { index, log, state, term }) = header.hashes else { return };
         let status = core.status();
         // A leader has every entry that was committed up to its term (Raft paper, §5.4).
@@ -163,13 +163,19 @@ impl Comparisons {
         self.peers.get(&peer).is_some_and(|recorded| recorded.comparison.agrees_at(index))
     }
 
-    pub fn difference(&self, peer: u64) -> Option<Difference> {
+    pub fn difference(&self, peer: u64) -> Option<PeerDifference> {
         let Recorded { comparison, since } = *self.peers.get(&peer)?;
         let kind = comparison.difference?;
-        Some(Difference { peer, kind, index: comparison.index, since, is_peer_at_fault: self.at_fault.contains(&peer) })
+        Some(PeerDifference {
+            peer,
+            kind,
+            index: comparison.index,
+            since,
+            is_peer_at_fault: self.at_fault.contains(&peer),
+        })
     }
 
-    pub fn differences(&self) -> impl Iterator<Item = Difference> {
+    pub fn differences(&self) -> impl Iterator<Item = PeerDifference> {
         self.peers.keys().filter_map(|peer| self.difference(*peer))
     }
 }
@@ -229,7 +235,8 @@ mod tests {
             ("ahead of a deposed leader", &leader, 3, 9, false, 90, None),
         ] {
             let log = core.log_hash(index).unwrap_or(0) ^ u64::from(has_other_log);
-            let header = Header { term, hashes: Some(Hashes { index, log, state, term: 0 }), ..Header::default() };
+            let header =
+                MessageHeader { term, hashes: Some(Hashes { index, log, state, term: 0 }), ..MessageHeader::default() };
             let mut comparisons = comparisons();
             comparisons.compare(2, &header, core, 0);
             assert_eq!(result(&comparisons), expected, "{case}");
@@ -243,7 +250,8 @@ mod tests {
         let term = core.log_hash(2).unwrap();
         core.shrink(3, 0);
         for (index, term, expected) in [(2, term, None), (2, term ^ 1, Some((2, Some(Log)))), (1, 0, None)] {
-            let header = Header { hashes: Some(Hashes { index, log: 0, state: 0, term }), ..Header::default() };
+            let header =
+                MessageHeader { hashes: Some(Hashes { index, log: 0, state: 0, term }), ..MessageHeader::default() };
             let mut comparisons = comparisons();
             comparisons.compare(2, &header, &core, 0);
             assert_eq!(result(&comparisons), expected, "entry {index}");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftkv_channels::clock::Clock;
-use raftkv_cluster::metrics::{Kind, Metrics};
+use raftkv_cluster::metrics::{KindLabel, Metrics};
 use raftkv_cluster::status::{Finding, FindingKind};
 use tracing::{error, info};
 
@@ -15,12 +15,12 @@ use crate::formats::integrity_report::Faults;
 
 /// The last finding of each member and kind.
 pub struct Findings {
-    all: BTreeMap<(u64, FindingKind), Record>,
+    all: BTreeMap<(u64, FindingKind), RecordedFinding>,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
 }
 
-struct Record {
+struct RecordedFinding {
     finding: Finding,
     /// The tick at which the finding was closed, or `u64::MAX` while it is open.
     open_until: u64,
@@ -30,7 +30,7 @@ impl Findings {
     pub fn new(clock: Arc<Clock>, metrics: Arc<Metrics>) -> Self {
         // Prometheus sees the first increase only if the series existed before.
         for kind in FindingKind::ALL {
-            metrics.integrity_findings.get_or_create(&Kind { kind: kind.name() }).inc_by(0);
+            metrics.integrity_findings.get_or_create(&KindLabel { kind: kind.name() }).inc_by(0);
         }
         Findings { all: BTreeMap::new(), clock, metrics }
     }
@@ -45,13 +45,13 @@ impl Findings {
                         kind = kind.name(),
                         "member {member} has failed an integrity check: {detail}; see `raftkv status`"
                     );
-                    self.metrics.integrity_findings.get_or_create(&Kind { kind: kind.name() }).inc();
+                    self.metrics.integrity_findings.get_or_create(&KindLabel { kind: kind.name() }).inc();
                     self.metrics.integrity_open_findings.inc();
                     let unix_millis = self.clock.now().unix_millis;
                     let finding = Finding { member, kind, detail, unix_millis, is_open: true };
-                    self.all.insert((member, kind), Record { finding, open_until: u64::MAX });
+                    self.all.insert((member, kind), RecordedFinding { finding, open_until: u64::MAX });
                 }
-                (Some(Record { finding, open_until }), None) => {
+                (Some(RecordedFinding { finding, open_until }), None) => {
                     info!(kind = kind.name(), "the integrity problem of member {member} is resolved");
                     self.metrics.integrity_open_findings.dec();
                     finding.is_open = false;

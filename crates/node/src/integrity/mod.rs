@@ -29,10 +29,10 @@ use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::{FindingKind, Verification};
-use raftkv_transport::{Header, Packet, Peers};
+use raftkv_transport::{MessageHeader, Packet, Peers};
 use tokio::sync::oneshot;
 
-use self::comparisons::{Comparisons, Difference};
+use self::comparisons::{Comparisons, PeerDifference};
 use self::findings::Findings;
 use self::reports::Reports;
 use self::verifier::Verifier;
@@ -75,7 +75,7 @@ pub struct Integrity {
     /// Set while this member has a fault that needs a restart. It is the number of the verification
     /// request that a quorum must pass before this member stops.
     fault_request: Option<u64>,
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingVerification>,
     loss: Option<Loss>,
 }
 
@@ -92,7 +92,7 @@ pub struct Loss {
 }
 
 /// A client that waits for the verification of all members.
-struct Waiting {
+struct PendingVerification {
     reply: oneshot::Sender<Verification>,
     request: u64,
     since: u64,
@@ -178,7 +178,7 @@ impl Integrity {
         if let Some(hash) = header.previous_log_hash {
             self.comparisons.compare_append(message, hash, core, now);
         }
-        let Some(Difference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
+        let Some(PeerDifference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
         self.update_diverged(core);
 
         // Raft would count this member as having entries that it lacks, and overwrite its data.
@@ -207,11 +207,11 @@ impl Integrity {
     pub fn verify_all(&mut self, reply: oneshot::Sender<Verification>, now: u64) {
         self.last_request += 1;
         self.verifier.request(self.id, self.last_request);
-        self.waiting.push(Waiting { reply, request: self.last_request, since: now });
+        self.waiting.push(PendingVerification { reply, request: self.last_request, since: now });
     }
 
     /// Returns this member's report for its peers.
-    pub fn report(&self, header: Header, core: &Core, now: u64) -> IntegrityReport {
+    pub fn report(&self, header: MessageHeader, core: &Core, now: u64) -> IntegrityReport {
         let client_request = self.waiting.last().map(|waiting| waiting.request);
         IntegrityReport {
             member: self.id,
@@ -252,7 +252,7 @@ impl Integrity {
     /// stop.
     pub fn tick(
         &mut self,
-        header: Header,
+        header: MessageHeader,
         core: &Core,
         members: &Members,
         peers: &dyn Peers,
@@ -321,7 +321,7 @@ impl Integrity {
         let outvoted = self.outvoted(&recent_reports, core);
         self.comparisons.find_peers_at_fault(core);
         let lacks_quorum =
-            |difference: &Difference| !difference.is_peer_at_fault && now - difference.since >= self.election_ticks;
+            |difference: &PeerDifference| !difference.is_peer_at_fault && now - difference.since >= self.election_ticks;
         let difference = outvoted.or_else(|| self.comparisons.differences().find(lacks_quorum));
         self.is_outvoted = outvoted.is_some();
 
@@ -334,7 +334,7 @@ impl Integrity {
             );
             self.faults.insert(FindingKind::File, detail);
         }
-        if let Some(Difference { peer, kind, index, .. }) = difference {
+        if let Some(PeerDifference { peer, kind, index, .. }) = difference {
             let detail = format!("its {} differs from that of member {peer} at entry {index}", kind.name());
             self.faults.insert(kind, detail);
         }
@@ -351,7 +351,8 @@ impl Integrity {
 
     /// Tells the handles whether clients may see this member's state.
     fn update_diverged(&self, core: &Core) {
-        let is_undecided = |difference: Difference| difference.kind == FindingKind::Log && !difference.is_peer_at_fault;
+        let is_undecided =
+            |difference: PeerDifference| difference.kind == FindingKind::Log && !difference.is_peer_at_fault;
         let has_other_log = match core.status().leader {
             // No leader is known.
             0 => self.comparisons.differences().any(is_undecided),
@@ -365,7 +366,7 @@ impl Integrity {
     /// A peer outvotes this member if they differ, and `reports` show that a sound quorum agrees
     /// with the peer. A member is *sound* if it has no fault, and its disk is neither full nor
     /// hung.
-    fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
+    fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<PeerDifference> {
         for report in reports {
             if let Some(difference) = self.comparisons.difference(report.member)
                 && report.has_quorum(difference.index, reports, &core.conf_state().voters)
@@ -382,7 +383,7 @@ impl Integrity {
         let mut verified = self.reports.since(now.saturating_sub(self.election_ticks));
         verified.retain(|report| report.has_served(self.id, request));
         let kind = match self.outvoted(&verified, core) {
-            Some(Difference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
+            Some(PeerDifference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
             Some(difference) => difference.kind,
             // A member that is not outvoted stops only if it has a memory fault.
             None => FindingKind::Memory,

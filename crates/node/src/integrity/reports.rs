@@ -15,19 +15,19 @@ use crate::formats::integrity_report::IntegrityReport;
 /// The last report of each peer, and the calls that ask for the next ones.
 #[derive(Default)]
 pub struct Reports {
-    received: BTreeMap<u64, Received>,
-    calls: JoinSet<Response>,
+    received: BTreeMap<u64, ReceivedReport>,
+    calls: JoinSet<ReportResponse>,
     /// The peers with a call in `calls`.
     called: BTreeSet<u64>,
 }
 
-struct Received {
+struct ReceivedReport {
     report: IntegrityReport,
     /// The tick at which the report arrived.
     arrived_at: u64,
 }
 
-struct Response {
+struct ReportResponse {
     peer: u64,
     /// `None` if the call has failed or the response is unreadable. A later tick calls again.
     report: Option<IntegrityReport>,
@@ -46,14 +46,14 @@ impl Reports {
                 Ok(body) => serde_json::from_slice(&body).ok(),
                 Err(_) => None,
             };
-            Response { peer, report }
+            ReportResponse { peer, report }
         });
     }
 
     /// Returns the responses that have arrived.
     pub fn take_responses(&mut self) -> Vec<IntegrityReport> {
         let mut responses = Vec::new();
-        while let Some(Response { peer, report }) = self.calls.try_join_next().and_then(blocking::outcome) {
+        while let Some(ReportResponse { peer, report }) = self.calls.try_join_next().and_then(blocking::outcome) {
             self.called.remove(&peer);
             responses.extend(report);
         }
@@ -64,7 +64,7 @@ impl Reports {
     pub fn insert(&mut self, report: &IntegrityReport, now: u64) -> bool {
         let is_new = self.received.get(&report.member).is_none_or(|known| known.report.sent_at <= report.sent_at);
         if is_new {
-            self.received.insert(report.member, Received { report: report.clone(), arrived_at: now });
+            self.received.insert(report.member, ReceivedReport { report: report.clone(), arrived_at: now });
         }
         is_new
     }

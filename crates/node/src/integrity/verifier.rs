@@ -35,11 +35,11 @@ pub struct Verifier {
     tick: Duration,
     interval_ticks: u64,
     due_at: u64,
-    running: JoinSet<Outcome>,
+    running: JoinSet<VerificationOutcome>,
     /// The number of the last complete verification.
     completed: u64,
     /// The last request of each member.
-    requests: BTreeMap<u64, Request>,
+    requests: BTreeMap<u64, VerificationRequest>,
     /// The result of the last verification.
     pub faults: Faults,
     /// Consecutive verifications that have found a bad file.
@@ -53,7 +53,7 @@ pub struct Verifier {
 }
 
 /// A member's request that this member verifies itself.
-struct Request {
+struct VerificationRequest {
     /// The number that the requesting member has given it.
     number: u64,
     /// The number of the first verification that begins after the request.
@@ -61,7 +61,7 @@ struct Request {
 }
 
 /// The results for the memory and for the files.
-struct Outcome {
+struct VerificationOutcome {
     memory: io::Result<()>,
     files: Result<(), ScrubError>,
 }
@@ -107,7 +107,7 @@ impl Verifier {
         if self.requests.get(&member).is_none_or(|known| known.number < number) {
             // A running verification began before the request, so it does not count.
             let served_by = self.completed + self.running.len() as u64 + 1;
-            self.requests.insert(member, Request { number, served_by });
+            self.requests.insert(member, VerificationRequest { number, served_by });
             self.expedite();
         }
     }
@@ -149,7 +149,7 @@ impl Verifier {
                          integrity check"
                     );
                 }
-                Outcome { memory, files: scrubber.verify(snapshot) }
+                VerificationOutcome { memory, files: scrubber.verify(snapshot) }
             };
             blocking::run(verify).await
         });
@@ -157,7 +157,8 @@ impl Verifier {
 
     /// Collects the result of a verification. Returns whether one is complete.
     pub fn collect(&mut self, now: u64) -> bool {
-        let Some(Outcome { memory, files }) = self.running.try_join_next().and_then(blocking::outcome) else {
+        let Some(VerificationOutcome { memory, files }) = self.running.try_join_next().and_then(blocking::outcome)
+        else {
             return false;
         };
         match memory {

@@ -12,7 +12,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::Leadership;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::quorum;
-use raftkv_cluster::status::Role;
+use raftkv_cluster::status::RaftRole;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -198,7 +198,7 @@ fn first_candidate(core: &Core, table: &PeerTable) -> Option<u64> {
 }
 
 fn may_campaign(core: &Core, members: &Members) -> bool {
-    members.may_vote() && core.role() == Role::Follower
+    members.may_vote() && core.role() == RaftRole::Follower
 }
 
 #[cfg(test)]
@@ -279,7 +279,7 @@ mod tests {
         election.on_leader_gone(&mut core, &members);
         let ticks = (0..).take_while(|_| {
             election.fast_tick(&mut core);
-            core.role() == Role::Follower
+            core.role() == RaftRole::Follower
         });
         assert!(ticks.count() < 10, "only the random part of the timeout is left");
         let ticks = (0..99).take_while(|_| {
@@ -306,7 +306,7 @@ mod tests {
                 settle(&mut core, &[]);
                 let ticks = (1..99).find(|_| {
                     election.tick(&mut core, &members, &PeerTable::new(1, 10), 1);
-                    core.role() == Role::Candidate
+                    core.role() == RaftRole::Candidate
                 });
                 assert!(ticks.is_some_and(|ticks| expected.contains(&ticks)), "{ticks:?} in term {term}");
             }
@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(election.publish_change(&core).unwrap().leader, 0);
         settle(&mut core, &[]);
         election.tick(&mut core, &members, &table, 1);
-        assert_eq!(core.role(), Role::Follower);
+        assert_eq!(core.role(), RaftRole::Follower);
     }
 
     /// Its data directory may have been wiped, and with it the votes.
@@ -346,7 +346,7 @@ mod tests {
             let members = members(is_fresh);
             let mut core = new_core(&[1, 2, 3], &[]);
             (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(1, 10), 1));
-            assert_eq!(core.role() == Role::Follower, is_fresh);
+            assert_eq!(core.role() == RaftRole::Follower, is_fresh);
         }
     }
 }

@@ -24,7 +24,7 @@ use std::mem;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::{Conflict, LeaderPriority};
 use raftkv_cluster::quorum;
-use raftkv_transport::Health;
+use raftkv_transport::ReportedHealth;
 use tracing::{info, warn};
 
 use super::failure_detector::EARLY_TIMEOUT_TICKS_MIN;
@@ -279,12 +279,14 @@ fn delay_timeouts(priority: LeaderPriority) -> u64 {
 
 fn priority(member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPriority {
     match table.get(member).health {
-        Health { is_hung: true, .. } => LeaderPriority::HungDisk,
-        Health { is_full: true, .. } => LeaderPriority::FullDisk,
-        Health { is_corrupt: true, .. } => LeaderPriority::Finding,
-        Health { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => LeaderPriority::SlowDisk,
-        Health { is_last_resort: true, .. } => LeaderPriority::LastResort,
-        Health { .. } => LeaderPriority::Normal,
+        ReportedHealth { is_hung: true, .. } => LeaderPriority::HungDisk,
+        ReportedHealth { is_full: true, .. } => LeaderPriority::FullDisk,
+        ReportedHealth { is_corrupt: true, .. } => LeaderPriority::Finding,
+        ReportedHealth { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => {
+            LeaderPriority::SlowDisk
+        }
+        ReportedHealth { is_last_resort: true, .. } => LeaderPriority::LastResort,
+        ReportedHealth { .. } => LeaderPriority::Normal,
     }
 }
 
@@ -321,16 +323,16 @@ mod tests {
 
     const ALL: [u64; 3] = [1, 2, 3];
 
-    const NORMAL: Health = disk(1, 1);
-    const LAST_RESORT: Health = Health { is_last_resort: true, ..NORMAL };
-    const SLOW: Health = disk(200, 200);
-    const CORRUPT: Health = Health { is_corrupt: true, ..NORMAL };
-    const FULL: Health = Health { is_full: true, ..NORMAL };
-    const HUNG: Health = Health { is_hung: true, ..NORMAL };
-    const APPLY_BACKLOG: Health = Health { has_apply_backlog: true, ..NORMAL };
+    const NORMAL: ReportedHealth = disk(1, 1);
+    const LAST_RESORT: ReportedHealth = ReportedHealth { is_last_resort: true, ..NORMAL };
+    const SLOW: ReportedHealth = disk(200, 200);
+    const CORRUPT: ReportedHealth = ReportedHealth { is_corrupt: true, ..NORMAL };
+    const FULL: ReportedHealth = ReportedHealth { is_full: true, ..NORMAL };
+    const HUNG: ReportedHealth = ReportedHealth { is_hung: true, ..NORMAL };
+    const APPLY_BACKLOG: ReportedHealth = ReportedHealth { has_apply_backlog: true, ..NORMAL };
 
-    const fn disk(median_millis: u32, slowest_millis: u32) -> Health {
-        Health {
+    const fn disk(median_millis: u32, slowest_millis: u32) -> ReportedHealth {
+        ReportedHealth {
             is_hung: false,
             is_full: false,
             has_apply_backlog: false,
@@ -350,7 +352,7 @@ mod tests {
 
     impl Cluster {
         /// Elects member 1. Only the `followers` have its entries.
-        fn new(health: [Health; 3], followers: &[u64]) -> Cluster {
+        fn new(health: [ReportedHealth; 3], followers: &[u64]) -> Cluster {
             let mut core = new_core(&ALL, &[]);
             core.campaign();
             settle(&mut core, followers);
@@ -390,7 +392,7 @@ mod tests {
         }
 
         /// Member 1 succeeds member 2, whose last message had this health. Then member 2 recovers.
-        fn succeed(&mut self, health: Health, heard_at: u64, now: u64) {
+        fn succeed(&mut self, health: ReportedHealth, heard_at: u64, now: u64) {
             self.table.note_health(2, health);
             self.table.note_message(2, heard_at);
             for leader in [2, 1] {
@@ -429,7 +431,7 @@ mod tests {
             ([disk(51, 900), disk(1, 1), disk(1, 1)], false),
             ([disk(500, 500), disk(1, 99), disk(1, 99)], true),
             ([disk(500, 500), disk(1, 99), disk(1, 100)], false),
-            ([disk(500, 500), disk(1, 1), Health::default()], false),
+            ([disk(500, 500), disk(1, 1), ReportedHealth::default()], false),
             ([disk(500, 500); 3], false),
         ] {
             let mut cluster = Cluster::new(health, &ALL);
@@ -444,7 +446,7 @@ mod tests {
         for (reachable, connected_voters, expected) in
             [(&ALL[..], 2, vec![]), (&[1, 2], 1, vec![]), (&[1, 2], 2, vec![(11, 2), (611, 2)])]
         {
-            let mut cluster = Cluster::new([NORMAL, Health { connected_voters, ..NORMAL }, NORMAL], &ALL);
+            let mut cluster = Cluster::new([NORMAL, ReportedHealth { connected_voters, ..NORMAL }, NORMAL], &ALL);
             cluster.core.propose_notice(&Notice::Probe).unwrap();
             let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
             cluster.core.step(agree(&append).unwrap());
@@ -491,7 +493,7 @@ mod tests {
 
     #[test]
     fn only_faulty_or_unreachable_leader_is_passed_over() {
-        let slow = Health { is_slow: true, ..NORMAL };
+        let slow = ReportedHealth { is_slow: true, ..NORMAL };
         for (health, heard_at, expected) in
             [(NORMAL, 96, 110), (LAST_RESORT, 100, 110), (NORMAL, 95, 710), (slow, 100, 710), (FULL, 100, 710)]
         {

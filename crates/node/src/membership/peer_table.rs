@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
 use raftkv_cluster::status::MemberHealth;
-use raftkv_transport::Health;
+use raftkv_transport::ReportedHealth;
 
 use super::members::Members;
 use crate::core::{Core, raft_rs};
@@ -33,7 +33,7 @@ pub struct PeerTable {
 #[derive(Clone, Copy, Default)]
 pub struct Peer {
     /// The health in its last message.
-    pub health: Health,
+    pub health: ReportedHealth,
     /// Whether it has opened the stream on which it receives this member's messages.
     pub is_attached: bool,
     /// Whether it knew no leader when it accepted the last handshake.
@@ -187,7 +187,7 @@ impl PeerTable {
         peer.idle_since = Some(now + 1);
     }
 
-    pub fn note_health(&mut self, id: u64, health: Health) {
+    pub fn note_health(&mut self, id: u64, health: ReportedHealth) {
         self.row(id).health = health;
     }
 
@@ -268,7 +268,7 @@ mod tests {
         assert_eq!([15, 16].map(|now| table.is_reachable(2, now)), [true, false]);
         assert_eq!([35, 36].map(|now| table.was_reachable_within(3, 2, now)), [true, false]);
         assert!(table.may_lead(2, 15));
-        table.note_health(2, Health { has_apply_backlog: true, ..Health::default() });
+        table.note_health(2, ReportedHealth { has_apply_backlog: true, ..ReportedHealth::default() });
         assert!(table.is_reachable(2, 15) && !table.may_lead(2, 15), "its service would respond late");
     }
 
@@ -319,8 +319,8 @@ mod tests {
         table.note_append_response(&Message { from: 3, index: 2, ..Message::default() }, 51);
         assert_eq!(table.health(3, 51), MemberHealth::Healthy, "the missing entries do");
 
-        table.note_health(1, Health { is_hung: true, ..Health::default() });
-        table.note_health(2, Health { is_full: true, ..Health::default() });
+        table.note_health(1, ReportedHealth { is_hung: true, ..ReportedHealth::default() });
+        table.note_health(2, ReportedHealth { is_full: true, ..ReportedHealth::default() });
         assert_eq!(table.unhealthy(&[1, 2], 51), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
     }
 

@@ -18,9 +18,9 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_channels as channel;
 use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
-use raftkv_cluster::metrics::Reason;
+use raftkv_cluster::metrics::ReasonLabel;
 use raftkv_cluster::{BOOTSTRAP, LogSummary, Process};
-use raftkv_transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
+use raftkv_transport::{MessageHeader, Packet, PeerCheck, PeerEvent, PeerRejection, ReportedHealth};
 use raftkv_wal::Append;
 use raftkv_wal::record::entry_bytes;
 use tokio::sync::oneshot;
@@ -55,13 +55,13 @@ impl<A: Send + 'static> Node<A> {
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
             let previous_log_hash = if is_append { self.core.log_hash(message.index) } else { None };
-            Packet { header: Header { previous_log_hash, ..header }, message }
+            Packet { header: MessageHeader { previous_log_hash, ..header }, message }
         };
         self.peers.send(messages.into_iter().map(add_header).collect());
     }
 
-    pub(crate) fn health(&self) -> Health {
-        Health {
+    pub(crate) fn health(&self) -> ReportedHealth {
+        ReportedHealth {
             is_hung: self.hung_disk.should_not_lead(),
             is_full: self.wal.is_full(),
             has_apply_backlog: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
@@ -73,29 +73,29 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    pub(crate) fn header(&self) -> Header {
+    pub(crate) fn header(&self) -> MessageHeader {
         let time = self.core.is_leader().then(|| self.clock.now());
         let hashes = self.integrity.comparisons.hashes_at(self.commits.applied(), &self.core);
-        Header { term: self.core.status().term, time, health: self.health(), hashes, previous_log_hash: None }
+        MessageHeader { term: self.core.status().term, time, health: self.health(), hashes, previous_log_hash: None }
     }
 
-    pub(crate) fn on_peer(&mut self, event: Event) -> Result<(), Stopped> {
+    pub(crate) fn on_peer(&mut self, event: PeerEvent) -> Result<(), Stopped> {
         match event {
-            Event::Message(packet) if packet.message.msg_type == MessageType::MsgPropose => {
+            PeerEvent::Message(packet) if packet.message.msg_type == MessageType::MsgPropose => {
                 self.on_forward(&packet.message)
             }
-            Event::Message(packet) => return self.on_packet(packet),
-            Event::PartialMessage { peer } => return self.on_partial_message(peer),
-            Event::Snapshot { message } => self.snapshotter.open(message),
-            Event::SnapshotSent { peer, delivered } => {
+            PeerEvent::Message(packet) => return self.on_packet(packet),
+            PeerEvent::PartialMessage { peer } => return self.on_partial_message(peer),
+            PeerEvent::Snapshot { message } => self.snapshotter.open(message),
+            PeerEvent::SnapshotSent { peer, delivered } => {
                 self.snapshotter.sender.on_sent(peer, delivered, &mut self.core, self.now);
             }
             // The snapshot was a copy of this member's state, so that state may be corrupt.
-            Event::SnapshotRejected => self.integrity.verifier.expedite(),
-            Event::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
-            Event::Call { body, reply } => self.on_call(&body, reply),
-            Event::Describe { reply } => self.on_request(Request::Describe { reply }),
-            Event::Located { peer, url } => {
+            PeerEvent::SnapshotRejected => self.integrity.verifier.expedite(),
+            PeerEvent::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
+            PeerEvent::Call { body, reply } => self.on_call(&body, reply),
+            PeerEvent::Describe { reply } => self.on_request(Request::Describe { reply }),
+            PeerEvent::Located { peer, url } => {
                 if self.members.locate(peer, url.clone()) {
                     info!(peer, %url, "found a member at a new address");
                     self.connect_members();
@@ -103,16 +103,18 @@ impl<A: Send + 'static> Node<A> {
             }
             // A peer already has a cluster. This member stops, to decide again how to start, only
             // if its own log is still unused.
-            Event::Preempted { by } if self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none() => {
+            PeerEvent::Preempted { by }
+                if self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none() =>
+            {
                 return Err(Stopped::Preempted { by });
             }
-            Event::Preempted { .. } => {}
-            Event::Displaced { by } => return Err(Stopped::Displaced { by }),
-            Event::OtherCluster { at } => return Err(Stopped::OtherCluster { at }),
-            Event::ForeignMembers { urls } => self.foreign_members = urls,
-            Event::PeerVoters { voters } => return self.check_voters(&voters),
-            Event::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
-            Event::Accepted { peer, leader } => {
+            PeerEvent::Preempted { .. } => {}
+            PeerEvent::Displaced { by } => return Err(Stopped::Displaced { by }),
+            PeerEvent::OtherCluster { at } => return Err(Stopped::OtherCluster { at }),
+            PeerEvent::ForeignMembers { urls } => self.foreign_members = urls,
+            PeerEvent::PeerVoters { voters } => return self.check_voters(&voters),
+            PeerEvent::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
+            PeerEvent::Accepted { peer, leader } => {
                 self.members.vote_guard.accepted(peer);
                 self.peer_table.note_accepted(peer, leader);
                 self.on_messages_lost(peer);
@@ -122,25 +124,25 @@ impl<A: Send + 'static> Node<A> {
                 }
                 self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
             }
-            Event::StreamOpened { peer } => {
+            PeerEvent::StreamOpened { peer } => {
                 self.peer_table.note_attached(peer);
                 self.on_messages_lost(peer);
                 // The peer's response resumes its replication without waiting for a tick.
                 self.core.send_heartbeats();
                 self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
             }
-            Event::Unreachable { peer } => {
+            PeerEvent::Unreachable { peer } => {
                 self.peer_table.note_unreachable(peer);
                 self.core.report_unreachable(peer);
                 self.on_messages_lost(peer);
             }
-            Event::ConnectionRefused { peer } => {
+            PeerEvent::ConnectionRefused { peer } => {
                 self.peer_table.note_refused(peer);
                 if peer == self.election.leader() {
                     self.election.on_leader_gone(&mut self.core, &self.members);
                 }
             }
-            Event::Rejected { peer, rejection } => return self.on_handshake_rejected(peer, rejection),
+            PeerEvent::Rejected { peer, rejection } => return self.on_handshake_rejected(peer, rejection),
         }
         Ok(())
     }
@@ -361,7 +363,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn count_rejected(&self, reason: &'static str) {
-        self.metrics.messages_rejected.get_or_create(&Reason { reason }).inc();
+        self.metrics.messages_rejected.get_or_create(&ReasonLabel { reason }).inc();
     }
 
     /// Reserves space in the WAL for an append. Returns false if the disk or the memory is full.

@@ -17,7 +17,9 @@ use bytes::Bytes;
 use raft::eraftpb::ConfState;
 use raftkv_base::blocking;
 use raftkv_channels as channel;
-use raftkv_channels::{Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
+use raftkv_channels::{
+    ChangeFailure, ChangeReply, ClusterChange, Conflict, Failure, JoinRequest, Rejection, RequestId,
+};
 use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::{ForwardError, Peers};
 use serde::{Deserialize, Serialize};
@@ -56,7 +58,7 @@ const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 const LEARNER_UNREACHABLE_TIMEOUTS: u64 = 10;
 
 /// The origin of a change request.
-enum Requester {
+enum ChangeRequester {
     /// A client of this member.
     Client(ChangeReply),
     /// Another member, which only needs to know whether the leader accepts the change. That member
@@ -65,9 +67,9 @@ enum Requester {
 }
 
 /// A pending change.
-struct Waiting {
+struct PendingChange {
     logged: LoggedChange,
-    requester: Requester,
+    requester: ChangeRequester,
     /// The tick at which the request times out.
     deadline: u64,
     /// A leadership transfer that has begun also counts as an open attempt.
@@ -76,10 +78,10 @@ struct Waiting {
     retry_at: u64,
 }
 
-impl Waiting {
+impl PendingChange {
     /// Rejects the change, unless an earlier attempt may still take effect. In that case, returns
     /// the change, which keeps waiting for its commit or its deadline.
-    fn reject(self, failure: ChangeFailure) -> Option<Waiting> {
+    fn reject(self, failure: ChangeFailure) -> Option<PendingChange> {
         if self.attempts.may_take_effect() {
             debug!(%failure, "retried membership change rejected");
             return Some(self);
@@ -90,10 +92,10 @@ impl Waiting {
 
     /// Tells a forwarding member that the leader has accepted the change. Returns a local client's
     /// change, which keeps waiting until it takes effect.
-    fn acknowledge(self) -> Option<Waiting> {
+    fn acknowledge(self) -> Option<PendingChange> {
         match self.requester {
-            Requester::Client(_) => Some(self),
-            Requester::Member(reply) => {
+            ChangeRequester::Client(_) => Some(self),
+            ChangeRequester::Member(reply) => {
                 respond(reply, &LeaderResponse::Accepted);
                 None
             }
@@ -125,7 +127,7 @@ pub struct Changes {
     id: u64,
     boot: u64,
     last_counter: u64,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingChange>,
     /// The requested change that this leader has proposed but not applied yet.
     in_flight: Option<RequestId>,
     applied: AppliedChanges,
@@ -142,9 +144,9 @@ impl Changes {
     }
 
     /// Accepts a change from a local client.
-    pub fn accept(&mut self, change: Change, reply: ChangeReply, deadline: u64) {
+    pub fn accept(&mut self, change: ClusterChange, reply: ChangeReply, deadline: u64) {
         let logged = LoggedChange { request: self.next_request(), change };
-        self.wait(logged, Requester::Client(reply), deadline);
+        self.wait(logged, ChangeRequester::Client(reply), deadline);
     }
 
     /// Accepts a change that another member forwards. `leads` says whether this member leads and is
@@ -159,7 +161,7 @@ impl Changes {
         if !leads {
             return respond(reply, &LeaderResponse::NotLeader);
         }
-        self.wait(logged, Requester::Member(reply), deadline);
+        self.wait(logged, ChangeRequester::Member(reply), deadline);
     }
 
     fn next_request(&mut self) -> RequestId {
@@ -167,11 +169,17 @@ impl Changes {
         RequestId { node: self.id, boot: self.boot, counter: self.last_counter }
     }
 
-    fn wait(&mut self, logged: LoggedChange, requester: Requester, deadline: u64) {
+    fn wait(&mut self, logged: LoggedChange, requester: ChangeRequester, deadline: u64) {
         if self.waiting.len() >= CHANGES_MAX {
             return requester.reject(ChangeFailure::Rejected(Rejection::Busy));
         }
-        self.waiting.push_back(Waiting { logged, requester, deadline, attempts: Attempts::default(), retry_at: 0 });
+        self.waiting.push_back(PendingChange {
+            logged,
+            requester,
+            deadline,
+            attempts: Attempts::default(),
+            retry_at: 0,
+        });
     }
 
     /// Proposes waiting changes and promotions if this member leads, or forwards changes to the
@@ -209,8 +217,8 @@ impl Changes {
         for _ in 0..self.waiting.len() {
             let Some(waiting) = self.waiting.pop_front() else { return };
             match waiting.requester {
-                Requester::Member(reply) => respond(reply, &LeaderResponse::NotLeader),
-                Requester::Client(_) => self.waiting.push_back(waiting),
+                ChangeRequester::Member(reply) => respond(reply, &LeaderResponse::NotLeader),
+                ChangeRequester::Client(_) => self.waiting.push_back(waiting),
             }
         }
     }
@@ -233,13 +241,13 @@ impl Changes {
     /// committed.
     fn propose_one(
         &mut self,
-        mut waiting: Waiting,
+        mut waiting: PendingChange,
         core: &mut Core,
         members: &Members,
         table: &PeerTable,
         succession: &Succession,
         now: u64,
-    ) -> Option<Waiting> {
+    ) -> Option<PendingChange> {
         let request = waiting.logged.request;
         if let Some(member) = self.applied.find(request) {
             waiting.requester.confirm(member);
@@ -251,7 +259,7 @@ impl Changes {
 
         // A transfer to this member is confirmed even while another change is in flight. Otherwise
         // two opposite transfers could keep undoing each other.
-        if waiting.logged.change == Change::Lead(self.id) && !core.is_transferring() {
+        if waiting.logged.change == ClusterChange::Lead(self.id) && !core.is_transferring() {
             waiting.requester.confirm(self.id);
             return None;
         }
@@ -315,10 +323,10 @@ impl Changes {
     ) -> Result<Decision, ChangeFailure> {
         let decision = members.validate(logged, core.conf_state())?;
         if let Decision::Propose(_) = decision {
-            if let Change::Join(JoinRequest { replaces: Some(old), .. }) = logged.change {
+            if let ClusterChange::Join(JoinRequest { replaces: Some(old), .. }) = logged.change {
                 self.check_replacement(old, core, members, table, now)?;
             }
-            if let Change::Promote(id) = logged.change
+            if let ClusterChange::Promote(id) = logged.change
                 && !self.catch_up.has_caught_up(id)
             {
                 return Err(Conflict::Behind(id).into());
@@ -376,8 +384,8 @@ impl Changes {
 
     /// Responds to the clients that requested this member's removal, and drops all other changes.
     pub fn on_own_removal(&mut self) {
-        for Waiting { logged, requester, .. } in self.waiting.drain(..) {
-            if logged.change == Change::Remove(self.id) {
+        for PendingChange { logged, requester, .. } in self.waiting.drain(..) {
+            if logged.change == ClusterChange::Remove(self.id) {
                 requester.confirm(self.id);
             }
         }
@@ -421,7 +429,7 @@ impl Changes {
         {
             // The result is ignored, because a later tick retries on failure.
             let (reply, _) = oneshot::channel();
-            self.accept(Change::Move(own), reply, now + RETRY_TICKS);
+            self.accept(ClusterChange::Move(own), reply, now + RETRY_TICKS);
         }
     }
 
@@ -489,7 +497,7 @@ impl Changes {
                 continue;
             }
 
-            let logged = LoggedChange { request: self.next_request(), change: Change::Promote(id) };
+            let logged = LoggedChange { request: self.next_request(), change: ClusterChange::Promote(id) };
             let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state()) else { continue };
             let liveness = self.check_liveness(&logged.change, core, table, now);
             if liveness != Liveness::Majority {
@@ -503,14 +511,14 @@ impl Changes {
     }
 
     /// Checks that a quorum of voters would be reachable after a change.
-    fn check_liveness(&mut self, change: &Change, core: &mut Core, table: &PeerTable, now: u64) -> Liveness {
+    fn check_liveness(&mut self, change: &ClusterChange, core: &mut Core, table: &PeerTable, now: u64) -> Liveness {
         match voters_after(change, core.conf_state()) {
             Some(voters) => self.liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS),
             None => Liveness::Majority,
         }
     }
 
-    fn remove(&mut self, request: RequestId) -> Option<Waiting> {
+    fn remove(&mut self, request: RequestId) -> Option<PendingChange> {
         let index = self.waiting.iter().position(|waiting| waiting.logged.request == request)?;
         self.waiting.remove(index)
     }
@@ -525,11 +533,11 @@ impl Changes {
             let request = waiting.logged.request;
             assert!(waiting.deadline > now, "{request:?} is overdue at tick {now}");
             match waiting.requester {
-                Requester::Member(_) => assert!(core.is_leader(), "{request:?} waits on a former leader"),
-                Requester::Client(_) if self.in_flight == Some(request) => {
+                ChangeRequester::Member(_) => assert!(core.is_leader(), "{request:?} waits on a former leader"),
+                ChangeRequester::Client(_) if self.in_flight == Some(request) => {
                     assert!(waiting.attempts.may_take_effect(), "{request:?} is in the log without an open attempt");
                 }
-                Requester::Client(_) => {}
+                ChangeRequester::Client(_) => {}
             }
         }
     }
@@ -570,18 +578,18 @@ impl AppliedChanges {
     }
 }
 
-impl Requester {
+impl ChangeRequester {
     fn reject(self, failure: ChangeFailure) {
         match self {
-            Requester::Client(reply) => channel::respond(reply, Err(failure)),
-            Requester::Member(reply) => respond(reply, &LeaderResponse::Rejected(failure)),
+            ChangeRequester::Client(reply) => channel::respond(reply, Err(failure)),
+            ChangeRequester::Member(reply) => respond(reply, &LeaderResponse::Rejected(failure)),
         }
     }
 
     fn confirm(self, member: u64) {
         match self {
-            Requester::Client(reply) => channel::respond(reply, Ok(member)),
-            Requester::Member(reply) => respond(reply, &LeaderResponse::Applied(member)),
+            ChangeRequester::Client(reply) => channel::respond(reply, Ok(member)),
+            ChangeRequester::Member(reply) => respond(reply, &LeaderResponse::Applied(member)),
         }
     }
 }
@@ -599,7 +607,7 @@ mod tests {
         let mut applied = AppliedChanges::default();
         for counter in 0..=APPLIED_MAX as u64 {
             let request = RequestId { node: 1, boot: 1, counter };
-            applied.record(&LoggedChange { request, change: Change::Remove(2) });
+            applied.record(&LoggedChange { request, change: ClusterChange::Remove(2) });
         }
         assert_eq!((applied.0.len(), applied.0[0].request.counter), (APPLIED_MAX, 1));
     }

@@ -2,7 +2,7 @@
 //! before it proposes the change. Nothing here changes any state.
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
-use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
+use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::{Member, PeerUrl, URLS_MAX, quorum, separation};
 
 use crate::formats::logged_change::LoggedChange;
@@ -23,12 +23,14 @@ impl Members {
     /// Decides what the leader does with a change. `conf_state` has the voters and learners.
     pub fn validate(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
         match &logged.change {
-            Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
-            Change::Add(member) | Change::Move(member) => self.validate_addition(member, logged, conf_state),
-            Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
-            Change::Remove(id) => Ok(self.validate_removal(*id, logged, conf_state)?),
-            Change::Promote(id) => Ok(self.validate_promotion(*id, logged, conf_state)?),
-            Change::Lead(id) => Ok(self.validate_transfer(*id, conf_state)?),
+            ClusterChange::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
+            ClusterChange::Add(member) | ClusterChange::Move(member) => {
+                self.validate_addition(member, logged, conf_state)
+            }
+            ClusterChange::Join(join_request) => self.validate_join(join_request, logged, conf_state),
+            ClusterChange::Remove(id) => Ok(self.validate_removal(*id, logged, conf_state)?),
+            ClusterChange::Promote(id) => Ok(self.validate_promotion(*id, logged, conf_state)?),
+            ClusterChange::Lead(id) => Ok(self.validate_transfer(*id, conf_state)?),
         }
     }
 
@@ -99,14 +101,14 @@ impl Members {
         }
 
         // Machines can swap their addresses, and a replacement has the address of the old member.
-        let may_share_url = matches!(logged.change, Change::Move(_)) || logged.change.removed().is_some();
+        let may_share_url = matches!(logged.change, ClusterChange::Move(_)) || logged.change.removed().is_some();
         if !may_share_url {
             self.check_urls_unused(member)?;
         }
         self.check_reachable(member)?;
 
         // A join needs an entry even for a listed member, to record its data directory.
-        if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
+        if self.get(id) == Some(member) && !matches!(logged.change, ClusterChange::Join(_)) {
             return Ok(Decision::AlreadyApplied(id));
         }
         Ok(Decision::Propose(addition(logged, id, conf_state)))
@@ -156,7 +158,7 @@ impl Members {
             }
             if let Some(id) = self.id_of_directory(directory.directory_id) {
                 let member = Member { id, urls: join_request.urls.clone() };
-                let moved = LoggedChange { change: Change::Add(member.clone()), ..logged.clone() };
+                let moved = LoggedChange { change: ClusterChange::Add(member.clone()), ..logged.clone() };
                 return self.validate_addition(&member, &moved, conf_state);
             }
         }
@@ -190,7 +192,7 @@ impl Members {
         };
 
         let chosen = LoggedChange {
-            change: Change::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
+            change: ClusterChange::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
             ..logged.clone()
         };
         self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, conf_state)
@@ -214,19 +216,19 @@ pub fn promotion_must_wait(voters: usize, healthy_voters: usize) -> bool {
 }
 
 /// Returns the voters after a change, or `None` if it does not affect them.
-pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
+pub fn voters_after(change: &ClusterChange, conf_state: &ConfState) -> Option<Vec<u64>> {
     let mut voters = conf_state.voters.clone();
     match change {
-        Change::Promote(id) if voters.contains(id) => return None,
-        Change::Promote(id) => voters.push(*id),
-        Change::Remove(_) | Change::Join(_) => {
+        ClusterChange::Promote(id) if voters.contains(id) => return None,
+        ClusterChange::Promote(id) => voters.push(*id),
+        ClusterChange::Remove(_) | ClusterChange::Join(_) => {
             let removed = change.removed()?;
             if !voters.contains(&removed) {
                 return None;
             }
             voters.retain(|voter| *voter != removed);
         }
-        Change::Add(_) | Change::Move(_) | Change::Lead(_) => return None,
+        ClusterChange::Add(_) | ClusterChange::Move(_) | ClusterChange::Lead(_) => return None,
     }
     Some(voters)
 }

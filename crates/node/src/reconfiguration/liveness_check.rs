@@ -9,7 +9,7 @@
 //! only need to respond. This lets an operator move to larger machines when all disks are full. The
 //! exception does not apply to a change that removes a healthy member.
 
-use raftkv_channels::Change;
+use raftkv_channels::ClusterChange;
 use raftkv_cluster::quorum;
 use raftkv_cluster::status::MemberHealth;
 
@@ -20,12 +20,12 @@ use crate::membership::peer_table::PeerTable;
 #[derive(Debug, Default)]
 pub struct LivenessCheck {
     last_number: u64,
-    current: Option<Check>,
+    current: Option<RunningCheck>,
 }
 
 #[derive(Debug)]
-struct Check {
-    change: Change,
+struct RunningCheck {
+    change: ClusterChange,
     /// Tags the heartbeats, so that responses to earlier ones are ignored.
     number: u64,
     /// The tick of the last heartbeats.
@@ -52,7 +52,7 @@ impl LivenessCheck {
     /// checked.
     pub fn poll(
         &mut self,
-        change: &Change,
+        change: &ClusterChange,
         voters: &[u64],
         core: &mut Core,
         table: &PeerTable,
@@ -65,7 +65,7 @@ impl LivenessCheck {
         }
         let check = self.current.get_or_insert_with(|| {
             self.last_number += 1;
-            Check { change: change.clone(), number: self.last_number, sent_at: None, deadline: now + timeout }
+            RunningCheck { change: change.clone(), number: self.last_number, sent_at: None, deadline: now + timeout }
         });
         if check.change != *change {
             return Liveness::Unknown;
@@ -106,7 +106,7 @@ impl LivenessCheck {
 }
 
 /// Whether the new quorum must be healthy. Otherwise it is enough that its members respond.
-fn needs_healthy_quorum(change: &Change, core: &Core, table: &PeerTable, now: u64) -> bool {
+fn needs_healthy_quorum(change: &ClusterChange, core: &Core, table: &PeerTable, now: u64) -> bool {
     let current_voters = &core.conf_state().voters;
     let healthy_voters = current_voters.len() - table.unhealthy(current_voters, now).len();
     let has_healthy_majority = healthy_voters >= quorum(current_voters.len());
@@ -117,7 +117,7 @@ fn needs_healthy_quorum(change: &Change, core: &Core, table: &PeerTable, now: u6
 #[cfg(test)]
 mod tests {
     use raft::eraftpb::MessageType;
-    use raftkv_transport::Health;
+    use raftkv_transport::ReportedHealth;
 
     use super::*;
     use crate::fixtures::{agree, new_core, settle};
@@ -138,7 +138,7 @@ mod tests {
         mut table: PeerTable,
         liveness_check: &mut LivenessCheck,
         core: &mut Core,
-        change: &Change,
+        change: &ClusterChange,
         voters: &[u64],
         up: &[u64],
     ) -> Liveness {
@@ -168,10 +168,10 @@ mod tests {
             let mut table = PeerTable::new(1, TIMEOUT);
             for id in [1, 2, 3] {
                 table.note_message(id, 1);
-                table.note_health(id, Health { is_full: full.contains(&id), ..Health::default() });
+                table.note_health(id, ReportedHealth { is_full: full.contains(&id), ..ReportedHealth::default() });
             }
             let mut check = LivenessCheck::default();
-            assert_eq!(poll(table, &mut check, &mut leader(), &Change::Remove(2), &[1, 3], &[2, 3]), expected);
+            assert_eq!(poll(table, &mut check, &mut leader(), &ClusterChange::Remove(2), &[1, 3], &[2, 3]), expected);
         }
     }
 
@@ -180,13 +180,13 @@ mod tests {
         let table = || PeerTable::new(1, TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
-        let without_two = Change::Remove(2);
+        let without_two = ClusterChange::Remove(2);
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), unreachable(&[3]));
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
-        let four = Change::Promote(4);
+        let four = ClusterChange::Promote(4);
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), unreachable(&[3, 4]));
         assert_eq!(
-            poll(table(), &mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
+            poll(table(), &mut liveness_check, &mut core, &ClusterChange::Remove(2), &[1], &[]),
             Liveness::Majority,
             "it is alone"
         );
@@ -197,8 +197,11 @@ mod tests {
         let table = PeerTable::new(1, TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
-        assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT), Liveness::Unknown);
-        let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
+        assert_eq!(
+            liveness_check.poll(&ClusterChange::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT),
+            Liveness::Unknown
+        );
+        let mut poll_next = |now| liveness_check.poll(&ClusterChange::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
         assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
         assert_eq!(poll_next(TIMEOUT + 1), Liveness::Majority);
     }
@@ -209,7 +212,7 @@ mod tests {
         let mut table = PeerTable::new(1, TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
-        let change = Change::Remove(2);
+        let change = ClusterChange::Remove(2);
         assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 1, TIMEOUT), Liveness::Unknown);
         let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();
         assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);

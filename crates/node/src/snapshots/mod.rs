@@ -36,13 +36,13 @@ use tracing::info;
 
 use self::meta::copy_state;
 pub use self::meta::metadata;
-use self::receiving::Receiver;
-use self::retention::{Policy, SLOW_BYTES_MAX};
-use self::sending::Sender;
+use self::receiving::SnapshotReceiver;
+use self::retention::{SLOW_BYTES_MAX, SnapshotPolicy};
+use self::sending::SnapshotSender;
 use self::taking::LocalSnapshots;
-pub use self::taking::Origin;
+pub use self::taking::StartupSnapshot;
 pub use self::tasks::{Finished, Received};
-use self::tasks::{Taken, Tasks};
+use self::tasks::{SnapshotTasks, Taken};
 use crate::commits::Commits;
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
@@ -55,23 +55,23 @@ const SLOW_TIMEOUTS: u64 = 10;
 /// The parts of the node that handle snapshots.
 pub struct Snapshotter {
     pub local: LocalSnapshots,
-    pub sender: Sender,
-    pub receiver: Receiver,
-    tasks: Tasks,
+    pub sender: SnapshotSender,
+    pub receiver: SnapshotReceiver,
+    tasks: SnapshotTasks,
 }
 
 impl Snapshotter {
-    pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin, tick: Duration, is_temporary: bool) -> Self {
+    pub fn new(id: u64, files: Arc<Snapshots>, origin: StartupSnapshot, tick: Duration, is_temporary: bool) -> Self {
         Snapshotter {
             local: LocalSnapshots::new(id, origin, is_temporary),
-            sender: Sender::new(tick),
-            receiver: Receiver::default(),
-            tasks: Tasks::new(files),
+            sender: SnapshotSender::new(tick),
+            receiver: SnapshotReceiver::default(),
+            tasks: SnapshotTasks::new(files),
         }
     }
 
     /// Returns the limits for snapshots and for the log's memory.
-    pub fn policy(&self) -> &Policy {
+    pub fn policy(&self) -> &SnapshotPolicy {
         self.local.retention.policy()
     }
 

@@ -1,23 +1,24 @@
 //! The follower's side of snapshot transfers.
 //!
-//! 1. The transport stores and verifies the file. [`Receiver::open`] opens it.
-//! 2. The node passes the leader's message to raft. [`Receiver::install`] keeps the file open.
-//! 3. Raft accepts the snapshot, and the WAL records it. [`Receiver::finish`] returns the file,
-//!    from which the service restores its state.
+//! 1. The transport stores and verifies the file. [`SnapshotReceiver::open`] opens it.
+//! 2. The node passes the leader's message to raft. [`SnapshotReceiver::install`] keeps the file
+//!    open.
+//! 3. Raft accepts the snapshot, and the WAL records it. [`SnapshotReceiver::finish`] returns the
+//!    file, from which the service restores its state.
 //!
 //! Raft may also ignore the snapshot, for example if the follower has caught up meanwhile.
-//! [`Receiver::drop_unused`] then deletes the file.
+//! [`SnapshotReceiver::drop_unused`] then deletes the file.
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
 use raftkv_cluster::LogPosition;
 
-use super::tasks::{Received, Tasks};
+use super::tasks::{Received, SnapshotTasks};
 use crate::core::Core;
 
 /// The received snapshots that are neither installed nor deleted yet.
 #[derive(Default)]
-pub struct Receiver {
+pub struct SnapshotReceiver {
     /// The snapshot that was passed to raft, until its record in the WAL is durable.
     installing: Option<Received>,
     /// The files to delete, except for the one that becomes the newest snapshot.
@@ -26,9 +27,9 @@ pub struct Receiver {
     is_removing: bool,
 }
 
-impl Receiver {
+impl SnapshotReceiver {
     /// Starts to open the file that arrived with `message`.
-    pub(super) fn open(&mut self, message: Message, tasks: &mut Tasks) {
+    pub(super) fn open(&mut self, message: Message, tasks: &mut SnapshotTasks) {
         let metadata = message.get_snapshot().get_metadata();
         let position = LogPosition { term: metadata.term, index: metadata.index };
         self.maybe_unused.push(position);
@@ -64,7 +65,7 @@ impl Receiver {
 
     /// Deletes the snapshots that raft ignored or that were overtaken. The snapshot at
     /// `newest_index` is in use, and stays.
-    pub(super) fn drop_unused(&mut self, newest_index: u64, core: &Core, tasks: &mut Tasks) {
+    pub(super) fn drop_unused(&mut self, newest_index: u64, core: &Core, tasks: &mut SnapshotTasks) {
         if core.is_restoring() {
             return;
         }
@@ -92,7 +93,7 @@ impl Receiver {
     }
 
     /// Panics unless a received file is open exactly while raft restores a snapshot.
-    pub(super) fn check_invariants(&self, core: &Core, tasks: &Tasks) {
+    pub(super) fn check_invariants(&self, core: &Core, tasks: &SnapshotTasks) {
         assert_eq!(self.is_installing(), core.is_restoring(), "whether the node and raft install a snapshot");
         assert!(!self.is_removing || tasks.count() > 0, "no task removes the unused snapshots");
     }

@@ -2,10 +2,11 @@
 //!
 //! Three rules decide everything:
 //!
-//! 1. A snapshot is due after a number of writes or log bytes ([`Policy`]). A large state waits
-//!    until the log has grown by four times its size, to limit write amplification. It waits less
-//!    if replaying that log at startup would take too long.
-//! 2. Memory holds the log tail: [`Policy::tail_bytes`], or more while a reachable member needs it.
+//! 1. A snapshot is due after a number of writes or log bytes ([`SnapshotPolicy`]). A large state
+//!    waits until the log has grown by four times its size, to limit write amplification. It waits
+//!    less if replaying that log at startup would take too long.
+//! 2. Memory holds the log tail: [`SnapshotPolicy::tail_bytes`], or more while a reachable member
+//!    needs it.
 //! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
 //!    memory holds.
 //!
@@ -13,9 +14,9 @@
 //!
 //! | limit | default | entries dropped above it |
 //! |---|---|---|
-//! | `Policy::tail_bytes` | 8 MiB | those that all reachable followers have |
+//! | `SnapshotPolicy::tail_bytes` | 8 MiB | those that all reachable followers have |
 //! | `SLOW_BYTES_MAX` | 256 MiB | those that the newest snapshot covers |
-//! | `Policy::memory_bytes_max` | 1 GiB | any |
+//! | `SnapshotPolicy::memory_bytes_max` | 1 GiB | any |
 
 use raftkv_base::rare_paths::{Threshold, count_reached};
 
@@ -24,7 +25,8 @@ use crate::core::IN_FLIGHT_BYTES_MAX;
 /// A state up to this size is cheap to write.
 pub const SMALL_STATE_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 8 << 10 };
 
-/// Minimum log growth between snapshots of a larger state, unless [`Policy::log_bytes`] is lower.
+/// Minimum log growth between snapshots of a larger state, unless [`SnapshotPolicy::log_bytes`] is
+/// lower.
 const GROWTH_BYTES_MIN: u64 = 32 << 20;
 
 /// For a larger state, a snapshot is due when the log has grown by this many times its size.
@@ -47,7 +49,7 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 /// previous one. This leaves a quorum running at full speed.
 const STAGGER_STEPS: u64 = 8;
 
-/// The upper bound of `Policy::tail_bytes`.
+/// The upper bound of `SnapshotPolicy::tail_bytes`.
 const TAIL_BYTES_MAX: u64 = 64 << 20;
 
 /// The size above which the in-memory log drops the entries that a snapshot covers, even if a slow
@@ -60,7 +62,7 @@ pub const SLOW_BYTES_MAX: u64 = 256 << 20;
 /// above 1 MiB also waits until the log has grown by at least the size of the last snapshot, and
 /// usually by four times as much.
 #[derive(Debug, Clone)]
-pub struct Policy {
+pub struct SnapshotPolicy {
     /// Number of writes after which a snapshot is due. The default is 10,000.
     pub writes: u64,
     /// Log growth in bytes after which a snapshot is due. The default is 64 MiB.
@@ -74,13 +76,13 @@ pub struct Policy {
     pub memory_bytes_max: u64,
 }
 
-impl Default for Policy {
+impl Default for SnapshotPolicy {
     fn default() -> Self {
-        Policy { writes: 10_000, log_bytes: 64 << 20, files: 2, memory_bytes_max: 1 << 30 }
+        SnapshotPolicy { writes: 10_000, log_bytes: 64 << 20, files: 2, memory_bytes_max: 1 << 30 }
     }
 }
 
-impl Policy {
+impl SnapshotPolicy {
     /// Returns the limit on the writes that a member has accepted, and not yet stored and applied.
     pub fn in_flight_bytes_max(&self) -> u64 {
         self.memory_bytes_max.min(IN_FLIGHT_BYTES_MAX)
@@ -118,8 +120,8 @@ impl Growth {
 
 /// Tracks log growth since the last snapshot.
 #[derive(Debug)]
-pub struct Retention {
-    policy: Policy,
+pub struct LogRetention {
+    policy: SnapshotPolicy,
     /// Index and file size of the last snapshot. The size is 0 if there is no file.
     index: u64,
     file_bytes: u64,
@@ -129,13 +131,13 @@ pub struct Retention {
     pub free_bytes: u64,
 }
 
-impl Retention {
+impl LogRetention {
     /// Continues from the snapshot at `index`.
-    pub fn new(policy: Policy, index: u64, file_bytes: u64) -> Self {
-        Retention { policy, index, file_bytes, log: Growth::default(), free_bytes: u64::MAX }
+    pub fn new(policy: SnapshotPolicy, index: u64, file_bytes: u64) -> Self {
+        LogRetention { policy, index, file_bytes, log: Growth::default(), free_bytes: u64::MAX }
     }
 
-    pub fn policy(&self) -> &Policy {
+    pub fn policy(&self) -> &SnapshotPolicy {
         &self.policy
     }
 
@@ -186,14 +188,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn retention(file_bytes: u64) -> Retention {
-        let policy = Policy { writes: 100, log_bytes: 64 * MIB, ..Policy::default() };
-        let mut retention = Retention::new(policy, 7, 0);
+    fn retention(file_bytes: u64) -> LogRetention {
+        let policy = SnapshotPolicy { writes: 100, log_bytes: 64 * MIB, ..SnapshotPolicy::default() };
+        let mut retention = LogRetention::new(policy, 7, 0);
         retention.on_snapshot(9, file_bytes, Growth { writes: 1000, bytes: 10 * MIB });
         retention
     }
 
-    fn is_due(retention: &Retention, writes: u64, mebibytes: u64, turn: u64) -> bool {
+    fn is_due(retention: &LogRetention, writes: u64, mebibytes: u64, turn: u64) -> bool {
         let log = Growth { writes: 1000 + writes, bytes: (10 + mebibytes) * MIB };
         retention.is_due(log, || turn)
     }
@@ -245,9 +247,9 @@ mod tests {
     /// After a restart, log growth counts from the snapshot.
     #[test]
     fn restart_continues_the_growth_of_the_log() {
-        let policy = |writes| Policy { writes, ..Policy::default() };
+        let policy = |writes| SnapshotPolicy { writes, ..SnapshotPolicy::default() };
         let due = |policy, file_bytes, writes, bytes| {
-            let retention = Retention::new(policy, 7, file_bytes);
+            let retention = LogRetention::new(policy, 7, file_bytes);
             retention.is_due(Growth { writes, bytes }, || 0)
         };
         assert!(!due(policy(100), 0, 99, 0) && due(policy(100), 0, 100, 0));
@@ -258,7 +260,7 @@ mod tests {
     #[test]
     fn memory_holds_an_eighth_of_the_log_limit() {
         for (log_mib, memory_mib) in [(64, 8), (512, 64), (4096, 64)] {
-            let policy = Policy { log_bytes: log_mib * MIB, ..Policy::default() };
+            let policy = SnapshotPolicy { log_bytes: log_mib * MIB, ..SnapshotPolicy::default() };
             assert_eq!(policy.tail_bytes(), memory_mib * MIB);
         }
     }

@@ -24,7 +24,7 @@ const RETRY_TICKS_MIN: u32 = 5;
 const RETRY_TICKS_MAX: u32 = 50;
 
 /// Reports the results of transfers to raft.
-pub struct Sender {
+pub struct SnapshotSender {
     tick: Duration,
     /// The followers whose last transfer failed.
     pub(super) failed: BTreeMap<u64, FailedTransfers>,
@@ -37,9 +37,9 @@ pub(super) struct FailedTransfers {
     pub report_at: u64,
 }
 
-impl Sender {
+impl SnapshotSender {
     pub(super) fn new(tick: Duration) -> Self {
-        Sender { tick, failed: BTreeMap::new() }
+        SnapshotSender { tick, failed: BTreeMap::new() }
     }
 
     /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so

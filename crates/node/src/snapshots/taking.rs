@@ -2,7 +2,7 @@
 //!
 //! A snapshot starts for one of four reasons:
 //!
-//! - The log has grown enough, as [`Retention`] decides.
+//! - The log has grown enough, as [`LogRetention`] decides.
 //! - The disk is full, and the state may have shrunk. The snapshot replaces all older files.
 //! - A [`Repair`] needs it. This snapshot also replaces all older files.
 //! - The last attempt failed.
@@ -21,8 +21,8 @@ use tracing::{info, warn};
 
 use super::meta::{copy_state, meta_at};
 use super::repair::Repair;
-use super::retention::{Growth, Retention};
-use super::tasks::{Taken, Tasks};
+use super::retention::{Growth, LogRetention};
+use super::tasks::{SnapshotTasks, Taken};
 use crate::commits::Commits;
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
@@ -43,7 +43,7 @@ pub struct LocalSnapshots {
     /// A temporary member never restarts, so its snapshots omit the state. They only let it compact
     /// the log.
     is_temporary: bool,
-    pub(super) retention: Retention,
+    pub(super) retention: LogRetention,
     /// The position of the snapshot that a restart would load.
     newest: LogPosition,
     /// Index of the last entry compacted on disk.
@@ -53,7 +53,7 @@ pub struct LocalSnapshots {
     /// Size of the log after the last snapshot, as of startup.
     pub(super) recovered_bytes: u64,
 
-    pub(super) running: Option<Attempt>,
+    pub(super) running: Option<SnapshotAttempt>,
     /// No attempt starts before this tick.
     not_before: u64,
     /// The tick at which a failed attempt is retried, even if no snapshot is due otherwise.
@@ -67,7 +67,7 @@ pub struct LocalSnapshots {
 
 /// A snapshot that is being written.
 #[derive(Default)]
-pub(super) struct Attempt {
+pub(super) struct SnapshotAttempt {
     /// The log growth that the snapshot covers.
     growth: Growth,
     started_at: u64,
@@ -76,8 +76,8 @@ pub(super) struct Attempt {
 }
 
 /// The snapshot and log state at startup.
-pub struct Origin {
-    pub retention: Retention,
+pub struct StartupSnapshot {
+    pub retention: LogRetention,
     /// The position of the restored snapshot.
     pub newest: LogPosition,
     /// Log growth since the restored snapshot. Only applied writes count.
@@ -87,7 +87,7 @@ pub struct Origin {
 }
 
 impl LocalSnapshots {
-    pub(super) fn new(id: u64, origin: Origin, is_temporary: bool) -> Self {
+    pub(super) fn new(id: u64, origin: StartupSnapshot, is_temporary: bool) -> Self {
         LocalSnapshots {
             id,
             is_temporary,
@@ -139,7 +139,7 @@ impl LocalSnapshots {
         members: &Members,
         commits: &mut Commits<A>,
         wal: &DurableLog,
-        tasks: &mut Tasks,
+        tasks: &mut SnapshotTasks,
         now: u64,
     ) {
         // The flag stays set while there is room, so that a disk that fills up gets one attempt.
@@ -172,7 +172,7 @@ impl LocalSnapshots {
 
         self.may_free_space = false;
         self.retry_at = None;
-        self.running = Some(Attempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
+        self.running = Some(SnapshotAttempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
         // Files older than the previous snapshot are purged before the write, to make room. During
         // a repair that snapshot may be corrupt, so index 0 keeps all files until the new one is
         // durable.
@@ -274,7 +274,7 @@ impl LocalSnapshots {
     }
 
     /// Panics unless a restart could load the newest snapshot and continue with the WAL.
-    pub(super) fn check_invariants(&self, published: u64, tasks: &Tasks) {
+    pub(super) fn check_invariants(&self, published: u64, tasks: &SnapshotTasks) {
         let newest = self.newest.index;
         assert!(self.log_base <= newest, "the WAL is compacted to {}, beyond snapshot {newest}", self.log_base);
         assert!(newest <= published, "snapshot {newest} is ahead of the published entry {published}");
@@ -283,7 +283,7 @@ impl LocalSnapshots {
     }
 }
 
-impl Attempt {
+impl SnapshotAttempt {
     /// Returns the extra pause after an attempt that ends now. It grows with the attempt's
     /// duration.
     fn pause_ticks(&self, now: u64) -> u64 {

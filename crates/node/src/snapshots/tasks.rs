@@ -18,7 +18,7 @@ use super::meta::{conf_state, metadata};
 use crate::core::raft_rs;
 
 /// The running tasks, and the snapshot files that they work on.
-pub struct Tasks {
+pub struct SnapshotTasks {
     files: Arc<Snapshots>,
     running: JoinSet<Finished>,
 }
@@ -62,9 +62,9 @@ impl Received {
     }
 }
 
-impl Tasks {
+impl SnapshotTasks {
     pub fn new(files: Arc<Snapshots>) -> Self {
-        Tasks { files, running: JoinSet::new() }
+        SnapshotTasks { files, running: JoinSet::new() }
     }
 
     /// Returns the number of tasks whose result the node has not received yet.

@@ -9,10 +9,10 @@ use raftkv_wal::FreeSpace;
 use raftkv_wal::disk::DiskError;
 use raftkv_wal::snapshot::Meta;
 use raftkv_wal::testing::MemoryDisk;
-use raftkv_wal::writer::Event;
+use raftkv_wal::writer::WalEvent;
 
-use super::retention::{Growth, Retention};
-use super::taking::Attempt;
+use super::retention::{Growth, LogRetention};
+use super::taking::SnapshotAttempt;
 use super::*;
 use crate::core::{Start, bootstrap};
 use crate::fixtures::{new_core, new_log, settle};
@@ -20,9 +20,9 @@ use crate::fixtures::{new_core, new_log, settle};
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
 fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
     let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
-    let retention = Retention::new(Policy::default(), index, file_bytes);
+    let retention = LogRetention::new(SnapshotPolicy::default(), index, file_bytes);
     let newest = meta_at(index).position();
-    let origin = Origin { retention, newest, log: Growth::default(), log_base: 1 };
+    let origin = StartupSnapshot { retention, newest, log: Growth::default(), log_base: 1 };
     Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100), false)
 }
 
@@ -105,7 +105,7 @@ async fn failed_snapshot_is_retried_after_a_pause() {
         (FreeSpace::Full, true, 47),
     ] {
         let (mut wal, _disk) = new_log(16 << 10, 100);
-        wal.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
+        wal.on_event(WalEvent::FreeSpace(free_space), &mut core).unwrap();
         let mut snapshotter = new_snapshotter(1, 1, 0);
         snapshotter.local.retry_at = Some(4);
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 4), Some(4));
@@ -113,7 +113,7 @@ async fn failed_snapshot_is_retried_after_a_pause() {
         snapshotter.on_taken(Err(error.into()), &core, &wal, 7);
         assert!(snapshotter.local.status().error.is_some());
         if is_due {
-            snapshotter.local.count_published(Policy::default().writes);
+            snapshotter.local.count_published(SnapshotPolicy::default().writes);
             snapshotter.local.note_free_space();
         }
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 7), Some(expected), "{free_space:?}, due: {is_due}");
@@ -129,7 +129,7 @@ async fn full_log_is_compacted_before_next_snapshot() {
     snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, 0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
     assert_eq!(snapshotter.local.status().log_from, 2);
-    wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+    wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(210));
     assert_eq!(snapshotter.local.status().log_from, 31);
 }
@@ -139,7 +139,7 @@ async fn large_snapshots_are_staggered_by_member_id() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), leader());
     for (id, due_mib) in [(1, 32), (2, 36), (3, 40)] {
         let mut snapshotter = new_snapshotter(id, 1, 2 << 20);
-        snapshotter.local.count_published(Policy::default().writes);
+        snapshotter.local.count_published(SnapshotPolicy::default().writes);
         snapshotter.local.recovered_bytes = (due_mib << 20) - core.appended_bytes() - 1;
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None, "member {id}");
         snapshotter.local.recovered_bytes += 1;
@@ -151,7 +151,7 @@ async fn large_snapshots_are_staggered_by_member_id() {
 fn own_snapshot_does_not_replace_a_newer_one() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
     let mut snapshotter = new_snapshotter(1, 30, 0);
-    snapshotter.local.running = Some(Attempt::default());
+    snapshotter.local.running = Some(SnapshotAttempt::default());
     snapshotter.on_taken(Ok(Taken { position: meta_at(29).position(), size_bytes: 100 }), &core, &wal, 0);
     assert_eq!(snapshotter.local.status().index, 30);
 }

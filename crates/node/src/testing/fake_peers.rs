@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
-use raftkv_transport::{Event, ForwardError, ForwardFuture, Header, OutgoingSnapshot, Packet, Peers};
+use raftkv_transport::{ForwardError, ForwardFuture, MessageHeader, OutgoingSnapshot, Packet, PeerEvent, Peers};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +23,7 @@ use crate::formats::forward::Forward;
 #[derive(Clone)]
 pub struct FakePeers {
     state: Arc<Mutex<FakePeersState>>,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<PeerEvent>,
     forwarded: mpsc::UnboundedSender<Forwarded>,
 }
 
@@ -81,19 +81,19 @@ impl WritesReply {
 
     /// Breaks the stream instead of responding.
     pub fn lose(self) {
-        self.peers.emit(Event::Unreachable { peer: self.leader });
+        self.peers.emit(PeerEvent::Unreachable { peer: self.leader });
     }
 }
 
 impl FakePeers {
     /// Returns connections to members that are all up.
-    pub fn new() -> (Self, mpsc::Receiver<Event>, mpsc::UnboundedReceiver<Forwarded>) {
+    pub fn new() -> (Self, mpsc::Receiver<PeerEvent>, mpsc::UnboundedReceiver<Forwarded>) {
         let (events_in, events) = mpsc::channel(10_000);
         let (peers, forwarded) = FakePeers::sending_to(events_in);
         (peers, events, forwarded)
     }
 
-    pub fn sending_to(events: mpsc::Sender<Event>) -> (Self, mpsc::UnboundedReceiver<Forwarded>) {
+    pub fn sending_to(events: mpsc::Sender<PeerEvent>) -> (Self, mpsc::UnboundedReceiver<Forwarded>) {
         let (forwarded_in, forwarded) = mpsc::unbounded_channel();
         let state = FakePeersState { up: (2..=9).collect(), ..FakePeersState::default() };
         (FakePeers { state: Arc::new(Mutex::new(state)), events, forwarded: forwarded_in }, forwarded)
@@ -104,14 +104,14 @@ impl FakePeers {
     }
 
     /// Sends an event to the node, unless it has stopped.
-    pub fn emit(&self, event: Event) {
+    pub fn emit(&self, event: PeerEvent) {
         self.events.try_send(event).ok();
     }
 
     /// Sends a message from a healthy member.
     pub fn deliver(&self, message: Message) {
-        let header = Header { term: message.term, ..Header::default() };
-        self.emit(Event::Message(Packet { header, message }));
+        let header = MessageHeader { term: message.term, ..MessageHeader::default() };
+        self.emit(PeerEvent::Message(Packet { header, message }));
     }
 
     fn on_forward(&self, message: &Message) {
@@ -189,7 +189,7 @@ impl Peers for FakePeers {
             _ => true,
         };
         if delivered {
-            self.emit(Event::SnapshotSent { peer, delivered });
+            self.emit(PeerEvent::SnapshotSent { peer, delivered });
             state.without_log.remove(&peer);
             state.full.remove(&peer);
             self.deliver(response_to(&message, MessageType::MsgAppendResponse, index));
@@ -197,7 +197,7 @@ impl Peers for FakePeers {
             let (others, transfer_time) = (self.clone(), state.transfer_time);
             tokio::spawn(async move {
                 sleep(transfer_time).await;
-                others.emit(Event::SnapshotSent { peer, delivered });
+                others.emit(PeerEvent::SnapshotSent { peer, delivered });
             });
         }
     }

@@ -8,14 +8,14 @@ use crate::core::Core;
 use crate::recent_indexes::RecentIndexes;
 
 /// The recent growth of the leader's log.
-pub struct Backlog {
+pub struct UncommittedBacklog {
     /// The last index at each tick of the last request timeout. Empty on a follower.
     last_indexes: RecentIndexes,
 }
 
-impl Backlog {
+impl UncommittedBacklog {
     pub fn new(request_ticks: u64) -> Self {
-        Backlog { last_indexes: RecentIndexes::new(request_ticks) }
+        UncommittedBacklog { last_indexes: RecentIndexes::new(request_ticks) }
     }
 
     pub fn tick(&mut self, core: &Core) {

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raftkv_channels as channel;
-use raftkv_channels::{Failure, Rejection, RequestId, Responder};
+use raftkv_channels::{Failure, Rejection, RequestId, WriteReply};
 
 use super::attempts::Attempts;
 
@@ -38,7 +38,7 @@ pub struct Pending<A> {
 struct PendingWrite<A> {
     counter: u64,
     command: Bytes,
-    reply: Responder<A>,
+    reply: WriteReply<A>,
     /// The tick at which the write times out.
     deadline: u64,
     attempts: Attempts,
@@ -88,7 +88,7 @@ impl<A> Pending<A> {
     /// Accepts a write, or rejects it if too many are pending.
     ///
     /// Deadlines must not decrease.
-    pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
+    pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: u64) {
         if self.writes.len() >= WRITES_MAX {
             channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
             return;
@@ -200,7 +200,7 @@ impl<A> Pending<A> {
     /// Removes a committed write, and returns the reply channel of its client and its deadline.
     ///
     /// Returns `None` if another process accepted the write, or if it has already completed.
-    pub fn committed(&mut self, request: RequestId) -> Option<(Responder<A>, u64)> {
+    pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, u64)> {
         if request.node != self.node || request.boot != self.boot {
             return None;
         }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::{Rejection, RequestId, Responder, Writes};
-use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_channels::{Rejection, RequestId, WriteReply, Writes};
+use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_transport::Peers;
 
 use super::group_commit::GroupCommit;
@@ -204,7 +204,7 @@ impl<A> Proposals<A> {
 
     /// Removes a committed write, and returns its reply channel and deadline if its client waits
     /// here.
-    pub fn committed(&mut self, request: RequestId) -> Option<(Responder<A>, u64)> {
+    pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, u64)> {
         let client = self.pending.committed(request)?;
         self.timed_out_at = None;
         Some(client)
@@ -244,7 +244,7 @@ impl<A> Proposals<A> {
         self.forwards.retain(|_, writes| writes.iter().any(|(request, _)| self.pending.contains(*request)));
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
-                self.metrics.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);
+                self.metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason }).inc_by(count);
             }
         }
         self.metrics.proposals_pending.set(self.pending.len() as i64);
@@ -256,7 +256,7 @@ mod tests {
     use raftkv_channels::{Applied, Failure, Space};
     use raftkv_wal::FreeSpace;
     use raftkv_wal::snapshot::Meta;
-    use raftkv_wal::writer::Event;
+    use raftkv_wal::writer::WalEvent;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -297,7 +297,7 @@ mod tests {
             propose(&mut proposals, &mut core, &mut wal, 0);
             assert!(response.try_recv().is_err(), "it waits for space");
             if is_full {
-                wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+                wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
                 propose(&mut proposals, &mut core, &mut wal, 0);
             } else {
                 proposals.expire(5, Rejection::Busy);
@@ -312,7 +312,7 @@ mod tests {
     fn freeing_write_beyond_reserve_is_rejected() {
         let (mut proposals, mut core) = leader(&[1]);
         let (mut wal, _disk) = new_log(8 << 10, 0);
-        wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+        wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
         proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
         propose(&mut proposals, &mut core, &mut wal, 0);

@@ -1,6 +1,6 @@
 //! Tests of membership changes requested by operators and forwarded by other members.
 
-use raftkv_channels::{Conflict, Directory, JoinRequest};
+use raftkv_channels::{Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::Process;
 use raftkv_node::formats::call::{Call, to_json};
 use raftkv_node::formats::logged_change::LoggedChange;
@@ -11,20 +11,20 @@ use super::*;
 impl TestNode {
     /// Starts the leader of three members.
     pub async fn leader() -> TestNode {
-        let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
         node.lead().await;
         node
     }
 
-    pub async fn change(&self, change: Change) -> Result<(), ChangeFailure> {
+    pub async fn change(&self, change: ClusterChange) -> Result<(), ChangeFailure> {
         self.handle.reconfigure(change).await.map(drop)
     }
 
     /// Returns the response to a change that member 2 forwards.
-    async fn forwarded_change(&self, counter: u64, change: Change) -> String {
+    async fn forwarded_change(&self, counter: u64, change: ClusterChange) -> String {
         let logged = LoggedChange { request: RequestId { node: 2, boot: 5, counter }, change };
         let (reply, response) = oneshot::channel();
-        self.others.emit(Event::Call { body: to_json(&Call::Change(logged)), reply });
+        self.others.emit(PeerEvent::Call { body: to_json(&Call::Change(logged)), reply });
         let response = String::from_utf8(response.await.unwrap().into()).unwrap();
         // Time to commit the change.
         sleep(TICK / 2).await;
@@ -58,10 +58,10 @@ fn is_conflict(outcome: &Result<(), ChangeFailure>, why: &str) -> bool {
 async fn learner_is_promoted_once_caught_up() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&4);
-    assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, Ok(()));
     sleep(20 * TICK).await;
     assert_eq!(node.members().await, (vec![1, 2, 3, 4], vec![1, 2, 3]), "member 4 does not respond");
-    assert_eq!(node.change(Change::Add(member(5))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(5))).await, Ok(()));
     sleep(5 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3, 5], "member 5 need not wait for it");
     node.others.state().up.insert(4);
@@ -74,7 +74,7 @@ async fn learner_is_promoted_once_caught_up() {
 async fn learner_is_promoted_under_write_load() {
     let node = TestNode::leader().await;
     node.others.state().behind.insert(4);
-    assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, Ok(()));
     for _ in 0..100 {
         node.handle.write(Bytes::from_static(b"x")).await.unwrap();
         sleep(TICK / 5).await;
@@ -88,7 +88,7 @@ async fn learner_is_promoted_under_write_load() {
 async fn learner_far_behind_does_not_vote() {
     let node = TestNode::leader().await;
     node.others.state().slow.insert(4, 1);
-    assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, Ok(()));
     for _ in 0..3 {
         let start = node.status().await.commit;
         sleep(20 * TICK).await;
@@ -108,7 +108,7 @@ async fn lost_change_does_not_block_the_next() {
     let node = TestNode::leader().await;
     let mut leader = Leader::of(&node);
     let handle = node.handle.clone();
-    let lost = tokio::spawn(async move { handle.reconfigure(Change::Add(member(4))).await });
+    let lost = tokio::spawn(async move { handle.reconfigure(ClusterChange::Add(member(4))).await });
     sleep(TICK).await;
     leader.replace_log_of(&node, 100).await;
     assert_eq!(node.members().await.0, [1, 2, 3]);
@@ -116,18 +116,18 @@ async fn lost_change_does_not_block_the_next() {
     node.lead().await;
     // The node has proposed it again, or does not know its outcome.
     drop(lost.await);
-    assert_eq!(node.change(Change::Add(member(5))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(5))).await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn moved_member_keeps_its_vote() {
     let node = TestNode::leader().await;
-    assert_eq!(node.change(Change::Add(moved(2))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(moved(2))).await, Ok(()));
     assert_eq!(node.members().await, (vec![1, 2, 3], vec![1, 2, 3]));
     let listed = [member(1), moved(2), member(3)];
     assert_eq!(node.others.state().listed, listed, "the transport connects to the new address");
     let commit = node.status().await.commit;
-    assert_eq!(node.change(Change::Add(moved(2))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(moved(2))).await, Ok(()));
     assert_eq!(node.status().await.commit, commit, "there was nothing to change");
 }
 
@@ -135,7 +135,7 @@ async fn moved_member_keeps_its_vote() {
 /// and their original URLs.
 #[tokio::test(start_paused = true)]
 async fn new_node_keeps_its_connections() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.others.state().up.clear();
     sleep(TICK).await;
     assert_eq!(node.others.state().listed, []);
@@ -144,7 +144,7 @@ async fn new_node_keeps_its_connections() {
 /// A member that was offline learns the membership from a snapshot.
 #[tokio::test(start_paused = true)]
 async fn installed_snapshot_replaces_membership() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     leader.members = vec![member(1), moved(2), member(4)];
     leader.send_snapshot(&node.disk, &Counter::default());
@@ -157,11 +157,11 @@ async fn installed_snapshot_replaces_membership() {
 /// leader later, it must know the joining member's directory ID and name.
 #[tokio::test(start_paused = true)]
 async fn unlisted_peer_reconnects_once_listed() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     leader.members = vec![member(1), member(2), member(4)];
     let (reply, response) = oneshot::channel();
-    node.others.emit(Event::CheckPeer {
+    node.others.emit(PeerEvent::CheckPeer {
         peer: 4,
         process: Process { directory_id: 4, ..Process::default() },
         log: None,
@@ -177,28 +177,30 @@ async fn unlisted_peer_reconnects_once_listed() {
 #[tokio::test(start_paused = true)]
 async fn removed_member_does_not_come_back() {
     let node = TestNode::leader().await;
-    assert_eq!(node.change(Change::Remove(3)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(3)).await, Ok(()));
     assert_eq!(node.members().await, (vec![1, 2], vec![1, 2]));
     assert_eq!(node.others.state().dropped, BTreeSet::from([3]));
-    assert_eq!(node.change(Change::Remove(3)).await, Ok(()), "an operator who got no response asks again");
-    assert!(is_conflict(&node.change(Change::Remove(9)).await, "there is no member 9"));
-    let node = node.restart(Policy::default()).await;
-    assert!(is_conflict(&node.change(Change::Add(member(3))).await, "cannot be reused"));
+    assert_eq!(node.change(ClusterChange::Remove(3)).await, Ok(()), "an operator who got no response asks again");
+    assert!(is_conflict(&node.change(ClusterChange::Remove(9)).await, "there is no member 9"));
+    let node = node.restart(SnapshotPolicy::default()).await;
+    assert!(is_conflict(&node.change(ClusterChange::Add(member(3))).await, "cannot be reused"));
 }
 
 /// The first response may be lost, so a retry must be idempotent.
 #[tokio::test(start_paused = true)]
 async fn retried_change_is_applied_once() {
     let mut node = TestNode::leader().await;
-    let (first, second) =
-        tokio::join!(node.forwarded_change(1, Change::Remove(3)), node.forwarded_change(1, Change::Remove(3)));
+    let (first, second) = tokio::join!(
+        node.forwarded_change(1, ClusterChange::Remove(3)),
+        node.forwarded_change(1, ClusterChange::Remove(3))
+    );
     assert_eq!([first, second], ["\"Accepted\""; 2], "the change is in progress");
     for _ in 0..2 {
         let commit = node.status().await.commit;
-        assert_eq!(node.forwarded_change(1, Change::Remove(3)).await, r#"{"Applied":3}"#);
+        assert_eq!(node.forwarded_change(1, ClusterChange::Remove(3)).await, r#"{"Applied":3}"#);
         assert_eq!(node.status().await.commit, commit, "the change is in the log once");
-        assert!(node.forwarded_change(2, Change::Add(member(3))).await.contains("Rejected"), "another request");
-        node = node.restart(Policy::default()).await;
+        assert!(node.forwarded_change(2, ClusterChange::Add(member(3))).await.contains("Rejected"), "another request");
+        node = node.restart(SnapshotPolicy::default()).await;
         node.lead().await;
     }
 }
@@ -206,10 +208,10 @@ async fn retried_change_is_applied_once() {
 #[tokio::test(start_paused = true)]
 async fn second_change_waits_for_the_first() {
     let node = TestNode::leader().await;
-    let both = tokio::join!(node.change(Change::Add(member(4))), node.change(Change::Add(member(5))));
+    let both = tokio::join!(node.change(ClusterChange::Add(member(4))), node.change(ClusterChange::Add(member(5))));
     assert_eq!(both, (Ok(()), Ok(())));
     // Member 2 still has the address that the second change names, but the first one is moving it.
-    let both = tokio::join!(node.change(Change::Add(moved(2))), node.change(Change::Add(member(2))));
+    let both = tokio::join!(node.change(ClusterChange::Add(moved(2))), node.change(ClusterChange::Add(member(2))));
     assert_eq!(both, (Ok(()), Ok(())));
     assert_eq!(node.others.state().listed[1], member(2), "the second change came last");
 }
@@ -220,8 +222,8 @@ async fn joining_directory_gets_one_id() {
     let node = TestNode::leader().await;
     let join = |directory_id, url: &str| {
         let urls = vec![PeerUrl::parse(url).unwrap()];
-        let directory = Some(Directory { directory_id, command_format: 1 });
-        node.handle.reconfigure(Change::Join(JoinRequest {
+        let directory = Some(JoinerDirectory { directory_id, command_format: 1 });
+        node.handle.reconfigure(ClusterChange::Join(JoinRequest {
             id: 0,
             urls,
             stays_learner: false,
@@ -233,7 +235,7 @@ async fn joining_directory_gets_one_id() {
     assert_eq!(both, (Ok(4), Ok(5)));
     assert_eq!(join(44, "http://c:4").await, Ok(4));
     assert_eq!(join(55, "http://d:5").await, Ok(5), "its address has changed");
-    assert_eq!(node.change(Change::Remove(4)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(4)).await, Ok(()));
     assert_eq!(join(66, "http://c:4").await, Ok(6), "an ID is never used again");
     let taken = join(77, "http://c:4").await.map(drop);
     assert!(is_conflict(&taken, "http://c:4 is the address of member 6"), "{taken:?}");
@@ -247,27 +249,27 @@ async fn held_learner_votes_once_promoted() {
     let join_request = JoinRequest { id: 0, urls, stays_learner: true, directory: None, replaces: None };
     node.others.state().behind.insert(4);
     for _ in 0..2 {
-        assert_eq!(node.handle.reconfigure(Change::Join(join_request.clone())).await, Ok(4), "the same request");
+        assert_eq!(node.handle.reconfigure(ClusterChange::Join(join_request.clone())).await, Ok(4), "the same request");
     }
-    let rejected = node.change(Change::Promote(4)).await;
+    let rejected = node.change(ClusterChange::Promote(4)).await;
     assert!(is_conflict(&rejected, "is behind the leader"), "{rejected:?}");
     node.others.state().behind.remove(&4);
     sleep(50 * TICK).await;
-    let node = node.restart(Policy::default()).await;
+    let node = node.restart(SnapshotPolicy::default()).await;
     node.lead().await;
     sleep(50 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3]);
-    assert_eq!(node.change(Change::Promote(4)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Promote(4)).await, Ok(()));
     assert_eq!(node.members().await.1, [1, 2, 3, 4]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn operator_chooses_the_next_leader() {
     let mut node = TestNode::leader().await;
-    assert_eq!(node.change(Change::Lead(1)).await, Ok(()), "it leads already");
-    assert!(is_conflict(&node.change(Change::Lead(9)).await, "there is no member 9"));
+    assert_eq!(node.change(ClusterChange::Lead(1)).await, Ok(()), "it leads already");
+    assert!(is_conflict(&node.change(ClusterChange::Lead(9)).await, "there is no member 9"));
     let handle = node.handle.clone();
-    let transfer = tokio::spawn(async move { handle.reconfigure(Change::Lead(3)).await });
+    let transfer = tokio::spawn(async move { handle.reconfigure(ClusterChange::Lead(3)).await });
     node.respond_to_change(Ok(r#"{"Applied":3}"#)).await;
     assert_eq!(transfer.await.unwrap(), Ok(3));
     assert_eq!(node.handle.leadership().leader, 3);
@@ -276,11 +278,11 @@ async fn operator_chooses_the_next_leader() {
 /// The leader must learn that an operator wants it to stay.
 #[tokio::test(start_paused = true)]
 async fn transfer_is_forwarded_until_its_target_confirms() {
-    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let _leader = Leader::of(&node);
     node.leadership(|leader| leader == 2).await;
     let handle = node.handle.clone();
-    let transfer = tokio::spawn(async move { handle.reconfigure(Change::Lead(2)).await });
+    let transfer = tokio::spawn(async move { handle.reconfigure(ClusterChange::Lead(2)).await });
     node.respond_to_change(Err(ForwardError::Unknown("the connection broke".to_owned()))).await;
     node.respond_to_change(Ok(r#"{"Applied":2}"#)).await;
     assert_eq!(transfer.await.unwrap(), Ok(2));
@@ -291,7 +293,7 @@ async fn transfer_to_unreachable_member_is_rejected() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&3);
     sleep(20 * TICK).await;
-    assert_eq!(node.change(Change::Lead(3)).await, Err(ChangeFailure::Conflict(Conflict::DoesNotTakeOver(3))));
+    assert_eq!(node.change(ClusterChange::Lead(3)).await, Err(ChangeFailure::Conflict(Conflict::DoesNotTakeOver(3))));
     assert_eq!(node.handle.leadership().leader, 1);
 }
 
@@ -301,7 +303,7 @@ async fn replacement_at_two_members_urls_is_rejected() {
     let urls = [member(2).urls, member(3).urls].concat();
     let conflict = Conflict::AddressInUse { url: urls[0].clone(), id: 2 };
     let join_request = JoinRequest { id: 0, urls, stays_learner: false, directory: None, replaces: Some(3) };
-    assert_eq!(node.change(Change::Join(join_request)).await, Err(ChangeFailure::Conflict(conflict)));
+    assert_eq!(node.change(ClusterChange::Join(join_request)).await, Err(ChangeFailure::Conflict(conflict)));
 }
 
 /// The successor may still receive the message that makes it the leader.
@@ -309,8 +311,8 @@ async fn replacement_at_two_members_urls_is_rejected() {
 async fn late_leadership_transfer_has_unknown_outcome() {
     let node = TestNode::leader().await;
     node.others.state().behind.insert(3);
-    assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
-    assert_eq!(node.change(Change::Lead(3)).await, Err(ChangeFailure::Unknown));
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Lead(3)).await, Err(ChangeFailure::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,11 +322,11 @@ async fn change_without_quorum_has_unknown_outcome() {
     // The timeout begins between two ticks.
     sleep(TICK / 2).await;
     let start = Instant::now();
-    assert_eq!(node.change(Change::Add(member(4))).await, Err(ChangeFailure::Unknown));
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, Err(ChangeFailure::Unknown));
     assert!((REQUEST_TIMEOUT..=REQUEST_TIMEOUT + TICK).contains(&start.elapsed()), "{:?}", start.elapsed());
     // By now the node has noticed that it has no followers.
     let rejected = Err(ChangeFailure::Rejected(Rejection::NoLeader));
-    assert_eq!(node.change(Change::Add(member(4))).await, rejected);
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, rejected);
 }
 
 /// The next leader overwrites the change. Once reelected, this node applies it and later ones.
@@ -334,7 +336,7 @@ async fn change_lost_with_its_leader_is_made_later() {
     let NodeStatus { term, commit, .. } = node.status().await;
     node.others.state().up.clear();
     let handle = node.handle.clone();
-    let lost = tokio::spawn(async move { handle.reconfigure(Change::Add(member(4))).await });
+    let lost = tokio::spawn(async move { handle.reconfigure(ClusterChange::Add(member(4))).await });
     sleep(TICK).await;
     let mut replace = Message { from: 2, to: 1, term: term + 1, index: commit, log_term: term, ..Message::default() };
     replace.set_msg_type(MessageType::MsgAppend);
@@ -344,33 +346,33 @@ async fn change_lost_with_its_leader_is_made_later() {
     node.others.state().up.extend([2, 3]);
     node.lead().await;
     assert_eq!(lost.await.unwrap(), Ok(4));
-    assert_eq!(node.change(Change::Add(member(5))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(5))).await, Ok(()));
     assert_eq!(node.members().await.0, [1, 2, 3, 4, 5]);
 }
 
 /// A new leader has not heard from all members yet, and must not assume that they are dead.
 #[tokio::test(start_paused = true)]
 async fn new_leader_waits_before_it_rejects() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.others.state().up.clear();
     sleep(30 * TICK).await;
     node.others.state().up.insert(2);
     node.leadership(|leader| leader == 1).await;
     let start = Instant::now();
     node.others.state().up.insert(3);
-    assert_eq!(node.change(Change::Remove(2)).await, Ok(()), "members 1 and 3 are a quorum");
+    assert_eq!(node.change(ClusterChange::Remove(2)).await, Ok(()), "members 1 and 3 are a quorum");
     assert!(start.elapsed() < 10 * TICK, "{:?}", start.elapsed());
-    assert!(is_conflict(&node.change(Change::Remove(4)).await, "there is no member 4"));
+    assert!(is_conflict(&node.change(ClusterChange::Remove(4)).await, "there is no member 4"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn changes_beyond_limit_are_rejected() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.others.state().up.clear();
     let mut responses: Vec<_> = (0..65)
         .map(|_| {
             let (reply, response) = oneshot::channel();
-            node.propose_channel.try_send(Request::Reconfigure { change: Change::Remove(3), reply }).unwrap();
+            node.propose_channel.try_send(Request::Reconfigure { change: ClusterChange::Remove(3), reply }).unwrap();
             response
         })
         .collect();
@@ -383,7 +385,7 @@ async fn changes_beyond_limit_are_rejected() {
 /// An operator has downgraded this member.
 #[tokio::test(start_paused = true)]
 async fn member_that_is_too_old_stops() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     for id in 1..=3 {
         let process =
@@ -399,7 +401,7 @@ async fn member_that_is_too_old_stops() {
 async fn learner_without_log_does_not_vote() {
     let node = TestNode::leader().await;
     node.others.state().without_log.insert(4, u32::MAX);
-    assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Add(member(4))).await, Ok(()));
     sleep(100 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3]);
 }
@@ -408,11 +410,13 @@ async fn learner_without_log_does_not_vote() {
 #[tokio::test(start_paused = true)]
 async fn leader_transfers_leadership_before_removal() {
     let mut node = TestNode::leader().await;
-    let (requests, change) = (node.handle.clone(), Change::Remove(1));
+    let (requests, change) = (node.handle.clone(), ClusterChange::Remove(1));
     let asked = tokio::spawn(async move { requests.reconfigure(change).await });
     let Some(Forwarded::Change(body, reply)) = node.forwarded.recv().await else { panic!("a forwarded change") };
     assert_ne!(node.handle.leadership().leader, 1);
-    assert!(matches!(serde_json::from_slice(&body), Ok(Call::Change(logged)) if logged.change == Change::Remove(1)));
+    assert!(
+        matches!(serde_json::from_slice(&body), Ok(Call::Change(logged)) if logged.change == ClusterChange::Remove(1))
+    );
     reply.send(Ok(Bytes::from_static(br#"{"Applied":1}"#))).unwrap();
     assert_eq!(asked.await.unwrap(), Ok(1));
 }
@@ -434,10 +438,10 @@ async fn forwarded_change_gets_correct_response() {
         (vec![said(b"\"Accepted\""), said(rejected)], Err(ChangeFailure::Unknown)),
         (vec![not_sent()], Err(ChangeFailure::Rejected(Rejection::NoLeader))),
     ] {
-        let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
         let leader = Leader::of(&node);
         let handle = node.handle.clone();
-        let mut asked = tokio::spawn(async move { handle.reconfigure(Change::Add(member(4))).await.map(drop) });
+        let mut asked = tokio::spawn(async move { handle.reconfigure(ClusterChange::Add(member(4))).await.map(drop) });
         let mut responses = responses.into_iter();
         let outcome = loop {
             tokio::select! {
@@ -456,10 +460,10 @@ async fn forwarded_change_gets_correct_response() {
 /// The previous leader accepted the change, but may have lost it.
 #[tokio::test(start_paused = true)]
 async fn change_is_retried_on_new_leader_immediately() {
-    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     let handle = node.handle.clone();
-    let asked = tokio::spawn(async move { handle.reconfigure(Change::Add(member(4))).await });
+    let asked = tokio::spawn(async move { handle.reconfigure(ClusterChange::Add(member(4))).await });
     let Some(Forwarded::Change(first, reply)) = node.forwarded.recv().await else { panic!("a forwarded change") };
     reply.send(Ok(Bytes::from_static(b"\"Accepted\""))).unwrap();
     sleep(TICK / 10).await;

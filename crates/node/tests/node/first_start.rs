@@ -12,7 +12,7 @@ use super::*;
 fn missing_log_is_noticed_after_interrupted_start() {
     for stop_at in 0.. {
         let disk = MemoryDisk::new();
-        let data_dir = data_dir(&disk, Policy::default(), &Arc::default());
+        let data_dir = data_dir(&disk, SnapshotPolicy::default(), &Arc::default());
         let create = || data_dir.create::<Counter>(7, 1, None, &[member(1)], 1);
         disk.stop_at(stop_at);
         let is_complete = create().is_ok() && !disk.has_stopped();
@@ -34,7 +34,7 @@ fn missing_log_is_noticed_after_interrupted_start() {
 fn power_cut_after_failed_start_loses_no_recorded_log() {
     for fail_at in 0.. {
         let disk = MemoryDisk::new();
-        let data_dir = data_dir(&disk, Policy::default(), &Arc::default());
+        let data_dir = data_dir(&disk, SnapshotPolicy::default(), &Arc::default());
         disk.fail_at(fail_at);
         if data_dir.create::<Counter>(7, 1, None, &[member(1)], 1).is_ok() && disk.has_pending_fault() {
             return;
@@ -50,7 +50,7 @@ fn power_cut_after_failed_start_loses_no_recorded_log() {
 fn power_cut_after_failed_start_keeps_the_directory_id() {
     for fail_at in 0.. {
         let disk = MemoryDisk::new();
-        let data_dir = data_dir(&disk, Policy::default(), &Arc::default());
+        let data_dir = data_dir(&disk, SnapshotPolicy::default(), &Arc::default());
         disk.fail_at(fail_at);
         if data_dir.provisional_identity(None).is_ok() {
             return;

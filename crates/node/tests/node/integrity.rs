@@ -18,7 +18,7 @@ impl TestNode {
     /// Sends a report to the node, and returns the node's.
     async fn exchange(&self, report: IntegrityReport) -> IntegrityReport {
         let (reply, response) = oneshot::channel();
-        self.others.emit(Event::Call { body: to_json(&Call::Integrity(report)), reply });
+        self.others.emit(PeerEvent::Call { body: to_json(&Call::Integrity(report)), reply });
         serde_json::from_slice(&response.await.unwrap()).unwrap()
     }
 
@@ -27,7 +27,7 @@ impl TestNode {
         for _ in (0..ticks).take_while(|_| !self.node.is_finished()) {
             for report in reports {
                 let body = to_json(&Call::Integrity(report.clone()));
-                self.others.emit(Event::Call { body, reply: oneshot::channel().0 });
+                self.others.emit(PeerEvent::Call { body, reply: oneshot::channel().0 });
             }
             sleep(TICK).await;
         }
@@ -74,12 +74,12 @@ async fn reveal_loss(node: &TestNode) -> Leader {
     leader.commit();
     sleep(TICK).await;
     let message = Message { commit: 9, ..leader.message(MessageType::MsgHeartbeat) };
-    node.others.emit(Event::Message(Packet { header: Header::default(), message }));
+    node.others.emit(PeerEvent::Message(Packet { header: MessageHeader::default(), message }));
     leader
 }
 
 async fn single_node() -> TestNode {
-    let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 1, SnapshotPolicy::default());
     node.lead().await;
     node
 }
@@ -120,13 +120,14 @@ async fn member_that_a_quorum_supports_has_no_finding() {
 
 #[tokio::test(start_paused = true)]
 async fn contradicted_follower_keeps_log_and_serves_none() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     leader.commit();
     sleep(TICK).await;
-    let header = Header { hashes: Some(Hashes { index: 3, log: 1, state: 0, term: 0 }), ..Header::default() };
+    let header =
+        MessageHeader { hashes: Some(Hashes { index: 3, log: 1, state: 0, term: 0 }), ..MessageHeader::default() };
     let message = leader.message(MessageType::MsgHeartbeat);
-    node.others.emit(Event::Message(Packet { header, message }));
+    node.others.emit(PeerEvent::Message(Packet { header, message }));
     leader.append(Bytes::new(), Bytes::new());
     leader.commit();
     for _ in 0..50 {
@@ -147,13 +148,13 @@ async fn contradicted_follower_keeps_log_and_serves_none() {
 /// compacted the entry of the fork, or may not know that the entry is committed.
 #[tokio::test(start_paused = true)]
 async fn snapshot_of_another_history_is_not_installed() {
-    let no_memory = Policy { log_bytes: 8, ..Policy::default() };
+    let no_memory = SnapshotPolicy { log_bytes: 8, ..SnapshotPolicy::default() };
     for (policy, is_committed, counter, count) in [
-        (Policy::default(), true, 1, 5),
+        (SnapshotPolicy::default(), true, 1, 5),
         (no_memory.clone(), true, 1, 5),
-        (Policy::default(), true, 2, 2),
+        (SnapshotPolicy::default(), true, 2, 2),
         (no_memory, true, 2, 2),
-        (Policy::default(), false, 2, 0),
+        (SnapshotPolicy::default(), false, 2, 0),
     ] {
         let node = TestNode::start(&MemoryDisk::new(), 3, policy);
         let write = |leader: &mut Leader, counter| {
@@ -177,7 +178,7 @@ async fn snapshot_of_another_history_is_not_installed() {
 async fn lost_entries_stop_member_unless_logs_differ() {
     let (agreeing, differing) = (reports(None, 0), reports(Some(Log), 0));
     for (reports, ticks, stops) in [(&agreeing[..], 3, true), (&[], 12, true), (&differing, 30, false)] {
-        let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
         let mut leader = reveal_loss(&node).await;
         leader.append(Bytes::new(), Bytes::new());
         leader.commit();
@@ -194,7 +195,7 @@ async fn lost_entries_stop_member_unless_logs_differ() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_does_not_forget_lost_entries() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     reveal_loss(&node).await;
     sleep(TICK).await;
     node.stop.cancel();
@@ -208,7 +209,7 @@ async fn finding_of_peer_is_open_until_repair_or_removal() {
     node.hear(&reports(None, 0)[..1], 1).await;
     assert_eq!(node.findings().await, [(2, Memory, false), (3, Memory, true)]);
     assert_eq!(node.metrics.integrity_open_findings.get(), 1);
-    node.change(Change::Remove(3)).await.unwrap();
+    node.change(ClusterChange::Remove(3)).await.unwrap();
     sleep(2 * TICK).await;
     assert_eq!(node.findings().await, [(2, Memory, false), (3, Memory, false)]);
 }
@@ -251,7 +252,7 @@ async fn request_is_served_once_by_a_later_verification() {
 async fn rejected_snapshot_makes_the_sender_verify() {
     let node = single_node().await;
     node.handle.write(CORRUPTION).await.unwrap();
-    node.others.emit(Event::SnapshotRejected);
+    node.others.emit(PeerEvent::SnapshotRejected);
     sleep(50 * TICK).await;
     assert_eq!(node.findings().await, [(1, Memory, true)]);
     assert_eq!(node.verifications(), 1, "a failed verification does not repeat");
@@ -262,14 +263,14 @@ async fn rejected_snapshot_makes_the_sender_verify() {
 async fn serialization_error_is_not_a_memory_fault() {
     let node = single_node().await;
     node.handle.write(NOT_SERIALIZABLE).await.unwrap();
-    node.others.emit(Event::SnapshotRejected);
+    node.others.emit(PeerEvent::SnapshotRejected);
     sleep(50 * TICK).await;
     assert_eq!(node.findings().await, []);
 }
 
 #[test]
 fn received_snapshot_must_be_restorable() {
-    let data_dir = data_dir(&MemoryDisk::new(), Policy::default(), &Arc::default());
+    let data_dir = data_dir(&MemoryDisk::new(), SnapshotPolicy::default(), &Arc::default());
     let created = data_dir.create::<Counter>(7, 1, None, &[member(1)], 1).unwrap();
     let recovered = data_dir.recover::<Counter>(created.identity, 1).unwrap();
     let disk = MemoryDisk::new();
@@ -298,7 +299,7 @@ async fn idle_member_replaces_bad_files_while_it_runs() {
         assert_eq!(node.findings().await, [(1, File, false)], "{dir:?}");
         assert_eq!(node.handle.verify().await.unwrap().findings, []);
     }
-    let node = node.restart(Policy::default()).await;
+    let node = node.restart(SnapshotPolicy::default()).await;
     assert_eq!(node.handle.read(|counter| counter.count).await, Ok(1));
 }
 
@@ -322,7 +323,7 @@ async fn failing_repair_backs_off_and_lowers_the_rank() {
 async fn fault_that_returns_soon_marks_the_directory() {
     let node = single_node().await;
     let fail = async |disk: MemoryDisk| {
-        let data_dir = data_dir(&disk, Policy::default(), &Arc::default());
+        let data_dir = data_dir(&disk, SnapshotPolicy::default(), &Arc::default());
         data_dir.mark_if_unsafe(&Stopped::CorruptState { detail: "why".to_owned() }, None).await;
         Mark::list(&disk, &data_dir.path).unwrap()
     };
@@ -335,7 +336,7 @@ async fn fault_that_returns_soon_marks_the_directory() {
 
 #[tokio::test(start_paused = true)]
 async fn first_stale_read_after_restart_awaits_a_leader() {
-    let node = TestNode::leader().await.restart(Policy::default()).await;
+    let node = TestNode::leader().await.restart(SnapshotPolicy::default()).await;
     node.others.state().up.clear();
     for seconds in [2, 0] {
         sleep(TICK).await;

@@ -104,7 +104,7 @@ impl Leader {
         snapshots.write(&meta, |out| out.write_all(&data)).unwrap();
         let mut message = self.message(MessageType::MsgSnapshot);
         message.mut_snapshot().set_metadata(metadata(&meta));
-        self.others.emit(Event::Snapshot { message });
+        self.others.emit(PeerEvent::Snapshot { message });
     }
 
     /// Elects another leader, whose snapshot at `index` replaces the log of the node.

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::blocking;
 use raftkv_channels::{
-    Change, ChangeFailure, Failure, ProposeSender, Rejection, Request, RequestId, Space, WriteSnapshot, Writes,
+    ChangeFailure, ClusterChange, Failure, ProposeSender, Rejection, Request, RequestId, Space, WriteSnapshot, Writes,
 };
 use raftkv_cluster::health::Symptom;
 use raftkv_cluster::metrics::Metrics;
@@ -35,8 +35,8 @@ use raftkv_log::{Error, Handle, StateMachine, Timestamp, internal};
 use raftkv_node::formats::forward::Forward;
 use raftkv_node::formats::notice::Notice;
 use raftkv_node::testing::fake_peers::{FakePeers, Forwarded, WritesReply, member, response_to};
-use raftkv_node::{Policy, Stopped};
-use raftkv_transport::{Event, ForwardError, Header, Packet};
+use raftkv_node::{SnapshotPolicy, Stopped};
+use raftkv_transport::{ForwardError, MessageHeader, Packet, PeerEvent};
 use raftkv_wal::snapshot::{Meta, Snapshots};
 use raftkv_wal::testing::{ManualWriter, MemoryDisk};
 use serde::{Deserialize, Serialize};
@@ -125,7 +125,7 @@ impl StateMachine for Counter {
 }
 
 /// Returns the data directory of member 1.
-fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDir {
+fn data_dir(disk: &MemoryDisk, policy: SnapshotPolicy, metrics: &Arc<Metrics>) -> DataDir {
     let metrics = metrics.clone();
     DataDir {
         disk: Arc::new(disk.clone()),
@@ -152,7 +152,7 @@ struct TestNode {
 
 impl TestNode {
     /// Bootstraps a cluster of `initial_members`, or restarts from the disk. All peers are up.
-    fn start(disk: &MemoryDisk, initial_members: u64, policy: Policy) -> TestNode {
+    fn start(disk: &MemoryDisk, initial_members: u64, policy: SnapshotPolicy) -> TestNode {
         blocking::in_place();
         let metrics = Arc::<Metrics>::default();
         let data_dir = data_dir(disk, policy, &metrics);
@@ -171,8 +171,8 @@ impl TestNode {
         });
         let (Wired { handle, node, commit_channel, applier }, (others, forwarded)) = (wired.unwrap(), peers.unwrap());
         for peer in 2..=initial_members {
-            others.emit(Event::Accepted { peer, leader: 0 });
-            others.emit(Event::StreamOpened { peer });
+            others.emit(PeerEvent::Accepted { peer, leader: 0 });
+            others.emit(PeerEvent::StreamOpened { peer });
         }
         let stop = CancellationToken::new();
         tokio::spawn(applier.run(commit_channel));
@@ -236,7 +236,7 @@ impl TestNode {
     }
 
     /// Restarts the node with a new policy.
-    async fn restart(self, policy: Policy) -> TestNode {
+    async fn restart(self, policy: SnapshotPolicy) -> TestNode {
         self.stop.cancel();
         self.node.await.unwrap().unwrap();
         self.log.await.unwrap();

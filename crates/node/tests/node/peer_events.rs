@@ -6,7 +6,7 @@ use super::*;
 
 /// Starts a new member of three whose peers do not respond.
 fn follower() -> TestNode {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.others.state().up.clear();
     node
 }
@@ -19,7 +19,7 @@ async fn stop_reason(node: TestNode) -> Stopped {
 #[tokio::test(start_paused = true)]
 async fn bootstrapped_member_is_not_preempted() {
     let node = TestNode::leader().await;
-    node.others.emit(Event::Preempted { by: member(4).urls[0].clone() });
+    node.others.emit(PeerEvent::Preempted { by: member(4).urls[0].clone() });
     sleep(TICK).await;
     node.handle.write(Bytes::from_static(b"x")).await.unwrap();
 }
@@ -28,7 +28,7 @@ async fn bootstrapped_member_is_not_preempted() {
 async fn member_stops_if_another_cluster_is_found() {
     let node = follower();
     let url = member(4).urls[0].clone();
-    node.others.emit(Event::OtherCluster { at: url.clone() });
+    node.others.emit(PeerEvent::OtherCluster { at: url.clone() });
     let reason = stop_reason(node).await;
     assert!(matches!(&reason, Stopped::OtherCluster { at } if *at == url), "{reason:?}");
 }
@@ -61,7 +61,7 @@ async fn snapshot_with_wrong_message_is_not_installed() {
         let mut message = Message { from: 2, to, term: 5, ..Message::default() };
         message.set_msg_type(MessageType::MsgSnapshot);
         message.mut_snapshot().set_metadata(announced);
-        node.others.emit(Event::Snapshot { message });
+        node.others.emit(PeerEvent::Snapshot { message });
         sleep(TICK).await;
         assert_eq!(node.status().await.commit, commit, "{case}");
     }
@@ -71,7 +71,7 @@ async fn snapshot_with_wrong_message_is_not_installed() {
 async fn call_from_newer_version_is_ignored() {
     let node = TestNode::leader().await;
     let (reply, response) = oneshot::channel();
-    node.others.emit(Event::Call { body: Bytes::from_static(b"\"Newer\""), reply });
+    node.others.emit(PeerEvent::Call { body: Bytes::from_static(b"\"Newer\""), reply });
     assert!(response.await.is_err(), "there is no response");
     node.handle.write(Bytes::from_static(b"x")).await.unwrap();
 }

@@ -1,6 +1,6 @@
 //! Tests of members that lose their data directory or swap their addresses.
 
-use raftkv_channels::{Conflict, Directory, JoinRequest};
+use raftkv_channels::{Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::Process;
 use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::{PeerCheck, PeerRejection};
@@ -17,7 +17,7 @@ impl TestNode {
     pub async fn handshake_with(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
         let (reply, response) = oneshot::channel();
         let process = Process { directory_id: peer, boot: 1, ..Process::default() };
-        self.others.emit(Event::CheckPeer { peer, process, log, reply });
+        self.others.emit(PeerEvent::CheckPeer { peer, process, log, reply });
         response.await.unwrap()
     }
 
@@ -31,17 +31,17 @@ impl TestNode {
     /// Joins with a new data directory that prefers this ID.
     async fn join(&self, Member { id, urls }: Member) -> Result<u64, ChangeFailure> {
         let request = JoinRequest { id, urls, replaces: None, ..replacement(id.max(1)) };
-        self.handle.reconfigure(Change::Join(request)).await
+        self.handle.reconfigure(ClusterChange::Join(request)).await
     }
 
     async fn replace(&self, old: u64) -> Result<u64, ChangeFailure> {
-        self.handle.reconfigure(Change::Join(replacement(old))).await
+        self.handle.reconfigure(ClusterChange::Join(replacement(old))).await
     }
 }
 
 /// Returns the request of a new data directory at the address of member `old`.
 fn replacement(old: u64) -> JoinRequest {
-    let directory = Some(Directory { directory_id: 70 + old, command_format: 1 });
+    let directory = Some(JoinerDirectory { directory_id: 70 + old, command_format: 1 });
     JoinRequest { urls: member(old).urls, directory, replaces: Some(old), ..JoinRequest::default() }
 }
 
@@ -69,7 +69,7 @@ async fn member_is_replaced_only_if_unreachable() {
     sleep(25 * TICK).await;
     assert_eq!((node.replace(1).await, node.replace(3).await), (in_use(1), in_use(3)));
     node.others.state().up.remove(&3);
-    node.others.emit(Event::Unreachable { peer: 3 });
+    node.others.emit(PeerEvent::Unreachable { peer: 3 });
     sleep(5 * TICK).await;
     assert_eq!(node.replace(3).await, in_use(3), "a broken connection is not enough");
     sleep(10 * TICK).await;
@@ -82,7 +82,7 @@ async fn replacement_needs_quorum_of_remaining_voters() {
     node.lose(3).await;
     node.others.state().up.remove(&2);
     let unhealthy = vec![(2, MemberHealth::Unreachable)];
-    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Join(replacement(3))), unhealthy };
+    let no_quorum = Conflict::NoQuorum { change: Box::new(ClusterChange::Join(replacement(3))), unhealthy };
     assert_eq!(node.replace(3).await, Err(no_quorum.into()));
     node.others.state().up.insert(2);
     sleep(5 * TICK).await;
@@ -111,10 +111,10 @@ async fn joiner_can_decline_its_listed_id() {
 /// Member 5 has moved to the address of the dead member 4, and then loses its disk.
 #[tokio::test(start_paused = true)]
 async fn one_of_two_members_at_an_address_is_replaced() {
-    let node = TestNode::start(&MemoryDisk::new(), 5, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 5, SnapshotPolicy::default());
     node.lead().await;
     node.lose(4).await;
-    assert_eq!(node.change(Change::Move(Member { id: 5, ..member(4) })).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Move(Member { id: 5, ..member(4) })).await, Ok(()));
     node.lose(5).await;
     assert_eq!(node.replace(4).await, Ok(6));
     assert_eq!(node.members().await.0, [1, 2, 3, 5, 6]);
@@ -122,7 +122,7 @@ async fn one_of_two_members_at_an_address_is_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn stuck_learner_stops_delaying_replacements() {
-    let node = TestNode::start(&MemoryDisk::new(), 5, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 5, SnapshotPolicy::default());
     node.lead().await;
     node.lose(4).await;
     node.lose(5).await;
@@ -136,7 +136,7 @@ async fn stuck_learner_stops_delaying_replacements() {
 
 #[tokio::test(start_paused = true)]
 async fn members_are_replaced_one_at_a_time() {
-    let node = TestNode::start(&MemoryDisk::new(), 5, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 5, SnapshotPolicy::default());
     node.lead().await;
     node.lose(4).await;
     node.lose(5).await;
@@ -151,14 +151,14 @@ async fn members_are_replaced_one_at_a_time() {
 #[tokio::test(start_paused = true)]
 async fn promotion_waits_if_quorum_needs_newcomer() {
     for (voters, expected_voters) in [(3, 3), (4, 5), (5, 6)] {
-        let node = TestNode::start(&MemoryDisk::new(), voters, Policy::default());
+        let node = TestNode::start(&MemoryDisk::new(), voters, SnapshotPolicy::default());
         node.lead().await;
         node.lose(3).await;
         node.join(member(voters + 1)).await.unwrap();
         sleep(50 * TICK).await;
         assert_eq!(node.members().await.1.len(), expected_voters, "one of {voters} voters is dead");
 
-        assert_eq!(node.change(Change::Promote(voters + 1)).await, Ok(()), "the operator decides");
+        assert_eq!(node.change(ClusterChange::Promote(voters + 1)).await, Ok(()), "the operator decides");
         assert!(node.members().await.1.contains(&(voters + 1)));
     }
 }
@@ -172,13 +172,13 @@ async fn stuck_voter_holds_up_removals_and_promotions() {
     node.write_up_to(last + 1).await;
     sleep(55 * TICK).await;
     let unhealthy = vec![(3, MemberHealth::Stuck)];
-    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Remove(2)), unhealthy };
-    assert_eq!(node.change(Change::Remove(2)).await, Err(no_quorum.into()));
+    let no_quorum = Conflict::NoQuorum { change: Box::new(ClusterChange::Remove(2)), unhealthy };
+    assert_eq!(node.change(ClusterChange::Remove(2)).await, Err(no_quorum.into()));
 
     node.join(member(4)).await.unwrap();
     sleep(20 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3]);
-    assert_eq!(node.change(Change::Remove(3)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(3)).await, Ok(()));
     sleep(20 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 4]);
 }
@@ -198,7 +198,7 @@ async fn waiting_learner_delays_no_replacement() {
 async fn replacement_of_held_learner_stays_learner() {
     let node = TestNode::leader().await;
     let held = JoinRequest { urls: member(4).urls, stays_learner: true, ..JoinRequest::default() };
-    assert_eq!(node.change(Change::Join(held)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Join(held)).await, Ok(()));
     node.lose(4).await;
     assert_eq!(node.replace(4).await, Ok(5));
     sleep(25 * TICK).await;
@@ -210,24 +210,24 @@ async fn members_can_swap_addresses() {
     let node = TestNode::leader().await;
     let swapped = [Member { id: 2, ..member(3) }, Member { id: 3, ..member(2) }];
     for moved in &swapped {
-        node.others.emit(Event::Located { peer: moved.id, url: moved.urls[0].clone() });
+        node.others.emit(PeerEvent::Located { peer: moved.id, url: moved.urls[0].clone() });
     }
     sleep(TICK).await;
     assert_eq!(node.others.state().listed[1..], swapped, "the node connects before the log has the addresses");
     for moved in &swapped {
-        assert_eq!(node.change(Change::Move(moved.clone())).await, Ok(()));
+        assert_eq!(node.change(ClusterChange::Move(moved.clone())).await, Ok(()));
     }
-    let node = node.restart(Policy::default()).await;
+    let node = node.restart(SnapshotPolicy::default()).await;
     node.lead().await;
     let members = node.status().await.members;
     assert_eq!([&members[1].urls, &members[2].urls], [&swapped[0].urls, &swapped[1].urls]);
     assert_eq!(node.members().await.1, [1, 2, 3]);
-    assert_eq!(node.change(Change::Move(member(4))).await, Err(Conflict::NoMember(4).into()));
+    assert_eq!(node.change(ClusterChange::Move(member(4))).await, Err(Conflict::NoMember(4).into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn replaced_member_rejoins_only_with_matching_log() {
-    let node = TestNode::start(&MemoryDisk::new(), 4, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 4, SnapshotPolicy::default());
     node.lead().await;
     node.lose(4).await;
     let log = node.others.state().log.unwrap();
@@ -243,6 +243,6 @@ async fn replaced_member_rejoins_only_with_matching_log() {
         assert_eq!(node.handshake_with(4, Some(log)).await, expected, "{log:?}");
     }
     assert_eq!(node.handshake_with(4, None).await, Err(PeerRejection::NotAMember));
-    assert_eq!(node.change(Change::Remove(4)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(4)).await, Ok(()));
     assert_eq!(node.handshake(4).await, Err(PeerRejection::Removed));
 }

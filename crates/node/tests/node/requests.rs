@@ -44,7 +44,7 @@ async fn forwarded_write_gets_correct_response() {
         (vec![Lost, Rejected(Rejection::DiskFull { member: 1 })], Err(Failure::Unknown)),
         (vec![Appended], Err(Failure::Unknown)),
     ] {
-        let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
         let leader = Leader::of(&node);
         let handle = node.handle.clone();
         let mut asked = tokio::spawn(async move { handle.write(Bytes::from_static(b"x")).await });
@@ -68,7 +68,7 @@ async fn forwarded_write_gets_correct_response() {
 #[tokio::test(start_paused = true)]
 async fn next_leader_gets_pending_writes() {
     for (has_rejected, is_same) in [(false, false), (true, false), (false, true)] {
-        let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
         let mut leader = Leader::of(&node);
         let mut batches = Vec::new();
         for _ in 0..5 {
@@ -98,7 +98,7 @@ async fn next_leader_gets_pending_writes() {
 /// The responses are lost without notice, as when the leader's queue overflows.
 #[tokio::test(start_paused = true)]
 async fn unanswered_batches_block_until_they_time_out() {
-    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let leader = Leader::of(&node);
     let mut forwarded_at = Vec::new();
     for tick in 0..53 {
@@ -129,7 +129,7 @@ impl Leader {
 }
 
 async fn run(steps: Vec<(u8, u8)>) {
-    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     let (mut writes, mut reads) = (BTreeMap::new(), Vec::new());
     // Writes with an attempt that may have succeeded.
@@ -214,7 +214,7 @@ fn long_each_request_gets_one_correct_response() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_command_is_rejected() {
-    let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 1, SnapshotPolicy::default());
     node.lead().await;
     let (rejected, accepted) =
         tokio::join!(node.handle.write(Bytes::from_static(b"invalid")), node.handle.write(Bytes::from_static(b"x")));
@@ -223,7 +223,7 @@ async fn invalid_command_is_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_responds_to_each_forwarded_write() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     let commit = node.status().await.commit;
     let request = |node, counter| RequestId { node, boot: 1, counter };
@@ -247,7 +247,7 @@ async fn leader_responds_to_each_forwarded_write() {
 /// Another member may have free space. Clients are told why their writes fail.
 #[tokio::test(start_paused = true)]
 async fn full_disk_transfers_leadership() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     node.disk.set_capacity(Some(node.disk.used_bytes()));
     let write = || node.handle.write(Bytes::from(vec![7; 4 << 10]));
@@ -266,7 +266,7 @@ async fn full_disk_transfers_leadership() {
 /// then rejected.
 #[tokio::test(start_paused = true)]
 async fn waiting_writes_are_rejected_on_full_disk() {
-    let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 1, SnapshotPolicy::default());
     node.lead().await;
     node.disk.set_capacity(Some(node.disk.used_bytes()));
     // The log has space for one of them, and for another one in the spare segment.
@@ -283,12 +283,12 @@ async fn waiting_writes_are_rejected_on_full_disk() {
 /// Another follower's exit says nothing about the leader.
 #[tokio::test(start_paused = true)]
 async fn leader_stays_while_other_follower_restarts() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let leader = Leader::of(&node);
     node.leadership(|leader| leader != 0).await;
     let (leads, other) = (node.status().await.leader, 2 + leader.term % 2);
     assert_eq!(leads, other);
-    node.others.emit(Event::ConnectionRefused { peer: 5 - leads });
+    node.others.emit(PeerEvent::ConnectionRefused { peer: 5 - leads });
     for _ in 0..5 {
         sleep(TICK).await;
         assert_eq!(node.status().await.leader, leads);
@@ -298,12 +298,12 @@ async fn leader_stays_while_other_follower_restarts() {
 /// Raft would continue to send entries that do not arrive.
 #[tokio::test(start_paused = true)]
 async fn unreachable_follower_is_probed() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     for expected in [ProgressState::Replicate, ProgressState::Probe] {
         let members = node.status().await.members;
         assert_eq!(members[2].progress.as_ref().unwrap().state, expected);
-        node.others.emit(Event::Unreachable { peer: 3 });
+        node.others.emit(PeerEvent::Unreachable { peer: 3 });
         sleep(TICK / 10).await;
     }
 }
@@ -340,7 +340,7 @@ async fn leader_that_returns_behaves_like_a_new_one() {
     assert_ne!(node.handle.leadership().leader, 1);
     node.others.state().up.extend(2..=9);
     let returned = measure(&node, in_flight).await;
-    let node = node.restart(Policy::default()).await;
+    let node = node.restart(SnapshotPolicy::default()).await;
     node.lead().await;
     let in_flight = (0..300).map(|_| start_write(&node)).collect();
     assert_eq!(returned, measure(&node, in_flight).await);
@@ -349,7 +349,7 @@ async fn leader_that_returns_behaves_like_a_new_one() {
 /// The third member may be unreachable for the successor, for example just after a restart.
 #[tokio::test(start_paused = true)]
 async fn stopping_leader_votes_for_its_successor() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     node.others.state().up.clear();
     node.stop.cancel();
@@ -370,7 +370,7 @@ async fn stopping_leader_votes_for_its_successor() {
 async fn limit_on_writes_in_flight_follows_the_memory() {
     let command = Bytes::from(vec![7; 1 << 20]);
     for (memory_mib, limit_mib) in [(8, 8), (32, 32), (1024, 64)] {
-        let policy = Policy { memory_bytes_max: memory_mib << 20, ..Policy::default() };
+        let policy = SnapshotPolicy { memory_bytes_max: memory_mib << 20, ..SnapshotPolicy::default() };
         let node = TestNode::start(&MemoryDisk::new(), 3, policy);
         assert_eq!(Memory(&node.handle).in_flight_bytes_max(), limit_mib << 20);
         let write = || timeout(Duration::from_millis(1), node.handle.write(command.clone()));

@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns a follower and its leader's ID.
 async fn follower() -> (TestNode, u64) {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     Leader::of(&node).commit();
     sleep(TICK).await;
     let leader = node.status().await.leader;
@@ -15,7 +15,7 @@ async fn follower() -> (TestNode, u64) {
 /// Lets a part of a message arrive, and returns what the node sends in the next tick.
 async fn receive_part(node: &TestNode, peer: u64) -> Option<MessageType> {
     node.others.state().last_sent = None;
-    node.others.emit(Event::PartialMessage { peer });
+    node.others.emit(PeerEvent::PartialMessage { peer });
     sleep(TICK).await;
     let sent = node.others.state().last_sent.take()?;
     assert!(sent.context.is_empty(), "a context would confirm a read");
@@ -50,7 +50,7 @@ async fn leader_stays_while_forwarded_writes_arrive() {
         node.others.state().up.clear();
         for counter in 1..50 {
             if is_partial {
-                node.others.emit(Event::PartialMessage { peer: 2 });
+                node.others.emit(PeerEvent::PartialMessage { peer: 2 });
             } else {
                 node.forward_writes(vec![(RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"x"))]).await;
             }
@@ -92,5 +92,5 @@ async fn overloaded_leader_accepts_a_transfer() {
     assert_eq!(write().await, Err(Failure::Rejected(Rejection::Busy)));
 
     // The transfer begins, but a fake peer never campaigns.
-    assert_eq!(node.handle.reconfigure(Change::Lead(2)).await, Err(ChangeFailure::Unknown));
+    assert_eq!(node.handle.reconfigure(ClusterChange::Lead(2)).await, Err(ChangeFailure::Unknown));
 }

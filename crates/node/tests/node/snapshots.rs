@@ -5,8 +5,8 @@ use raftkv_node::core::memory_log;
 
 use super::*;
 
-fn policy(writes: u64) -> Policy {
-    Policy { writes, ..Policy::default() }
+fn policy(writes: u64) -> SnapshotPolicy {
+    SnapshotPolicy { writes, ..SnapshotPolicy::default() }
 }
 
 /// All writes since the last snapshot count, across restarts. Entry 1 is the bootstrap entry.
@@ -47,11 +47,11 @@ async fn changed_policy_counts_earlier_writes() {
 }
 
 /// Takes a snapshot after ten writes. Memory holds six and a half entries.
-fn policy_for_six_entries_in_memory() -> Policy {
+fn policy_for_six_entries_in_memory() -> SnapshotPolicy {
     let (context, data) = Writes::one(RequestId { node: 1, boot: 1, counter: 1 }, vec![0].into()).into_entry();
     let entry = raft::eraftpb::Entry { context, data, ..Default::default() };
     let memory_bytes = memory_log::entry_memory_bytes(&entry) * 13 / 2;
-    Policy { writes: 10, log_bytes: 8 * memory_bytes, ..Policy::default() }
+    SnapshotPolicy { writes: 10, log_bytes: 8 * memory_bytes, ..SnapshotPolicy::default() }
 }
 
 /// The disk keeps what a restart needs, and what memory holds for followers.
@@ -73,7 +73,11 @@ async fn log_keeps_what_memory_holds() {
 
 #[tokio::test(start_paused = true)]
 async fn log_in_memory_is_freed() {
-    let node = TestNode::start(&MemoryDisk::new(), 1, Policy { writes: 10, log_bytes: 800, ..Policy::default() });
+    let node = TestNode::start(
+        &MemoryDisk::new(),
+        1,
+        SnapshotPolicy { writes: 10, log_bytes: 800, ..SnapshotPolicy::default() },
+    );
     node.lead().await;
     let write = Bytes::from(vec![0; 100]);
     node.handle.write(write.clone()).await.unwrap();
@@ -101,7 +105,11 @@ async fn leader_with_full_disk_sends_its_current_state() {
 /// A follower that is slow gets the entries that it lacks. One that is gone gets a snapshot.
 #[tokio::test(start_paused = true)]
 async fn slow_follower_keeps_log_until_it_is_gone() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, log_bytes: 850, ..Policy::default() });
+    let node = TestNode::start(
+        &MemoryDisk::new(),
+        3,
+        SnapshotPolicy { writes: 10, log_bytes: 850, ..SnapshotPolicy::default() },
+    );
     node.lead().await;
     node.write_up_to(11).await;
     node.others.state().up.remove(&3);
@@ -160,12 +168,16 @@ async fn installed_snapshot_replaces_log_and_counts() {
 /// Each failure increases the backoff.
 #[tokio::test(start_paused = true)]
 async fn failed_snapshot_is_sent_again_later() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, log_bytes: 800, ..Policy::default() });
+    let node = TestNode::start(
+        &MemoryDisk::new(),
+        3,
+        SnapshotPolicy { writes: 10, log_bytes: 800, ..SnapshotPolicy::default() },
+    );
     node.lead().await;
     node.write_up_to(31).await;
     node.others.state().without_log.insert(4, 12);
     node.others.state().transfer_time = 3 * TICK;
-    node.handle.reconfigure(Change::Add(member(4))).await.unwrap();
+    node.handle.reconfigure(ClusterChange::Add(member(4))).await.unwrap();
     node.write_up_to(node.status().await.commit + 1).await;
     sleep(600 * TICK).await;
     let sent = node.others.state().snapshots.clone();
@@ -224,7 +236,7 @@ async fn failed_snapshot_tells_disk_from_state() {
 /// The log recovered at startup counts too.
 #[tokio::test(start_paused = true)]
 async fn restart_does_not_delay_snapshot_by_bytes() {
-    let policy = Policy { log_bytes: 4000, ..Policy::default() };
+    let policy = SnapshotPolicy { log_bytes: 4000, ..SnapshotPolicy::default() };
     let mut taken_at = Vec::new();
     for restarts in [false, true] {
         let mut node = TestNode::start(&MemoryDisk::new(), 1, policy.clone());
@@ -246,7 +258,8 @@ async fn restart_does_not_delay_snapshot_by_bytes() {
 
 #[tokio::test(start_paused = true)]
 async fn old_snapshot_files_are_removed() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, files: 2, ..Policy::default() });
+    let node =
+        TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { writes: 10, files: 2, ..SnapshotPolicy::default() });
     let files = || Snapshots::open(Arc::new(node.disk.clone()), "/data".as_ref()).unwrap().list().unwrap();
     node.lead().await;
     node.write_up_to(50).await;
@@ -259,7 +272,7 @@ async fn old_snapshot_files_are_removed() {
 /// The leader sends the entries again.
 #[tokio::test(start_paused = true)]
 async fn follower_without_space_rejects_entries() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     leader.commit();
     sleep(TICK).await;
@@ -284,7 +297,7 @@ async fn follower_without_space_rejects_entries() {
 /// Its disk may be full, and a snapshot may be smaller than the entries.
 #[tokio::test(start_paused = true)]
 async fn stuck_member_gets_snapshot() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     let end = node.status().await.commit;
     node.others.state().full.insert(3, end);
@@ -299,12 +312,12 @@ async fn stuck_member_gets_snapshot() {
 /// A snapshot would take even longer.
 #[tokio::test(start_paused = true)]
 async fn member_behind_slow_link_gets_no_snapshot() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     node.others.state().slow.insert(3, 0);
     node.write_up_to(20).await;
     // The connection broke, and the leader sends the entries again.
-    node.others.emit(Event::Unreachable { peer: 3 });
+    node.others.emit(PeerEvent::Unreachable { peer: 3 });
     sleep(400 * TICK).await;
     assert!(node.others.state().snapshots.is_empty(), "the entries still wait for the link");
 }
@@ -317,14 +330,14 @@ fn keep() -> Bytes {
 /// The state has filled the disk. A restart does not help, but a deletion does.
 #[tokio::test(start_paused = true)]
 async fn deletion_frees_space_on_full_disk() {
-    let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 1, SnapshotPolicy::default());
     node.lead().await;
     node.disk.set_capacity(Some(node.disk.used_bytes() + (20 << 10)));
     while node.handle.write(keep()).await.is_ok() {}
     sleep(TICK).await;
     let status = node.status().await;
     assert!(status.wal.full && status.snapshot.error.unwrap().contains("bytes short"));
-    let node = node.restart(Policy::default()).await;
+    let node = node.restart(SnapshotPolicy::default()).await;
     node.lead().await;
     let kept = node.handle.read_stale(|state| state.kept.len());
     assert!(kept > 2, "{kept} writes fit on the disk");
@@ -341,7 +354,7 @@ async fn deletion_frees_space_on_full_disk() {
 async fn deletions_on_full_disk_cause_few_snapshots() {
     let disk = MemoryDisk::new();
     disk.set_capacity(Some(100 << 10));
-    let node = TestNode::start(&disk, 1, Policy::default());
+    let node = TestNode::start(&disk, 1, SnapshotPolicy::default());
     node.lead().await;
     let mut taken = BTreeSet::new();
     for _ in 0..100 {
@@ -384,7 +397,8 @@ async fn unused_received_snapshot_is_removed() {
 /// The leader's snapshot is installed while this member still writes an older one.
 #[tokio::test(start_paused = true)]
 async fn overtaken_snapshot_is_removed() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 1, files: 1, ..Policy::default() });
+    let node =
+        TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { writes: 1, files: 1, ..SnapshotPolicy::default() });
     let mut leader = Leader::of(&node);
     let write = |counter| [(RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"x"))];
     blocking::in_place_with_delay(|| 3 * TICK);
@@ -402,7 +416,7 @@ async fn overtaken_snapshot_is_removed() {
 /// The first requests time out during the load. The next ones wait for its end, and succeed.
 #[tokio::test(start_paused = true)]
 async fn requests_keep_their_deadline_during_a_load() {
-    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     leader.write(&[(RequestId { node: 2, boot: 1, counter: 1 }, LARGE_STATE)]);
     leader.commit();

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn follower_reports_whether_it_has_watchers() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
     leader.commit();
     sleep(TICK).await;
@@ -19,7 +19,7 @@ async fn follower_reports_whether_it_has_watchers() {
 
 #[tokio::test(start_paused = true)]
 async fn commit_is_sent_at_once_only_for_watchers() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     node.lead().await;
     // The writes fall between two heartbeats.
     sleep(TICK / 4).await;

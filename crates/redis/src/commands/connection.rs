@@ -8,15 +8,15 @@ use raftkv_front_end::Api;
 use raftkv_store::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Requirement};
 
 use super::info::REDIS_VERSION;
-use crate::client::{Client, Queue, Watched};
-use crate::resp::{ErrorCode, Frame, Protocol};
+use crate::client::{ClientState, MultiQueue, Watched};
+use crate::resp::{ErrorCode, Frame, RespVersion};
 use crate::step::{integer, is, quote, syntax_error, unknown_subcommand};
 
 /// The user of `AUTH` with only a password.
 const DEFAULT_USER: &[u8] = b"default";
 
 /// `AUTH [user] password`
-pub async fn auth(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Result<Frame, Error> {
+pub async fn auth(api: &Api, client: &mut ClientState, arguments: &[Bytes]) -> Result<Frame, Error> {
     match arguments {
         [_, password] => log_in(api, client, DEFAULT_USER, password).await,
         [_, user, password] => log_in(api, client, user, password).await,
@@ -26,7 +26,7 @@ pub async fn auth(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Result
 
 /// Replaces the connection's login, also if that fails: later commands must not run as a user
 /// that the client did not mean.
-async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) -> Result<Frame, Error> {
+async fn log_in(api: &Api, client: &mut ClientState, user: &[u8], password: &[u8]) -> Result<Frame, Error> {
     let credentials = Credentials::Password { user, password, last: &LastPassword::default() };
     client.caller.login = Some(Login::invalid());
     client.caller = api.session(&client.caller).log_in(credentials).await?;
@@ -40,11 +40,11 @@ async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) ->
 }
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`
-pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Result<Frame, Error> {
+pub async fn hello(api: &Api, client: &mut ClientState, arguments: &[Bytes]) -> Result<Frame, Error> {
     let protocol = match arguments.get(1).map(|version| &version[..]) {
         None => client.protocol,
-        Some(b"2") => Protocol::Resp2,
-        Some(b"3") => Protocol::Resp3,
+        Some(b"2") => RespVersion::Resp2,
+        Some(b"3") => RespVersion::Resp3,
         Some(version) if integer(version).is_err() => {
             return Ok(Frame::error("Protocol version is not an integer or out of range"));
         }
@@ -84,7 +84,7 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
     Ok(Frame::Map(facts.into_iter().map(|(name, value)| (Frame::text(name), value)).collect()))
 }
 
-pub fn select(client: &mut Client, arguments: &[Bytes]) -> Frame {
+pub fn select(client: &mut ClientState, arguments: &[Bytes]) -> Frame {
     match client.database.select(&arguments[1]) {
         Ok(database) => {
             client.database = database;
@@ -94,18 +94,18 @@ pub fn select(client: &mut Client, arguments: &[Bytes]) -> Frame {
     }
 }
 
-pub fn quit(client: &mut Client, _: &[Bytes]) -> Frame {
+pub fn quit(client: &mut ClientState, _: &[Bytes]) -> Frame {
     client.has_quit = true;
     Frame::OK
 }
 
-pub fn reset(client: &mut Client, _: &[Bytes]) -> Frame {
+pub fn reset(client: &mut ClientState, _: &[Bytes]) -> Frame {
     client.reset();
     Frame::Simple("RESET")
 }
 
 /// The `CLIENT` subcommands that libraries send when they connect.
-pub fn client(client: &mut Client, arguments: &[Bytes]) -> Frame {
+pub fn client(client: &mut ClientState, arguments: &[Bytes]) -> Frame {
     match &arguments[1..] {
         [kind, name] if is(kind, "SETNAME") => client.set_name(name),
         [kind] if is(kind, "GETNAME") && client.name.is_empty() => Frame::Nil,
@@ -131,19 +131,19 @@ pub fn client(client: &mut Client, arguments: &[Bytes]) -> Frame {
     }
 }
 
-pub fn multi(client: &mut Client, _: &[Bytes]) -> Frame {
+pub fn multi(client: &mut ClientState, _: &[Bytes]) -> Frame {
     if client.queue.is_some() {
         return Frame::error("MULTI calls can not be nested");
     }
-    client.queue = Some(Queue::default());
+    client.queue = Some(MultiQueue::default());
     Frame::OK
 }
 
-pub fn discard(client: &mut Client, _: &[Bytes]) -> Frame {
+pub fn discard(client: &mut ClientState, _: &[Bytes]) -> Frame {
     if client.take_transaction().is_some() { Frame::OK } else { Frame::error("DISCARD without MULTI") }
 }
 
-pub fn unwatch(client: &mut Client, _: &[Bytes]) -> Frame {
+pub fn unwatch(client: &mut ClientState, _: &[Bytes]) -> Frame {
     client.watched = Watched::default();
     Frame::OK
 }

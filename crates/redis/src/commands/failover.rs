@@ -10,22 +10,22 @@ use bytes::Bytes;
 use raftkv_front_end::Api;
 use raftkv_store::Error;
 
-use super::{Command, Flag, Operation, Run, Standalone, other};
-use crate::client::Client;
-use crate::resp::{ErrorCode, Frame, Protocol};
+use super::{CommandSpec, Flag, Operation, Run, Standalone, other};
+use crate::client::ClientState;
+use crate::resp::{ErrorCode, Frame, RespVersion};
 use crate::sentinel::{DEFAULT_NAME, Endpoint};
 use crate::step::{is, wrong_number};
-use crate::subscriptions::Kind;
+use crate::subscriptions::SubscriptionKind;
 
 /// Maximum length of a master name.
 const NAME_BYTES_MAX: usize = 128;
 
-const SUBSCRIBER_PING: Command =
+const SUBSCRIBER_PING: CommandSpec =
     other("PING", -1, Run::Stateless(subscriber_ping), "Returns pong and the text").counts_as(Operation::Status);
 
 /// Returns the command to run in the connection's state, or rejects it. The first command after the
-/// login also decides [`Client::mode`].
-pub fn restrict(client: &mut Client, command: &'static Command) -> Result<&'static Command, Frame> {
+/// login also decides [`ClientState::mode`].
+pub fn restrict(client: &mut ClientState, command: &'static CommandSpec) -> Result<&'static CommandSpec, Frame> {
     if client.is_for_sentinel.is_none() && !command.has(Flag::Public) {
         client.is_for_sentinel = Some(matches!(command.run, Run::Standalone(Standalone::Sentinel)));
     }
@@ -35,7 +35,7 @@ pub fn restrict(client: &mut Client, command: &'static Command) -> Result<&'stat
     }
     // In RESP2, a client with subscriptions could not tell other replies from messages, so only
     // such a client is restricted further.
-    if client.subscriptions.is_empty() || client.protocol == Protocol::Resp3 || command.has(Flag::Subscriber) {
+    if client.subscriptions.is_empty() || client.protocol == RespVersion::Resp3 || command.has(Flag::Subscriber) {
         return Ok(command);
     }
     if command.has(Flag::Pongs) {
@@ -55,20 +55,20 @@ fn subscriber_ping(arguments: &[Bytes]) -> Frame {
     }
 }
 
-pub fn subscribe(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    client.subscriptions.subscribe(&client.sentinel, Kind::Channel, &arguments[1..])
+pub fn subscribe(client: &mut ClientState, arguments: &[Bytes]) -> Frame {
+    client.subscriptions.subscribe(&client.sentinel, SubscriptionKind::Channel, &arguments[1..])
 }
 
-pub fn unsubscribe(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    client.subscriptions.unsubscribe(Kind::Channel, &arguments[1..])
+pub fn unsubscribe(client: &mut ClientState, arguments: &[Bytes]) -> Frame {
+    client.subscriptions.unsubscribe(SubscriptionKind::Channel, &arguments[1..])
 }
 
-pub fn psubscribe(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    client.subscriptions.subscribe(&client.sentinel, Kind::Pattern, &arguments[1..])
+pub fn psubscribe(client: &mut ClientState, arguments: &[Bytes]) -> Frame {
+    client.subscriptions.subscribe(&client.sentinel, SubscriptionKind::Pattern, &arguments[1..])
 }
 
-pub fn punsubscribe(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    client.subscriptions.unsubscribe(Kind::Pattern, &arguments[1..])
+pub fn punsubscribe(client: &mut ClientState, arguments: &[Bytes]) -> Frame {
+    client.subscriptions.unsubscribe(SubscriptionKind::Pattern, &arguments[1..])
 }
 
 /// `ROLE`. Every member with a leader accepts writes, so each is a master without replicas.
@@ -78,7 +78,7 @@ pub fn role(api: &Api) -> Frame {
 }
 
 /// Returns the Replication section of `INFO`.
-pub fn replication(api: &Api, client: &Client) -> Vec<(&'static str, String)> {
+pub fn replication(api: &Api, client: &ClientState) -> Vec<(&'static str, String)> {
     let mut facts = if client.period.is_available {
         vec![("role", "master".to_owned())]
     } else {
@@ -92,7 +92,7 @@ pub fn replication(api: &Api, client: &Client) -> Vec<(&'static str, String)> {
 }
 
 /// `SENTINEL subcommand [name]`
-pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result<Frame, Error> {
+pub async fn sentinel(api: &Api, client: &ClientState, arguments: &[Bytes]) -> Result<Frame, Error> {
     let default_name = Bytes::from(DEFAULT_NAME);
     let (kind, name) = match arguments {
         [_, kind] if is(kind, "MASTERS") || is(kind, "MYID") => (kind, &default_name),

@@ -3,11 +3,11 @@
 use std::sync::LazyLock;
 
 use raftkv_front_end::Api;
-use raftkv_front_end::metrics::Protocol;
+use raftkv_front_end::metrics::ProtocolLabel;
 use raftkv_process::process_memory;
 use raftkv_store::{ApplyError, Error, KeyCount, KeyRange, Session};
 
-use crate::client::Client;
+use crate::client::ClientState;
 use crate::database::PREFIXES;
 
 /// The Redis version that clients see. They use it to choose their commands.
@@ -28,7 +28,7 @@ static RUN_ID: LazyLock<String> = LazyLock::new(|| {
     raftkv_base::hex(&bytes)
 });
 
-pub fn server(api: &Api, client: &Client) -> Fields {
+pub fn server(api: &Api, client: &ClientState) -> Fields {
     let uptime_seconds = api.metrics.started.elapsed().as_secs();
     let mut fields = vec![
         ("redis_version", REDIS_VERSION.to_owned()),
@@ -73,7 +73,7 @@ pub fn memory(api: &Api) -> Fields {
 
 pub fn stats(api: &Api) -> Fields {
     vec![
-        ("total_commands_processed", api.metrics.requests.total(Protocol::Redis).to_string()),
+        ("total_commands_processed", api.metrics.requests.total(ProtocolLabel::Redis).to_string()),
         ("evicted_keys", "0".to_owned()),
     ]
 }

@@ -19,14 +19,14 @@ use self::Flag::{
     DeletesKeys, FlushesAll, FlushesDatabase, Pipelined, Pongs, Public, Selects, ShowsTime, Subscriber, Unqueued,
     WithoutLeader,
 };
-use super::client::Client;
+use super::client::ClientState;
 use super::database::Database;
 use super::resp::Frame;
 use super::step::{Parsed, Step, TimeUnit, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
 
 /// A row of the command table.
 #[derive(Debug)]
-pub struct Command {
+pub struct CommandSpec {
     pub name: &'static str,
     /// The number of arguments including the name. A negative number is a minimum.
     pub arguments: i64,
@@ -91,7 +91,7 @@ pub enum Run {
     /// Without keys and without the connection.
     Stateless(fn(&[Bytes]) -> Frame),
     /// On the state of the connection.
-    Client(fn(&mut Client, &[Bytes]) -> Frame),
+    Client(fn(&mut ClientState, &[Bytes]) -> Frame),
     /// As one transaction, or as a script if it has an optimistic command.
     Exec,
     /// As a step that also needs the cursors of this member.
@@ -138,8 +138,8 @@ type Parse = for<'a> fn(&'a [Bytes]) -> Parsed<'a>;
 const ALWAYS_ALLOWED: &[Flag] = &[Public, Unqueued, WithoutLeader, Subscriber];
 
 /// Returns a row for a command without keys. The other constructors build on it.
-const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static str) -> Command {
-    Command {
+const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static str) -> CommandSpec {
+    CommandSpec {
         name,
         arguments,
         keys: KeySpec::NONE,
@@ -151,25 +151,25 @@ const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static s
     }
 }
 
-const fn read(name: &'static str, arguments: i64, keys: KeySpec, parse: Parse, summary: &'static str) -> Command {
-    Command { keys, operation: Operation::Get, ..other(name, arguments, Run::Keys(parse), summary) }
+const fn read(name: &'static str, arguments: i64, keys: KeySpec, parse: Parse, summary: &'static str) -> CommandSpec {
+    CommandSpec { keys, operation: Operation::Get, ..other(name, arguments, Run::Keys(parse), summary) }
 }
 
-const fn write(name: &'static str, arguments: i64, keys: KeySpec, parse: Parse, summary: &'static str) -> Command {
+const fn write(name: &'static str, arguments: i64, keys: KeySpec, parse: Parse, summary: &'static str) -> CommandSpec {
     other(name, arguments, Run::Keys(parse), summary).writing(keys)
 }
 
-const fn expire(name: &'static str, unit: TimeUnit, summary: &'static str) -> Command {
+const fn expire(name: &'static str, unit: TimeUnit, summary: &'static str) -> CommandSpec {
     other(name, -3, Run::Expire(unit), summary).writing(KeySpec::FIRST)
 }
 
-const fn eval(name: &'static str, kind: Optimistic, writes: bool, summary: &'static str) -> Command {
-    Command { writes, operation: Operation::Txn, ..other(name, -3, Run::Script(kind), summary) }
+const fn eval(name: &'static str, kind: Optimistic, writes: bool, summary: &'static str) -> CommandSpec {
+    CommandSpec { writes, operation: Operation::Txn, ..other(name, -3, Run::Script(kind), summary) }
 }
 
 /// All commands, sorted by name for binary search. The number after a name counts the arguments,
 /// including the name: 3 means exactly three, and -3 at least three.
-pub const COMMANDS: &[Command] = &[
+pub const COMMANDS: &[CommandSpec] = &[
     write("APPEND", 3, KeySpec::FIRST, strings::append, "Appends to a value"),
     other("AUTH", -2, Run::Standalone(Standalone::Auth), "Logs in")
         .counts_as(Operation::Auth)
@@ -298,13 +298,13 @@ const MISSING: &[(&str, &[&str])] = &[
 const EXISTING: &str = "it has strings, counters, expiry, transactions, scripts, and locks with SET NX PX";
 
 /// Looks up a command by its name, in any case.
-pub fn named(name: &[u8]) -> Option<&'static Command> {
+pub fn named(name: &[u8]) -> Option<&'static CommandSpec> {
     let upper = name.to_ascii_uppercase();
     COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(&upper)).ok().map(|index| &COMMANDS[index])
 }
 
 /// Looks up a command and checks its number of arguments.
-pub fn find(arguments: &[Bytes]) -> Result<&'static Command, Frame> {
+pub fn find(arguments: &[Bytes]) -> Result<&'static CommandSpec, Frame> {
     let command = named(&arguments[0]).ok_or_else(|| unknown(&arguments[0], &arguments[1..]))?;
     let given = arguments.len() as i64;
     let fits = if command.arguments < 0 { given >= -command.arguments } else { given == command.arguments };
@@ -325,21 +325,21 @@ fn unknown(name: &Bytes, arguments: &[Bytes]) -> Frame {
     }
 }
 
-impl Command {
+impl CommandSpec {
     const fn with(self, flags: &'static [Flag]) -> Self {
-        Command { flags, ..self }
+        CommandSpec { flags, ..self }
     }
 
     const fn with_keys(self, keys: KeySpec) -> Self {
-        Command { keys, ..self }
+        CommandSpec { keys, ..self }
     }
 
     const fn counts_as(self, operation: Operation) -> Self {
-        Command { operation, ..self }
+        CommandSpec { operation, ..self }
     }
 
     const fn writing(self, keys: KeySpec) -> Self {
-        Command { keys, writes: true, operation: Operation::Put, ..self }
+        CommandSpec { keys, writes: true, operation: Operation::Put, ..self }
     }
 
     pub fn has(&self, flag: Flag) -> bool {
@@ -417,7 +417,7 @@ impl Command {
 
 /// `COMMAND [COUNT | LIST | INFO [name …] | DOCS [name …]]`
 fn command(arguments: &[Bytes]) -> Frame {
-    let listed = |names: &[Bytes]| -> Vec<Option<&Command>> {
+    let listed = |names: &[Bytes]| -> Vec<Option<&CommandSpec>> {
         match names {
             [] => COMMANDS.iter().map(Some).collect(),
             names => names.iter().map(|name| named(name)).collect(),
@@ -438,7 +438,7 @@ fn command(arguments: &[Bytes]) -> Frame {
 
 /// Returns the details of a command in the order of Redis 7: name, arguments, flags, positions of
 /// the keys, and four lists that are empty here.
-fn detail(command: &Command) -> Frame {
+fn detail(command: &CommandSpec) -> Frame {
     let flag = Frame::Simple(if command.writes { "write" } else { "readonly" });
     let mut detail =
         vec![Frame::text(command.name.to_lowercase()), Frame::Integer(command.arguments), Frame::Array(vec![flag])];
@@ -448,7 +448,7 @@ fn detail(command: &Command) -> Frame {
     Frame::Array(detail)
 }
 
-fn docs(command: &Command) -> (Frame, Frame) {
+fn docs(command: &CommandSpec) -> (Frame, Frame) {
     let facts = [("summary", command.summary), ("since", "1.0.0"), ("group", "raftkv")];
     let facts = facts.map(|(name, value)| (Frame::text(name), Frame::text(value)));
     (Frame::text(command.name.to_lowercase()), Frame::Map(facts.into()))

@@ -5,7 +5,7 @@ use raftkv_front_end::Api;
 use raftkv_store::{Error, KeyCount};
 
 use super::{failover, info};
-use crate::client::Client;
+use crate::client::ClientState;
 use crate::errors::error_reply;
 use crate::glob;
 use crate::resp::Frame;
@@ -34,7 +34,7 @@ pub fn echo(arguments: &[Bytes]) -> Frame {
 }
 
 /// `INFO [section …]`
-pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame, Error> {
+pub async fn info(api: &Api, client: &ClientState, wanted: &[Bytes]) -> Result<Frame, Error> {
     let status = api.service.status().await?;
     let node = &status.node;
     let number = |number: u64| number.to_string();

@@ -1,26 +1,26 @@
 //! Commands whose write depends on what they read.
 //!
-//! They are scripts written in Rust: each calls plain commands on a [`Context`], and the service
-//! commits their writes atomically.
+//! They are scripts written in Rust: each calls plain commands on a [`CommandContext`], and the
+//! service commits their writes atomically.
 
 use bytes::Bytes;
 
-use super::Context;
+use super::CommandContext;
 use crate::resp::Frame;
 use crate::step::{TimeUnit, is, quote};
 
 /// `RENAME key newkey`
-pub fn rename(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
+pub fn rename(context: &mut CommandContext<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
     move_key(context, arguments, &[]).map(|_| Frame::OK)
 }
 
 /// `RENAMENX key newkey`
-pub fn renamenx(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
+pub fn renamenx(context: &mut CommandContext<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
     move_key(context, arguments, &[b"NX"]).map(|is_moved| Frame::Integer(is_moved.into()))
 }
 
 /// Moves a value and its remaining TTL, with these options of `SET`. Returns whether it did.
-fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]]) -> Result<bool, Frame> {
+fn move_key(context: &mut CommandContext<'_, '_>, arguments: &[Bytes], options: &[&[u8]]) -> Result<bool, Frame> {
     let from = &arguments[1];
     let to = &arguments[2];
     let Frame::Bulk(value) = context.call(&[b"GET", from])? else { return Err(Frame::error("no such key")) };
@@ -41,7 +41,7 @@ fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]
 }
 
 /// `INCRBYFLOAT key increment`
-pub fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
+pub fn incrbyfloat(context: &mut CommandContext<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
     let key = &arguments[1];
     let increment = &arguments[2];
     let old = if let Frame::Bulk(value) = context.call(&[b"GET", key])? { value } else { Bytes::from_static(b"0") };
@@ -70,7 +70,7 @@ fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Frame> {
 }
 
 /// `EXPIRE key time [XX] GT | LT`, and its variants. A key without a TTL counts as living forever.
-pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeUnit) -> Result<Frame, Frame> {
+pub fn expire_if(context: &mut CommandContext<'_, '_>, arguments: &[Bytes], unit: TimeUnit) -> Result<Frame, Frame> {
     // `plain` is the command without its options. These always include `GT` or `LT`.
     let (plain, options) = arguments.split_at(3);
     let known = ["NX", "XX", "GT", "LT"];
@@ -96,7 +96,7 @@ pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeU
 }
 
 /// Returns the remaining TTL of a key, or `None` if it has none or is missing.
-fn ttl_millis(context: &mut Context<'_, '_>, key: &[u8]) -> Result<Option<i64>, Frame> {
+fn ttl_millis(context: &mut CommandContext<'_, '_>, key: &[u8]) -> Result<Option<i64>, Frame> {
     let Frame::Integer(left @ 0..) = context.call(&[b"PTTL", key])? else { return Ok(None) };
     Ok(Some(left))
 }

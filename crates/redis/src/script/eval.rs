@@ -1,13 +1,13 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`.
 //!
 //! This module connects the Lua sandbox to the commands: it passes each `redis.call` to the
-//! [`Context`], and converts the replies. A script first runs in a fast queue with low limits. If
-//! it exceeds them, it asks to run again alone, with higher limits.
+//! [`CommandContext`], and converts the replies. A script first runs in a fast queue with low
+//! limits. If it exceeds them, it asks to run again alone, with higher limits.
 
 use bytes::Bytes;
 use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits, sha1_hex};
 
-use super::Context;
+use super::CommandContext;
 use crate::resp::{ErrorCode, Frame};
 use crate::step::{integer, is, unknown_subcommand};
 
@@ -17,9 +17,9 @@ const QUICK_SOURCE_BYTES_MAX: usize = 8 << 10;
 
 /// `EVAL script numkeys [key …] [argument …]`, `EVALSHA` and their read-only forms.
 pub fn eval(
-    context: &mut Context<'_, '_>,
+    context: &mut CommandContext<'_, '_>,
     arguments: &[Bytes],
-    get_script: fn(&mut Context<'_, '_>, &[u8]) -> Result<Script, Frame>,
+    get_script: fn(&mut CommandContext<'_, '_>, &[u8]) -> Result<Script, Frame>,
     may_write: bool,
 ) -> Result<Frame, Frame> {
     let count =
@@ -53,7 +53,7 @@ pub fn eval(
 }
 
 /// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL`
-pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
+pub fn script(context: &mut CommandContext<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
     let scripts = context.scripts;
     let user = context.txn.user();
     match &arguments[1..] {
@@ -87,13 +87,13 @@ fn script_error(text: String, last_error: Option<Frame>) -> Frame {
 }
 
 /// Returns the cached script with this hash.
-pub fn find(context: &mut Context<'_, '_>, sha1: &[u8]) -> Result<Script, Frame> {
+pub fn find(context: &mut CommandContext<'_, '_>, sha1: &[u8]) -> Result<Script, Frame> {
     let script = context.scripts.find(context.txn.user(), sha1);
     script.ok_or_else(|| ErrorCode::NoScript.reply("No matching script. Please use EVAL."))
 }
 
 /// Returns a script from the cache, or compiles and adds it.
-pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
+pub fn load(context: &mut CommandContext<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
     let user = context.txn.user();
     if let Some(script) = context.scripts.find(user, sha1_hex(source).as_bytes()) {
         return Ok(script);
@@ -138,7 +138,7 @@ fn from_lua(reply: Reply) -> Frame {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_front_end::metrics::Outcome;
+    use raftkv_front_end::metrics::OutcomeLabel;
 
     use super::*;
     use crate::errors::outcome;
@@ -150,7 +150,7 @@ mod tests {
         let Reply::Error(passed_on) = to_lua(full.clone()) else { panic!("the error is lost") };
         assert_eq!(script_error(passed_on.clone(), Some(full.clone())), full);
         for (text, last_error) in [(passed_on, None), ("TRYAGAIN later".to_owned(), Some(full))] {
-            assert_eq!(outcome(&script_error(text, last_error)), Outcome::ClientError);
+            assert_eq!(outcome(&script_error(text, last_error)), OutcomeLabel::ClientError);
         }
     }
 }

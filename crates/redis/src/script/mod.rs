@@ -14,7 +14,7 @@ use bytes::Bytes;
 use raftkv_store::{KeyRange, Op, Pipeline, Requirement, Session, TxnContext};
 
 pub use self::cache::Scripts;
-use super::commands::{self, Command, Flag, Optimistic};
+use super::commands::{self, CommandSpec, Flag, Optimistic};
 use super::database::Database;
 use super::errors::error_reply;
 use super::resp::Frame;
@@ -25,7 +25,7 @@ const JOINING_ARGUMENTS_MAX: usize = 512;
 const JOINING_BYTES_MAX: usize = 60 << 10;
 
 /// A command or a transaction that runs as a script.
-pub struct Call {
+pub struct ScriptCall {
     pub database: Database,
     pub run: CallBody,
     /// Whether the call has a `SCRIPT` command, which inspects or changes the cache.
@@ -33,24 +33,24 @@ pub struct Call {
 }
 
 /// Returns the reply of a call. It runs again after each conflict.
-type CallBody = Box<dyn Fn(&mut Context<'_, '_>) -> Frame + Send + Sync>;
+type CallBody = Box<dyn Fn(&mut CommandContext<'_, '_>) -> Frame + Send + Sync>;
 
 /// Returns the call that runs one command.
-pub fn command_call(database: Database, command: &'static Command, arguments: &[Bytes]) -> Call {
+pub fn command_call(database: Database, command: &'static CommandSpec, arguments: &[Bytes]) -> ScriptCall {
     let arguments = arguments.to_vec();
-    let run = move |context: &mut Context<'_, '_>| {
+    let run = move |context: &mut CommandContext<'_, '_>| {
         let reply = context.execute(command, &arguments).unwrap_or_else(|error| error);
         context.txn.hold(reply.memory_bytes());
         reply
     };
-    Call { database, run: Box::new(run), manages_cache: command.manages_script_cache() }
+    ScriptCall { database, run: Box::new(run), manages_cache: command.manages_script_cache() }
 }
 
 /// Returns whether a plain command or transaction may share the commit of the scripts before it. It
 /// then runs as a script, so it must be small, and its user must be able to read its keys.
 pub fn may_join<'c>(
     kv: Session<'_>,
-    commands: impl IntoIterator<Item = (Database, &'static Command, &'c [Bytes])>,
+    commands: impl IntoIterator<Item = (Database, &'static CommandSpec, &'c [Bytes])>,
 ) -> bool {
     let is_readable =
         |keys: KeyRange<'_>| matches!(keys, KeyRange::One(_)) && kv.is_permitted(Requirement::Read(&keys));
@@ -72,26 +72,31 @@ pub fn may_join<'c>(
 
 /// Runs the calls from `first` on, in order. It may stop early, but returns at least one reply. The
 /// caller then calls it again for the rest.
-pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Arc<[Call]>, first: usize) -> Vec<Frame> {
+pub async fn run(
+    pipeline: &mut Pipeline<'_>,
+    scripts: &Arc<Scripts>,
+    calls: &Arc<[ScriptCall]>,
+    first: usize,
+) -> Vec<Frame> {
     let scripts = scripts.clone();
     let calls = calls.clone();
     let results = pipeline.run_scripts(calls.len() - first, move |txn, nth| {
-        let Call { database, run, .. } = &calls[first + nth];
-        run(&mut Context { txn, database: *database, scripts: &scripts })
+        let ScriptCall { database, run, .. } = &calls[first + nth];
+        run(&mut CommandContext { txn, database: *database, scripts: &scripts })
     });
     results.await.into_iter().map(|result| result.unwrap_or_else(error_reply)).collect()
 }
 
 /// What a script, or a command like it, works on.
-pub struct Context<'c, 't> {
+pub struct CommandContext<'c, 't> {
     pub txn: &'c mut TxnContext<'t>,
     pub database: Database,
     pub(crate) scripts: &'c Scripts,
 }
 
-impl Context<'_, '_> {
+impl CommandContext<'_, '_> {
     /// Runs a command that [`commands::find`] has returned. A failed command changes nothing.
-    pub fn execute(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
+    pub fn execute(&mut self, command: &CommandSpec, arguments: &[Bytes]) -> Result<Frame, Frame> {
         if let Some(kind) = command.optimistic(arguments) {
             return self.atomically(|context| match kind {
                 Optimistic::Eval => eval::eval(context, arguments, eval::load, command.writes),
@@ -111,10 +116,13 @@ impl Context<'_, '_> {
     }
 
     /// Runs `part`, and discards its writes if it fails.
-    pub fn atomically<T>(&mut self, part: impl FnOnce(&mut Context<'_, '_>) -> Result<T, Frame>) -> Result<T, Frame> {
+    pub fn atomically<T>(
+        &mut self,
+        part: impl FnOnce(&mut CommandContext<'_, '_>) -> Result<T, Frame>,
+    ) -> Result<T, Frame> {
         let database = self.database;
         let scripts = self.scripts;
-        self.txn.atomically(|txn| part(&mut Context { txn, database, scripts }))
+        self.txn.atomically(|txn| part(&mut CommandContext { txn, database, scripts }))
     }
 
     /// Looks up a command and runs it, as `redis.call` does.

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::database::Database;
-use crate::resp::{BadInput, Frame, Input, Parser, Protocol, Replies};
+use crate::resp::{BadInput, Frame, Input, Parser, Replies, RespVersion};
 use crate::{commands, glob};
 
 /// Reads `bytes` as commands. They must be the same if the bytes come one by one, and none may
@@ -52,7 +52,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let command = |text: &str| {
         let words = text.split(' ').map(Frame::text).collect();
         let mut bytes = Replies::default();
-        Frame::Array(words).write(Protocol::Resp2, &mut bytes);
+        Frame::Array(words).write(RespVersion::Resp2, &mut bytes);
         bytes.to_vec()
     };
     let texts = ["SET k v EX 10 NX GET", "MSET a 1 b 2", "GETRANGE k 0 -1", "h[^a-c]*o h?llo", "EXPIREAT k 9999999999"];

@@ -13,11 +13,11 @@ use raftkv_store::{Caller, Pipeline, PipelineError, Service};
 
 use crate::commands::COMMANDS;
 use crate::database::Database;
-use crate::outbox::{self, Outbox};
+use crate::outbox::{self, ReplyOutbox};
 use crate::resp::Frame;
 use crate::script::eval::to_lua;
-use crate::script::{Context, Scripts};
-use crate::{Client, Cursors, Endpoint, RedisPort, Sentinel, pipeline};
+use crate::script::{CommandContext, Scripts};
+use crate::{ClientState, Cursors, Endpoint, RedisPort, Sentinel, pipeline};
 
 /// Returns the names of the commands that a script may call.
 pub fn callable_commands() -> impl Iterator<Item = &'static str> {
@@ -36,13 +36,13 @@ pub async fn run_programs<T: Send + 'static>(
     let scripts = Scripts::new(true, Budget::unlimited());
     let results = pipeline.run_scripts(count, move |txn, nth| {
         let mut output = None;
-        let run = |context: &mut Context<'_, '_>| {
+        let run = |context: &mut CommandContext<'_, '_>| {
             let (done, keeps_writes) =
                 program(nth, &mut |line| to_lua(context.dispatch(&words(line), true).unwrap_or_else(|error| error)));
             output = Some(done);
             if keeps_writes { Ok(()) } else { Err(Frame::Nil) }
         };
-        Context { txn, database, scripts: &scripts }.atomically(run).ok();
+        CommandContext { txn, database, scripts: &scripts }.atomically(run).ok();
         output.expect("the program has run")
     });
     results.await
@@ -58,9 +58,9 @@ pub async fn run_pipeline(service: Service, caller: Caller, commands: &[&str]) -
         scripts: Arc::new(Scripts::new(true, Budget::unlimited())),
         last_client_id: Arc::default(),
     };
-    let (outbox, unread) = Outbox::new(caller.account.clone());
+    let (outbox, unread) = ReplyOutbox::new(caller.account.clone());
     let mut client =
-        Client::new(1, caller, Database::new(false), port.sentinel.clone(), port.api.availability.period());
+        ClientState::new(1, caller, Database::new(false), port.sentinel.clone(), port.api.availability.period());
     let commands = Vec::from_iter(commands.iter().map(|line| words(line)));
     pipeline::run(&port, &mut client, &outbox, &commands).await.expect("the outbox is open");
     drop(outbox);

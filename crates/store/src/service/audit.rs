@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::info;
 
-use super::retry::{Proposed, Retry};
+use super::retry::{ProposalResult, Retry};
 use super::{Caller, Error, Outcome, Session};
 use crate::command::{Block, Command, Envelope, KeyRange, Op, quote_key};
 use crate::state::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement, TxnResult};
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The events of one [`Source`] that get their own line in each interval.
+/// The events of one [`AuditSource`] that get their own line in each interval.
 const LINES_MAX: u64 = 10;
 
 /// The sources that one interval tracks. Beyond that, the addresses of a user share one source.
@@ -104,7 +104,7 @@ pub type AuditCounts = BTreeMap<(AuditEvent, AuditOutcome), u64>;
 
 /// What the events in one summary have in common.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Source {
+struct AuditSource {
     event: AuditEvent,
     outcome: AuditOutcome,
     user: Option<String>,
@@ -116,12 +116,12 @@ struct Source {
 pub(super) struct Audit {
     pub counts: Mutex<AuditCounts>,
     /// The events of the current interval that may flood.
-    recent: Mutex<BTreeMap<Source, u64>>,
+    recent: Mutex<BTreeMap<AuditSource, u64>>,
 }
 
 impl Audit {
     /// Counts an event. Returns whether it gets its own line.
-    fn count(&self, mut source: Source) -> bool {
+    fn count(&self, mut source: AuditSource) -> bool {
         *self.counts.lock().entry((source.event, source.outcome)).or_default() += 1;
         if !source.event.may_flood() {
             return true;
@@ -145,7 +145,7 @@ impl Audit {
 
     fn summarize(&self) {
         let recent = std::mem::take(&mut *self.recent.lock());
-        for (Source { event, outcome, user, address }, count) in recent {
+        for (AuditSource { event, outcome, user, address }, count) in recent {
             if count <= LINES_MAX {
                 continue;
             }
@@ -212,7 +212,7 @@ impl Session<'_> {
     ) {
         let address = self.caller.address;
         let protocol = self.caller.protocol;
-        let source = Source { event, outcome, user: user.map(str::to_owned), address: Some(address.ip()) };
+        let source = AuditSource { event, outcome, user: user.map(str::to_owned), address: Some(address.ip()) };
         if self.service.audit.count(source) {
             let action = action.to_string();
             let action = &action[..action.floor_char_boundary(ACTION_BYTES_MAX)];
@@ -225,13 +225,13 @@ impl Session<'_> {
     /// Records a denial, and returns its error.
     #[cold]
     pub(super) fn deny(&self, denial: Denial, requirement: Requirement<'_>) -> ApplyError {
-        self.record(AuditEvent::Access, AuditOutcome::Denied, format_args!("{}: {denial}", Action(requirement)));
+        self.record(AuditEvent::Access, AuditOutcome::Denied, format_args!("{}: {denial}", AuditAction(requirement)));
         ApplyError::Denied(denial)
     }
 
     /// Records the outcome of an envelope's audited commands. `callers` has the caller of each
     /// command, or is empty if they all come from this session's caller.
-    pub(super) fn record_commands(&self, envelope: &Envelope<'_>, callers: &[Caller], proposed: &Proposed) {
+    pub(super) fn record_commands(&self, envelope: &Envelope<'_>, callers: &[Caller], proposed: &ProposalResult) {
         for (position, command) in envelope.commands.iter().enumerate() {
             let Some(event) = event_of(command) else { continue };
             // The member may propose this command again. Only a final outcome is recorded.
@@ -259,13 +259,13 @@ impl Session<'_> {
                 Outcome::Rejected | Outcome::Unavailable => AuditOutcome::Failed,
                 Outcome::Unknown => AuditOutcome::Unknown,
             };
-            session.record(event, outcome, format_args!("{}: {error}", Action(Requirement::Command(command))));
+            session.record(event, outcome, format_args!("{}: {error}", AuditAction(Requirement::Command(command))));
         }
     }
 
     /// Records what a command has changed.
     fn record_success(&self, event: AuditEvent, command: &Command<'_>, output: &Output, revision: u64) {
-        let action = Action(Requirement::Command(command));
+        let action = AuditAction(Requirement::Command(command));
         let mut deletions = Vec::new();
         match *output {
             Output::Txn(ref result) => deletions = describe_deletions(command.blocks(), result),
@@ -335,9 +335,9 @@ fn describe_deletions(blocks: &[Block<'_>], result: &TxnResult) -> Vec<Deletion>
 }
 
 /// Describes a request by what it needs. It shows no value and no password.
-struct Action<'a>(Requirement<'a>);
+struct AuditAction<'a>(Requirement<'a>);
 
-impl Display for Action<'_> {
+impl Display for AuditAction<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Requirement::User | Requirement::Writer => f.write_str("send a request"),
@@ -365,9 +365,9 @@ fn describe_txn(blocks: &[Block<'_>], f: &mut fmt::Formatter<'_>) -> fmt::Result
         (Some(keys), _) | (None, Some(Op::Delete { keys, .. })) => {
             write!(f, "delete {keys}")
         }
-        (None, Some(Op::Get(query))) => Action(Requirement::Read(&query.keys)).fmt(f),
+        (None, Some(Op::Get(query))) => AuditAction(Requirement::Read(&query.keys)).fmt(f),
         (None, Some(Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. })) => {
-            Action(Requirement::Write(&KeyRange::One(key[..].into()))).fmt(f)
+            AuditAction(Requirement::Write(&KeyRange::One(key[..].into()))).fmt(f)
         }
         (None, Some(Op::Txn(_) | Op::Step(_)) | None) => f.write_str("run a transaction"),
     }
@@ -375,7 +375,7 @@ fn describe_txn(blocks: &[Block<'_>], f: &mut fmt::Formatter<'_>) -> fmt::Result
 
 fn describe_command(command: &Command<'_>, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match *command {
-        Command::Put { key, .. } => Action(Requirement::Write(&KeyRange::One(key.into()))).fmt(f),
+        Command::Put { key, .. } => AuditAction(Requirement::Write(&KeyRange::One(key.into()))).fmt(f),
         Command::Txn(_) | Command::Script(_) => describe_txn(command.blocks(), f),
         Command::Auth(ref change) => change.fmt(f),
         Command::Compact { revision } => write!(f, "compact the history before revision {revision}"),
@@ -487,7 +487,7 @@ mod tests {
         let lines = |event, user: &str, address: u32, count| {
             let user = Some(user.to_owned());
             let address = Some(IpAddr::V4(address.into()));
-            let source = || Source { event, outcome: AuditOutcome::Ok, user: user.clone(), address };
+            let source = || AuditSource { event, outcome: AuditOutcome::Ok, user: user.clone(), address };
             (0..count).filter(|_| audit.count(source())).count() as u64
         };
         let flood: u64 = (0..1000).map(|address| lines(AuditEvent::Access, "flood", address, 20)).sum();

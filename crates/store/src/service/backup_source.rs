@@ -15,7 +15,7 @@ use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
 use crate::state::{HISTORY_BYTES_MIN, JournalCopy, JournalExtent};
-use crate::verdict::Problem;
+use crate::verdict::ClusterProblem;
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///
@@ -48,7 +48,7 @@ impl BackupSource {
     }
 
     /// Replaces the problems of the backups in this member's health report.
-    pub fn report_problems(&self, problems: Vec<Problem>) {
+    pub fn report_problems(&self, problems: Vec<ClusterProblem>) {
         self.0.report_problems("backups", problems);
     }
 

@@ -38,7 +38,7 @@ pub use raftkv_json_types::{Hashes, MemoryStatus, Status};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 pub use raftkv_log::{
-    Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
+    ChangeFailure, ClusterChange, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
     Timestamp, URLS_MAX,
 };
 use raftkv_memory_budget::FairSemaphore;
@@ -56,9 +56,9 @@ pub use self::error::{Error, Outcome};
 use self::limits::large_writes::LargeWrites;
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR};
 use self::limits::quota::{self, AlarmCause, Quota};
-pub use self::operations::backup::{Backup, Encoder};
+pub use self::operations::backup::{Backup, BackupEncoder};
 pub use self::operations::leases::LeaseStatus;
-pub use self::operations::lists::{Parts, rest_after};
+pub use self::operations::lists::{ListParts, rest_after};
 pub use self::operations::lock::LockKey;
 use self::operations::members::PeerReports;
 pub use self::operations::members::{ListedMember, Membership};
@@ -136,7 +136,7 @@ pub struct Service {
     long_writes: Arc<FairSemaphore>,
     large_writes: Arc<LargeWrites>,
     downloads: Arc<Semaphore>,
-    scheduler: Arc<operations::script::Scheduler>,
+    scheduler: Arc<operations::script::ScriptScheduler>,
 }
 
 impl fmt::Debug for Service {

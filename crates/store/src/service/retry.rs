@@ -30,7 +30,7 @@ impl Retry {
     /// Returns how to retry the command at `position` of an envelope, or `None` if its outcome is
     /// final.
     #[inline]
-    pub fn of(envelope: &Envelope<'_>, position: usize, proposed: &Proposed) -> Option<Retry> {
+    pub fn of(envelope: &Envelope<'_>, position: usize, proposed: &ProposalResult) -> Option<Retry> {
         match proposed {
             // The results end before the first deferred command.
             Ok(applied) if position >= applied.output.len() => Some(Retry::Long),
@@ -45,4 +45,4 @@ impl Retry {
 }
 
 /// The outcome of a proposal: the results of its commands, without the deferred ones.
-pub(super) type Proposed = Result<Applied<Results>, Error>;
+pub(super) type ProposalResult = Result<Applied<Results>, Error>;

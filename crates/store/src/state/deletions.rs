@@ -32,13 +32,13 @@ pub struct Deletions {
 
 /// The keys from `first` to `last`, inclusive. `revision` is their last deletion.
 #[derive(Debug, Clone, Copy)]
-pub struct Span<'k> {
+pub struct DeletedSpan<'k> {
     pub first: &'k [u8],
     pub last: &'k [u8],
     pub revision: u64,
 }
 
-/// A [`Span`] without its last key, which is its key in the tree.
+/// A [`DeletedSpan`] without its last key, which is its key in the tree.
 #[derive(Debug, Clone, PartialEq)]
 struct StoredSpan {
     first: Key,
@@ -62,7 +62,7 @@ impl Deletions {
         let covering = self.range(key).next().filter(|span| span.first <= key).map(|span| Key::from(span.last));
         match covering {
             Some(last) => self.spans.get_mut(&last).expect("it was just found").revision = revision,
-            None => self.insert(Span { first: key, last: key, revision }),
+            None => self.insert(DeletedSpan { first: key, last: key, revision }),
         }
         if self.bytes > BYTES_MAX.get() {
             while self.bytes > BYTES_MAX.get() * 3 / 4 {
@@ -83,12 +83,12 @@ impl Deletions {
     }
 
     /// Returns the spans that end at `key` or later, in order.
-    pub fn range<'d>(&'d self, key: &[u8]) -> impl Iterator<Item = Span<'d>> + use<'d> {
-        self.spans.range(key).map(|(last, span)| Span { first: &span.first, last, revision: span.revision })
+    pub fn range<'d>(&'d self, key: &[u8]) -> impl Iterator<Item = DeletedSpan<'d>> + use<'d> {
+        self.spans.range(key).map(|(last, span)| DeletedSpan { first: &span.first, last, revision: span.revision })
     }
 
     /// Adds a span, which must not overlap another one.
-    pub fn insert(&mut self, Span { first, last, revision }: Span<'_>) {
+    pub fn insert(&mut self, DeletedSpan { first, last, revision }: DeletedSpan<'_>) {
         self.bytes += SPAN_BYTES + first.len() + last.len();
         self.spans.insert(last.into(), StoredSpan { first: first.into(), revision });
     }
@@ -113,7 +113,7 @@ impl Deletions {
         let mut halved = Deletions::default();
         for merged in starts.windows(2).map(|bounds| &spans[bounds[0]..bounds[1]]) {
             let revision = merged.iter().map(|span| span.revision).max().expect("the group has a span");
-            halved.insert(Span { first: merged[0].first, last: merged[merged.len() - 1].last, revision });
+            halved.insert(DeletedSpan { first: merged[0].first, last: merged[merged.len() - 1].last, revision });
         }
         halved
     }

@@ -27,7 +27,7 @@ const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 
 /// One step from a state to the next. Archive files contain these, so variants are only appended.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Record<'a> {
+pub(crate) enum JournalRecord<'a> {
     /// The following records come from a log entry with this time.
     Time { clock_millis: u64, log_time: Timestamp },
     /// The following changes of keys have this revision, and this user. An expiry has no user.
@@ -130,13 +130,13 @@ impl Journal {
         let mut is_later = true;
         while let Some(record) = command::take_compact(&mut records) {
             match record {
-                Record::Time { log_time, .. } => is_later = log_time.unix_millis > unix_millis,
-                Record::Revision(revision, _) if !is_later => found = Some(revision),
-                Record::Revision(..)
-                | Record::Key { .. }
-                | Record::Lease { .. }
-                | Record::LeaseEnd(_)
-                | Record::Auth(_) => {}
+                JournalRecord::Time { log_time, .. } => is_later = log_time.unix_millis > unix_millis,
+                JournalRecord::Revision(revision, _) if !is_later => found = Some(revision),
+                JournalRecord::Revision(..)
+                | JournalRecord::Key { .. }
+                | JournalRecord::Lease { .. }
+                | JournalRecord::LeaseEnd(_)
+                | JournalRecord::Auth(_) => {}
             }
         }
         found
@@ -147,9 +147,12 @@ impl Journal {
         let mut revision = 0;
         while !records.is_empty() {
             match command::take_compact(&mut records)? {
-                Record::Revision(next, _) => revision = next,
-                Record::Key { key, .. } => visit(key, revision),
-                Record::Time { .. } | Record::Lease { .. } | Record::LeaseEnd(_) | Record::Auth(_) => {}
+                JournalRecord::Revision(next, _) => revision = next,
+                JournalRecord::Key { key, .. } => visit(key, revision),
+                JournalRecord::Time { .. }
+                | JournalRecord::Lease { .. }
+                | JournalRecord::LeaseEnd(_)
+                | JournalRecord::Auth(_) => {}
             }
         }
         Some(())
@@ -167,7 +170,7 @@ impl Journal {
 
     /// Appends the records of one command, which lead to the state at `position`. If they do not
     /// fit, it appends none and stops.
-    pub(super) fn append<'a>(&mut self, records: impl Iterator<Item = Record<'a>>, position: JournalPosition) {
+    pub(super) fn append<'a>(&mut self, records: impl Iterator<Item = JournalRecord<'a>>, position: JournalPosition) {
         let room_bytes = self.bytes_max - self.size_bytes();
         let open = Arc::make_mut(&mut self.open);
         let before = open.len();
@@ -232,7 +235,7 @@ mod tests {
     const VALUE: &[u8] = &[7; BLOCK_BYTES.normal / 3];
 
     fn append(journal: &mut Journal, key: u8) -> JournalPosition {
-        let record = Record::Key { key: &[key], packed: Some(VALUE) };
+        let record = JournalRecord::Key { key: &[key], packed: Some(VALUE) };
         journal.append([record].into_iter(), JournalPosition::default());
         journal.end()
     }
@@ -268,7 +271,7 @@ mod tests {
     #[test]
     fn large_command_fills_equal_blocks_or_none() {
         let mut journal = Journal { bytes_max: 4 * BLOCK_BYTES.normal as u64, ..Journal::default() };
-        let records = || (0..10).map(|_| Record::Key { key: b"k", packed: Some(VALUE) });
+        let records = || (0..10).map(|_| JournalRecord::Key { key: b"k", packed: Some(VALUE) });
         journal.append(records(), JournalPosition::default());
         assert_eq!(Vec::from_iter(journal.sealed.iter().map(Bytes::len)), [BLOCK_BYTES.normal; 3]);
 
@@ -283,8 +286,8 @@ mod tests {
         let mut records = Vec::new();
         for (revision, unix_millis) in [(2, 10), (3, 20)] {
             let log_time = Timestamp { unix_millis, ..Timestamp::default() };
-            command::append_compact(&mut records, &Record::Time { clock_millis: 0, log_time });
-            command::append_compact(&mut records, &Record::Revision(revision, None));
+            command::append_compact(&mut records, &JournalRecord::Time { clock_millis: 0, log_time });
+            command::append_compact(&mut records, &JournalRecord::Revision(revision, None));
         }
         let revisions = [9, 10, 19, 20].map(|millis| Journal::revision_at(&records, millis));
         assert_eq!(revisions, [None, Some(2), Some(2), Some(3)]);

@@ -64,7 +64,7 @@ impl Countable for Lease {
 
 /// An unplanned election, which extends the leases that were last renewed in an earlier term.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Election {
+pub(super) struct UnplannedElection {
     pub term: u64,
     pub grace_millis: u32,
 }
@@ -86,7 +86,7 @@ pub struct Leases {
     /// Increases with each generated ID.
     pub generated_ids: u64,
     /// The last unplanned elections, oldest first.
-    pub(super) elections: Vec<Election>,
+    pub(super) elections: Vec<UnplannedElection>,
 }
 
 impl Leases {
@@ -136,7 +136,7 @@ impl Leases {
 
     /// Records the grace period of the election that began `term`.
     pub fn on_election(&mut self, term: u64, grace_millis: u32) {
-        self.elections.push(Election { term, grace_millis });
+        self.elections.push(UnplannedElection { term, grace_millis });
         // The oldest election no longer matters once the later ones add up to the maximum.
         while total_grace_millis(self.elections.iter().skip(1)) == GRACE_MILLIS_MAX {
             self.elections.remove(0);
@@ -285,7 +285,7 @@ impl Leases {
 }
 
 /// Returns the sum of the grace periods, up to [`GRACE_MILLIS_MAX`].
-fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e Election>) -> u32 {
+fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e UnplannedElection>) -> u32 {
     let total = elections.map(|election| election.grace_millis).fold(0, u32::saturating_add);
     total.min(GRACE_MILLIS_MAX)
 }

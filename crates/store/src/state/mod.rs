@@ -60,7 +60,7 @@ pub use self::copies::snapshot::{
 pub use self::cost::{Cost, WorkLimit};
 use self::deletions::Deletions;
 use self::history::History;
-pub use self::history::{Author, Change, Origin, Version};
+pub use self::history::{Author, Change, RevisionOrigin, Version};
 pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};
 pub use self::journal::{Journal, JournalCopy, JournalExtent};
 pub use self::leases::Lease;

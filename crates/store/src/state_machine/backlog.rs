@@ -14,7 +14,7 @@ use crate::state::{Chunk, FREED_INLINE_CHANGES_MAX, Observer};
 
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]
-pub struct Backlog(Mutex<Kept>);
+pub struct WatchBacklog(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
@@ -23,12 +23,12 @@ struct Kept {
     bytes_max: u64,
     bytes: u64,
     chunks: VecDeque<Arc<Chunk>>,
-    /// Large chunks that are no longer kept. [`Backlog::release_before`] hands them to its caller,
-    /// which frees them outside the apply path.
+    /// Large chunks that are no longer kept. [`WatchBacklog::release_before`] hands them to its
+    /// caller, which frees them outside the apply path.
     to_free: Vec<Arc<Chunk>>,
 }
 
-impl Backlog {
+impl WatchBacklog {
     /// Keeps the changes from `revision` on, in addition to those that are kept already. Above
     /// `bytes_max`, the oldest ones are dropped.
     pub fn keep(&self, revision: u64, bytes_max: u64) {
@@ -57,7 +57,7 @@ impl Backlog {
     }
 }
 
-impl Observer for Backlog {
+impl Observer for WatchBacklog {
     /// Keeps the chunks if a watcher needs them.
     fn on_dropped(&self, chunks: &[Arc<Chunk>], _oldest: u64) {
         let mut kept = self.0.lock();

@@ -15,7 +15,7 @@ use raftkv_base::blocking;
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, Timestamp, WriteSnapshot};
 use tokio::sync::watch;
 
-use self::backlog::Backlog;
+use self::backlog::WatchBacklog;
 pub(crate) use self::claims::Claims;
 use self::content::Content;
 pub use self::content::Loading;
@@ -32,7 +32,7 @@ const LOADED: &str = "only the readers of a running member see a store that is l
 pub struct Store {
     content: Content,
     /// Changes that have left the history, but that a local watcher still needs.
-    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) backlog: Arc<WatchBacklog>,
     /// The long lists in progress.
     pub(crate) lists: Arc<Lists>,
     /// The snapshots and backups in progress.
@@ -108,7 +108,7 @@ impl Store {
     }
 
     /// Returns the state for the applier, and the observer of its history.
-    fn for_apply(&mut self) -> (&mut State, (&Backlog, &Lists)) {
+    fn for_apply(&mut self) -> (&mut State, (&WatchBacklog, &Lists)) {
         (self.content.loaded_mut().expect(LOADED), (&*self.backlog, &*self.lists))
     }
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use raftkv_channels::clock::Stamp;
-use raftkv_channels::{Commit, Request, RequestId, Responder, Writes};
+use raftkv_channels::{Commit, Request, RequestId, WriteReply, Writes};
 use raftkv_log::testing::Applier;
 use raftkv_log::{Handle, Timestamp};
 use raftkv_memory_budget::Budget;
@@ -100,7 +100,7 @@ impl Member {
         drop(reply.send(Err(raftkv_log::Failure::Rejected(raftkv_log::Rejection::DiskFull { member: 1 }))));
     }
 
-    fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<Responder<Results>>) {
+    fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<WriteReply<Results>>) {
         let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
         let commit = Commit::Apply { index, term: 1, writes, replies: vec![reply] };
         self.applier.apply([commit]).expect("the command is valid");

@@ -2,13 +2,13 @@
 
 use std::io::ErrorKind;
 
-use raftkv_log::health::{DiskSpace, Problem, SnapshotFailure, Symptom};
+use raftkv_log::health::{ClusterProblem, DiskSpace, SnapshotFailure, Symptom};
 use raftkv_log::status::{Finding, FindingKind};
 
 use super::problem::ProblemKind;
 
 /// Describes a symptom that the node of member `id` has observed.
-pub(crate) fn advise(id: u64, symptom: Symptom) -> Problem {
+pub(crate) fn advise(id: u64, symptom: Symptom) -> ClusterProblem {
     match symptom {
         Symptom::CommitsOverdue { waiting_bytes } => ProblemKind::ReplicationSlow.problem(
             Some(id),

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 
 use raftkv_base::counted;
 pub use raftkv_json_types::{MemberVerdict, Verdict};
+pub use raftkv_log::health::{ClusterProblem, Severity};
 use raftkv_log::health::{HealthReport, HealthReports};
-pub use raftkv_log::health::{Problem, Severity};
 use raftkv_log::quorum;
 use raftkv_log::status::{Lag, MemberHealth, MemberStatus};
 
@@ -188,7 +188,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// Returns each kind of problem once per member, the most urgent one first.
-    fn problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
+    fn problems(&self, members: &[MemberVerdict]) -> Vec<ClusterProblem> {
         let mut problems = self.leadership_problems(members);
         let may_remove = self.leader.is_some() && !ProblemKind::NoQuorum.is_in(&problems);
         problems.extend(members.iter().filter_map(|member| self.health_problem(member, may_remove)));
@@ -198,7 +198,7 @@ impl<'a> Evidence<'a> {
         for (&id, report) in self.reports {
             // What an unhealthy member knows about the others may be long out of date.
             let is_current = members.iter().any(|member| member.id == id && member.health == MemberHealth::Healthy);
-            let is_credible = |problem: &&Problem| is_current || id == self.id || problem.member == Some(id);
+            let is_credible = |problem: &&ClusterProblem| is_current || id == self.id || problem.member == Some(id);
             problems.extend(report.problems.iter().filter(is_credible).cloned());
         }
 
@@ -208,7 +208,7 @@ impl<'a> Evidence<'a> {
         problems
     }
 
-    fn leadership_problems(&self, members: &[MemberVerdict]) -> Vec<Problem> {
+    fn leadership_problems(&self, members: &[MemberVerdict]) -> Vec<ClusterProblem> {
         let responds = |voter: &MemberVerdict| voter.health != MemberHealth::Unreachable;
         if spare_voters(members, responds).is_none() {
             let voters = members.iter().filter(|member| member.votes);
@@ -228,7 +228,7 @@ impl<'a> Evidence<'a> {
         healthy.filter(|member| self.lacks_leader(member.id)).map(|member| self.no_leader(member.id)).collect()
     }
 
-    fn no_leader(&self, id: u64) -> Problem {
+    fn no_leader(&self, id: u64) -> ClusterProblem {
         let cause = match self.reports[&id].leader {
             0 => format!("member {id} has no leader, although a majority of the voters is running"),
             leader => format!(
@@ -239,7 +239,7 @@ impl<'a> Evidence<'a> {
         ProblemKind::NoLeader.problem(Some(id), cause, action)
     }
 
-    fn link_problem(&self, id: u64, peer: u64) -> Problem {
+    fn link_problem(&self, id: u64, peer: u64) -> ClusterProblem {
         let error = &self.reports[&id].connection_errors[&peer];
         let cause = format!("member {peer} responds to the leader, but not to member {id}: {}", error.message);
         let remedy = if error.is_rejection {
@@ -251,7 +251,7 @@ impl<'a> Evidence<'a> {
         ProblemKind::MemberUnreachable.problem(Some(peer), cause, action)
     }
 
-    fn health_problem(&self, member: &MemberVerdict, may_remove: bool) -> Option<Problem> {
+    fn health_problem(&self, member: &MemberVerdict, may_remove: bool) -> Option<ClusterProblem> {
         let MemberVerdict { id, name, health, .. } = member;
         let subject = if name.is_empty() { format!("member {id}") } else { format!("member {id} ({name})") };
         let problem = |kind: ProblemKind, detail: &str, action: &str| {

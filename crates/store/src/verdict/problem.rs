@@ -5,7 +5,7 @@
 
 use std::fmt::Display;
 
-use raftkv_log::health::{Problem, Severity};
+use raftkv_log::health::{ClusterProblem, Severity};
 
 /// The kinds of problem that this version reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,9 +102,9 @@ impl ProblemKind {
     ];
 
     /// Describes a problem of this kind.
-    pub fn problem(self, member: Option<u64>, cause: impl Display, action: impl Display) -> Problem {
+    pub fn problem(self, member: Option<u64>, cause: impl Display, action: impl Display) -> ClusterProblem {
         let name = self.name();
-        Problem {
+        ClusterProblem {
             link: format!("docs/troubleshooting.md#{}", name.to_lowercase()),
             name,
             severity: self.severity(),
@@ -115,7 +115,7 @@ impl ProblemKind {
     }
 
     /// Whether any of the problems is of this kind.
-    pub fn is_in(self, problems: &[Problem]) -> bool {
+    pub fn is_in(self, problems: &[ClusterProblem]) -> bool {
         problems.iter().any(|problem| problem.name == self.name())
     }
 

@@ -3,7 +3,7 @@ use std::io::ErrorKind;
 use raftkv_log::Profile;
 use raftkv_log::health::{ConnectionError, SnapshotFailure, Symptom};
 use raftkv_log::status::MemberHealth::*;
-use raftkv_log::status::Role;
+use raftkv_log::status::RaftRole;
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn members(voters: u64) -> Vec<MemberStatus> {
 fn follower(leader: u64) -> HealthReport {
     HealthReport {
         version: "0.3.0".to_owned(),
-        role: Role::Follower,
+        role: RaftRole::Follower,
         term: 5,
         leader,
         applied: 9,
@@ -44,12 +44,12 @@ fn reports(health: &[MemberHealth]) -> HealthReports {
     let lags = all.clone().map(|(id, health)| (id, lag(health))).collect();
     let responding = all.filter(|(_, health)| *health != Unreachable);
     let mut reports = HealthReports::from_iter(responding.map(|(id, _)| (id, follower(1))));
-    reports.insert(1, HealthReport { role: Role::Leader, lags: Some(lags), ..follower(1) });
+    reports.insert(1, HealthReport { role: RaftRole::Leader, lags: Some(lags), ..follower(1) });
     reports
 }
 
 fn names(verdict: &Verdict) -> String {
-    let name = |problem: &Problem| format!("{} {}", problem.name, problem.member.unwrap_or(0));
+    let name = |problem: &ClusterProblem| format!("{} {}", problem.name, problem.member.unwrap_or(0));
     Vec::from_iter(verdict.problems.iter().map(name)).join(", ")
 }
 
@@ -123,7 +123,7 @@ fn removal_is_advised_only_for_a_dead_member() {
         let error = ConnectionError { message: "the cause".to_owned(), is_rejection };
         reports.get_mut(&1).unwrap().connection_errors.insert(3, error);
         reports.extend(responds.then(|| (3, follower(0))));
-        let Problem { cause, action, .. } = judge(2, &members(3), &reports).problems.remove(0);
+        let ClusterProblem { cause, action, .. } = judge(2, &members(3), &reports).problems.remove(0);
         assert_eq!(cause, "member 3 (kv3) does not respond to member 1: the cause");
         assert_eq!(action.contains("`raftkv member remove 3`"), advises_removal, "{action}");
     }

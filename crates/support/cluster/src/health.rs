@@ -1,8 +1,8 @@
 //! What a member knows about its health.
 //!
-//! The node observes [`Symptom`]s. The service describes each one as a [`Problem`], because only it
-//! knows the commands and flags that its operators have. The node then sends the problems to other
-//! members in a [`HealthReport`], which is JSON in the peer protocol.
+//! The node observes [`Symptom`]s. The service describes each one as a [`ClusterProblem`], because
+//! only it knows the commands and flags that its operators have. The node then sends the problems
+//! to other members in a [`HealthReport`], which is JSON in the peer protocol.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use crate::PeerUrl;
-use crate::status::{Finding, Lags, MemberHealth, Role};
+use crate::status::{Finding, Lags, MemberHealth, RaftRole};
 
 /// The report of each member that has responded, by ID.
 pub type HealthReports = BTreeMap<u64, HealthReport>;
@@ -22,7 +22,7 @@ pub struct HealthReport {
     /// The version of raftkv that it runs.
     pub version: String,
     /// Its role.
-    pub role: Role,
+    pub role: RaftRole,
     /// Its current term.
     pub term: u64,
     /// The ID of its leader, or 0 if it knows none.
@@ -38,7 +38,7 @@ pub struct HealthReport {
     /// Why it receives no messages from a peer, by the peer's ID.
     pub connection_errors: BTreeMap<u64, ConnectionError>,
     /// The problems that it has found, other than unhealthy members.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ClusterProblem>,
 }
 
 /// Why the last attempt to connect to a peer has failed.
@@ -103,7 +103,7 @@ pub struct SnapshotFailure {
 /// Something that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
-pub struct Problem {
+pub struct ClusterProblem {
     /// A stable name. A newer member may report one that this version lacks.
     pub name: String,
     /// How urgent it is.

@@ -16,21 +16,21 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 
 /// The label of a per-peer metric.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Peer {
+pub struct PeerLabel {
     /// The peer's ID.
     pub peer: u64,
 }
 
 /// The label that explains a rejection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Reason {
+pub struct ReasonLabel {
     /// A value from a fixed set, never from a client or a peer.
     pub reason: &'static str,
 }
 
 /// The label of an integrity finding.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Kind {
+pub struct KindLabel {
     /// The name of a [`FindingKind`](crate::status::FindingKind).
     pub kind: &'static str,
 }
@@ -49,10 +49,10 @@ pub struct Metrics {
     pub raft_commit_index: Gauge,
     pub member_replacements: Counter,
     pub proposals_pending: Gauge,
-    pub proposals_timed_out: Family<Reason, Counter>,
-    pub messages_rejected: Family<Reason, Counter>,
+    pub proposals_timed_out: Family<ReasonLabel, Counter>,
+    pub messages_rejected: Family<ReasonLabel, Counter>,
     pub snapshot_failures: Counter,
-    pub integrity_findings: Family<Kind, Counter>,
+    pub integrity_findings: Family<KindLabel, Counter>,
     pub integrity_open_findings: Gauge,
     pub integrity_verifications: Counter,
 
@@ -64,20 +64,20 @@ pub struct Metrics {
     pub disk_free_bytes: Gauge,
     pub wal_disk_hung: Gauge,
 
-    pub peer_up: Family<Peer, Gauge>,
-    pub peer_sent_bytes: Family<Peer, Counter>,
-    pub peer_received_bytes: Family<Peer, Counter>,
-    pub peer_snapshot_sent_bytes: Family<Peer, Counter>,
-    pub peer_snapshot_received_bytes: Family<Peer, Counter>,
-    pub peer_dropped_messages: Family<Peer, Counter>,
-    pub peer_round_trip_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
+    pub peer_up: Family<PeerLabel, Gauge>,
+    pub peer_sent_bytes: Family<PeerLabel, Counter>,
+    pub peer_received_bytes: Family<PeerLabel, Counter>,
+    pub peer_snapshot_sent_bytes: Family<PeerLabel, Counter>,
+    pub peer_snapshot_received_bytes: Family<PeerLabel, Counter>,
+    pub peer_dropped_messages: Family<PeerLabel, Counter>,
+    pub peer_round_trip_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// The round trips of all probes, in seconds, for each current peer. It is not registered.
     pub peer_round_trips: Mutex<BTreeMap<u64, Histogram>>,
-    pub peer_clock_drift_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
+    pub peer_clock_drift_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// The membership changes that were requested at the peer port, by outcome. It is not
     /// registered.
     pub peer_changes: Mutex<BTreeMap<&'static str, u64>>,
-    pub transport_rejected: Family<Reason, Counter>,
+    pub transport_rejected: Family<ReasonLabel, Counter>,
     pub transport_duplicates: Counter,
 }
 

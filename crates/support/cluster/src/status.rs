@@ -25,7 +25,7 @@ pub struct NodeStatus {
     /// The cluster ID as 16 hexadecimal digits, once this member knows it.
     pub cluster_id: Option<String>,
     /// This member's role.
-    pub role: Role,
+    pub role: RaftRole,
     /// The current raft term.
     pub term: u64,
     /// The leader's ID, or 0 if no leader is known.
@@ -137,7 +137,7 @@ pub struct SnapshotStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum RaftRole {
     /// Appends and replicates entries.
     Leader,
     /// Receives entries and votes.
@@ -267,7 +267,7 @@ pub type Positions = BTreeMap<u64, Position>;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Position {
     /// Its role.
-    pub role: Role,
+    pub role: RaftRole,
     /// Its current term.
     pub term: u64,
     /// The ID of its leader, or 0 if it knows none.

@@ -1,7 +1,7 @@
 //! The members of a cluster, and its health.
 
-use raftkv_cluster::health::Problem;
-use raftkv_cluster::status::{MemberHealth, Positions, Role};
+use raftkv_cluster::health::ClusterProblem;
+use raftkv_cluster::status::{MemberHealth, Positions, RaftRole};
 use serde::{Deserialize, Serialize};
 
 /// A member of the cluster.
@@ -76,7 +76,7 @@ pub struct Verdict {
     /// How many more voters may fail. It is 0 unless the cluster accepts writes.
     pub tolerated_failures: usize,
     /// The most urgent problem comes first. A healthy cluster has none.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ClusterProblem>,
     /// All members, by ID.
     pub members: Vec<MemberVerdict>,
 }
@@ -108,7 +108,7 @@ pub struct MemberVerdict {
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "Vec::is_empty"))]
     pub unreachable_followers: Vec<u64>,
     /// Its role.
-    pub role: Option<Role>,
+    pub role: Option<RaftRole>,
     /// Its current term.
     pub term: Option<u64>,
     /// Index of the last entry that it has applied.

@@ -6,8 +6,8 @@ use crate::field::{FieldBytes, KeyField, ValueField};
 
 /// A key in a list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Entry<B: FieldBytes = Vec<u8>> {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Entry"))]
+pub struct ListEntry<B: FieldBytes = Vec<u8>> {
     /// 1 to 4096 arbitrary bytes.
     #[serde(flatten, with = "KeyField")]
     pub key: B,
@@ -37,7 +37,7 @@ pub struct Page<B: FieldBytes = Vec<u8>> {
     /// The number of keys on all pages.
     pub count: u64,
     /// The keys of this page, in order. Empty with `count_only`.
-    pub kvs: Vec<Entry<B>>,
+    pub kvs: Vec<ListEntry<B>>,
     /// Where the next page starts. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
@@ -87,7 +87,7 @@ pub struct Group<B: FieldBytes = Vec<u8>> {
 pub struct DirectoryEntry<B: FieldBytes = Vec<u8>> {
     /// The key and its revisions.
     #[serde(flatten)]
-    pub entry: Entry<B>,
+    pub entry: ListEntry<B>,
     /// Present if the request asked for it.
     #[serde(flatten)]
     pub preview: Option<Preview>,

@@ -25,10 +25,8 @@ mod tests;
 mod txn;
 mod watch;
 
-pub use raftkv_cluster::health::{Problem as ClusterProblem, Severity};
-pub use raftkv_cluster::status::{
-    Finding, FindingKind, MemberHealth, NodeStatus, Position, Role as RaftRole, Verification,
-};
+pub use raftkv_cluster::health::{ClusterProblem, Severity};
+pub use raftkv_cluster::status::{Finding, FindingKind, MemberHealth, NodeStatus, Position, RaftRole, Verification};
 
 pub use self::auth::{
     Access, AddRoleRequest, AddUserRequest, AuthSetting, GrantPermissionRequest, LoginRequest, Permission, Role,
@@ -37,7 +35,7 @@ pub use self::auth::{
 pub use self::cluster::{AddedMember, Member, MemberList, MemberVerdict, PositionList, Verdict};
 pub use self::field::{Borrowed, Field, FieldBytes, FieldError};
 pub use self::history::{Change, HistoryPage, KeyVersion, OldestMoment};
-pub use self::keys::{DeleteResult, Directory, DirectoryEntry, Entry, Group, Page, Preview};
+pub use self::keys::{DeleteResult, Directory, DirectoryEntry, Group, ListEntry, Page, Preview};
 pub use self::leases::{Lease, LeaseList, LeaseTtl, LeasedKey, Lock};
 pub use self::problem::Problem;
 pub use self::range::Range;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::field::{FieldBytes, KeyField, ValueField};
-use crate::keys::Entry;
+use crate::keys::ListEntry;
 
 /// A change of one key, as a watch reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct Event<B: FieldBytes = Vec<u8>> {
     pub put: Option<NewValue<B>>,
     /// The version before the change, if it was requested and the key existed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub prev: Option<Entry<B>>,
+    pub prev: Option<ListEntry<B>>,
 }
 
 impl<B: FieldBytes> Event<B> {

@@ -21,7 +21,7 @@ const ENTRY_BYTES: usize = 256;
 #[derive(Debug)]
 pub struct Cache<K, V> {
     budget: Arc<Budget>,
-    entries: HashMap<K, Entry<V>>,
+    entries: HashMap<K, CacheEntry<V>>,
     /// By user name.
     shares: BTreeMap<String, Share<K>>,
     /// Entries are numbered in the order of their insertion.
@@ -30,7 +30,7 @@ pub struct Cache<K, V> {
 }
 
 #[derive(Debug)]
-struct Entry<V> {
+struct CacheEntry<V> {
     value: V,
     user: String,
     number: u64,
@@ -76,12 +76,12 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
         self.bytes += bytes;
         self.budget.cache_bytes.fetch_add(bytes, SeqCst);
         self.budget.charged.fetch_add(bytes, SeqCst);
-        self.entries.insert(key, Entry { value, user, number: self.last_number, bytes });
+        self.entries.insert(key, CacheEntry { value, user, number: self.last_number, bytes });
     }
 
     /// Removes an entry, if it exists.
     pub fn remove(&mut self, key: &K) {
-        let Some(Entry { user, number, bytes, .. }) = self.entries.remove(key) else { return };
+        let Some(CacheEntry { user, number, bytes, .. }) = self.entries.remove(key) else { return };
         let share = self.shares.get_mut(&user).expect("each entry is in a share");
         share.keys.remove(&number);
         share.bytes -= bytes;

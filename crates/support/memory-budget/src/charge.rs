@@ -56,7 +56,7 @@ pub struct OverBudget {
 
 /// The large allocations that wait for memory.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct AllocationQueue {
     /// The threshold for the budget's total.
     pub used_bytes_max: usize,
     /// Lets only the first allocation of each user try to get memory.
@@ -102,7 +102,7 @@ impl Overdrafts {
 }
 
 /// The outcome of an attempt to get memory from a queue.
-enum Attempt {
+enum AllocationAttempt {
     Granted,
     /// Even an overdraft would not fit into the budget.
     NoMemory,
@@ -110,9 +110,9 @@ enum Attempt {
     BlockedUntil(Instant),
 }
 
-impl Queue {
+impl AllocationQueue {
     pub fn new(used_bytes_max: usize) -> Self {
-        Queue { used_bytes_max, ..Queue::default() }
+        AllocationQueue { used_bytes_max, ..AllocationQueue::default() }
     }
 
     pub fn wake(&self) {
@@ -152,7 +152,7 @@ impl Account {
         bytes <= SMALL_BYTES_MAX || self.is_granted_now(&self.budget().responses, bytes)
     }
 
-    fn is_granted_now(&self, queue: &Queue, bytes: usize) -> bool {
+    fn is_granted_now(&self, queue: &AllocationQueue, bytes: usize) -> bool {
         queue.len.load(Relaxed) == 0 && self.budget().charged_bytes() + bytes <= queue.used_bytes_max
     }
 }
@@ -167,7 +167,7 @@ pub struct Charge {
     is_request: bool,
     /// The number of this charge's overdraft, or 0.
     overdraft: u64,
-    /// This charge's part of [`Queue::bypass_bytes`].
+    /// This charge's part of [`AllocationQueue::bypass_bytes`].
     bypass_bytes: usize,
     is_in_transfer: bool,
 }
@@ -299,9 +299,9 @@ impl Charge {
         loop {
             let released = queue.released.notified();
             let retry_at = match self.try_grant(queue, bytes, extends_overdraft) {
-                Attempt::Granted => return self,
-                Attempt::NoMemory => None,
-                Attempt::BlockedUntil(deadline) => Some(deadline),
+                AllocationAttempt::Granted => return self,
+                AllocationAttempt::NoMemory => None,
+                AllocationAttempt::BlockedUntil(deadline) => Some(deadline),
             };
             tokio::select! {
                 biased;
@@ -317,25 +317,25 @@ impl Charge {
     }
 
     /// Takes `bytes` if they fit below the queue's threshold, or as an overdraft.
-    fn try_grant(&mut self, queue: &Queue, bytes: usize, extends_overdraft: bool) -> Attempt {
+    fn try_grant(&mut self, queue: &AllocationQueue, bytes: usize, extends_overdraft: bool) -> AllocationAttempt {
         // The lock also keeps two users from taking the same free memory.
         let mut overdrafts = queue.overdrafts.lock();
         let total = self.account.budget().charged.load(SeqCst) + bytes;
         if total > self.account.budget().eviction_target() {
-            return Attempt::NoMemory;
+            return AllocationAttempt::NoMemory;
         }
         if total > queue.used_bytes_max && !extends_overdraft {
             let user = self.account.user();
             if let Some(deadline) = overdrafts.blocked_until(user) {
-                return Attempt::BlockedUntil(deadline);
+                return AllocationAttempt::BlockedUntil(deadline);
             }
             self.overdraft = overdrafts.begin(user);
         }
         self.resize(bytes);
-        Attempt::Granted
+        AllocationAttempt::Granted
     }
 
-    fn queue(&self) -> &Queue {
+    fn queue(&self) -> &AllocationQueue {
         let budget = self.account.budget();
         if self.is_request { &budget.requests } else { &budget.responses }
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::order::{EvictionOrder, Reason};
+use super::order::{EvictionOrder, EvictionReason};
 use super::{Account, Budget, SMALL_BYTES_MAX};
 
 /// A client is slow if it takes longer than [`SLOW_TIME`] for this many bytes.
@@ -167,17 +167,25 @@ impl Account {
     }
 
     /// Returns how long an allocation of `bytes` waits before it evicts a connection of `user`.
-    fn eviction_delay(&self, bytes: usize, remaining: &EvictionOrder, user: Option<&str>, reason: Reason) -> Duration {
+    fn eviction_delay(
+        &self,
+        bytes: usize,
+        remaining: &EvictionOrder,
+        user: Option<&str>,
+        reason: EvictionReason,
+    ) -> Duration {
         match reason {
-            Reason::Unauthenticated => CHECK_INTERVAL,
+            EvictionReason::Unauthenticated => CHECK_INTERVAL,
             // An unauthenticated client never evicts a user.
-            Reason::Slow | Reason::HeaviestUser if self.user().is_none() => Duration::MAX,
-            Reason::Slow => SLOW_TIME,
+            EvictionReason::Slow | EvictionReason::HeaviestUser if self.user().is_none() => Duration::MAX,
+            EvictionReason::Slow => SLOW_TIME,
             // The other user would hold more memory even after this allocation.
-            Reason::HeaviestUser if remaining.bytes_of(user) > remaining.bytes_of(self.user()) + bytes => SLOW_TIME,
+            EvictionReason::HeaviestUser if remaining.bytes_of(user) > remaining.bytes_of(self.user()) + bytes => {
+                SLOW_TIME
+            }
             // The user's own transfer is making progress, and will free the memory.
-            Reason::HeaviestUser if user == self.user() && remaining.has_large_transfer(user) => Duration::MAX,
-            Reason::HeaviestUser => STUCK_TIME,
+            EvictionReason::HeaviestUser if user == self.user() && remaining.has_large_transfer(user) => Duration::MAX,
+            EvictionReason::HeaviestUser => STUCK_TIME,
         }
     }
 

@@ -41,7 +41,7 @@ use raftkv_base::LogThrottle;
 use tokio::time::Instant;
 
 pub use self::cache::Cache;
-use self::charge::Queue;
+use self::charge::AllocationQueue;
 pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
 pub use self::fair_semaphore::FairSemaphore;
 use self::socket_buffers::SocketBuffers;
@@ -83,9 +83,9 @@ pub struct Budget {
     /// The users that have had a connection evicted. `None` stands for all unauthenticated clients.
     evicted_users: Mutex<BTreeSet<Option<String>>>,
     /// A request may wait for the memory of its response, so the two have separate queues.
-    requests: Queue,
-    responses: Queue,
-    accounts: Mutex<Vec<Weak<Usage>>>,
+    requests: AllocationQueue,
+    responses: AllocationQueue,
+    accounts: Mutex<Vec<Weak<AccountUsage>>>,
     /// Counts the opened accounts.
     opened: AtomicU64,
     evictions: AtomicU64,
@@ -108,8 +108,8 @@ impl Budget {
             evicted_users: Mutex::default(),
             // Large requests wait once a quarter of the budget is in use, and large responses at
             // three quarters. So the requests leave memory for their responses.
-            requests: Queue::new(bytes_max / 4),
-            responses: Queue::new(bytes_max / 4 * 3),
+            requests: AllocationQueue::new(bytes_max / 4),
+            responses: AllocationQueue::new(bytes_max / 4 * 3),
             accounts: Mutex::default(),
             opened: AtomicU64::new(0),
             evictions: AtomicU64::new(0),
@@ -126,7 +126,7 @@ impl Budget {
     /// Opens the account of a connection whose client has not authenticated yet.
     pub fn open(self: &Arc<Self>) -> Account {
         let id = self.opened.fetch_add(1, Relaxed) + 1;
-        let usage = Arc::new(Usage {
+        let usage = Arc::new(AccountUsage {
             budget: self.clone(),
             id,
             user: OnceLock::new(),
@@ -214,10 +214,10 @@ impl Budget {
 
 /// The memory of one connection. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Account(Arc<Usage>);
+pub struct Account(Arc<AccountUsage>);
 
 #[derive(Debug)]
-struct Usage {
+struct AccountUsage {
     budget: Arc<Budget>,
     id: u64,
     user: OnceLock<Box<str>>,

@@ -20,7 +20,7 @@ pub(super) const LOGIN_RESERVE_BYTES: usize = 1 << 20;
 
 /// Why a connection is evicted next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reason {
+pub(super) enum EvictionReason {
     Unauthenticated,
     Slow,
     HeaviestUser,
@@ -29,17 +29,17 @@ pub(super) enum Reason {
 /// The connections that are not evicted yet.
 pub(super) struct EvictionOrder {
     /// By user. `None` has the unauthenticated connections.
-    groups: BTreeMap<Option<String>, Group>,
+    groups: BTreeMap<Option<String>, CandidateGroup>,
 }
 
 #[derive(Default)]
-struct Group {
+struct CandidateGroup {
     /// Sorted so that the last connection is evicted first.
-    connections: Vec<Connection>,
+    connections: Vec<EvictionCandidate>,
     bytes: usize,
 }
 
-struct Connection {
+struct EvictionCandidate {
     account: Account,
     bytes: usize,
     is_slow: bool,
@@ -69,18 +69,18 @@ enum Activity {
 impl EvictionOrder {
     /// Sorts the connections. `size` measures a connection, with or without its socket buffers.
     pub fn new(budget: &Budget, size: fn(&Account) -> usize) -> Self {
-        let mut groups = BTreeMap::<_, Group>::new();
+        let mut groups = BTreeMap::<_, CandidateGroup>::new();
         for account in budget.accounts() {
             let bytes = size(&account);
             if bytes > 0 && !account.is_evicted() {
                 let is_slow = bytes > SMALL_BYTES_MAX && account.is_slow();
                 let group = groups.entry(account.user().map(str::to_owned)).or_default();
-                group.connections.push(Connection { account, bytes, is_slow });
+                group.connections.push(EvictionCandidate { account, bytes, is_slow });
                 group.bytes += bytes;
             }
         }
         for group in groups.values_mut() {
-            group.connections.sort_by_cached_key(Connection::rank);
+            group.connections.sort_by_cached_key(EvictionCandidate::rank);
         }
         if let Some(unauthenticated) = groups.get_mut(&None) {
             unauthenticated.interleave_addresses();
@@ -98,19 +98,19 @@ impl EvictionOrder {
     }
 
     pub fn has_slow(&self) -> bool {
-        self.groups.values().any(Group::has_slow)
+        self.groups.values().any(CandidateGroup::has_slow)
     }
 
     /// Returns whether `user` will free memory when its transfers end.
     pub fn has_large_transfer(&self, user: Option<&str>) -> bool {
         let is_large =
-            |connection: &Connection| connection.bytes > SMALL_BYTES_MAX && connection.account.is_in_transfer();
+            |connection: &EvictionCandidate| connection.bytes > SMALL_BYTES_MAX && connection.account.is_in_transfer();
         self.groups.get(&user.map(str::to_owned)).is_some_and(|group| group.connections.iter().any(is_large))
     }
 
     /// Evicts connections in order while `should_evict` returns true. Its arguments are the
     /// remaining connections, and the user and the reason of the next eviction.
-    pub fn evict_while(&mut self, should_evict: impl Fn(&Self, Option<&str>, Reason) -> bool) {
+    pub fn evict_while(&mut self, should_evict: impl Fn(&Self, Option<&str>, EvictionReason) -> bool) {
         while let Some((user, reason)) = self.first()
             && should_evict(self, user.as_deref(), reason)
         {
@@ -122,17 +122,17 @@ impl EvictionOrder {
     }
 
     /// Returns the user that loses the next connection.
-    fn first(&self) -> Option<(Option<String>, Reason)> {
+    fn first(&self) -> Option<(Option<String>, EvictionReason)> {
         if self.bytes_of(None) > LOGIN_RESERVE_BYTES {
-            return Some((None, Reason::Unauthenticated));
+            return Some((None, EvictionReason::Unauthenticated));
         }
         let groups = self.groups.iter().filter(|(_, group)| group.bytes > 0);
         let (user, group) = groups.max_by_key(|(_, group)| (group.has_slow(), group.bytes))?;
-        Some((user.clone(), if group.has_slow() { Reason::Slow } else { Reason::HeaviestUser }))
+        Some((user.clone(), if group.has_slow() { EvictionReason::Slow } else { EvictionReason::HeaviestUser }))
     }
 }
 
-impl Group {
+impl CandidateGroup {
     /// Reorders the connections so that the IP address with the most memory always loses the next
     /// one. Otherwise a flood from one machine would end every handshake on a busy member.
     fn interleave_addresses(&mut self) {
@@ -156,7 +156,7 @@ impl Group {
     }
 }
 
-impl Connection {
+impl EvictionCandidate {
     fn rank(&self) -> Rank {
         let id = self.account.id();
         Rank {
@@ -167,7 +167,7 @@ impl Connection {
         }
     }
 
-    fn evict(self, reason: Reason) {
+    fn evict(self, reason: EvictionReason) {
         let budget = self.account.budget();
         let user = self.account.user();
         budget.evicted_users.lock().insert(user.map(str::to_owned));
@@ -175,9 +175,9 @@ impl Connection {
         // An unauthenticated client can cause evictions at any rate.
         if budget.log_throttle.is_due() {
             let why = match reason {
-                Reason::Unauthenticated => "has not authenticated",
-                Reason::Slow => "sends or reads too slowly",
-                Reason::HeaviestUser => "belongs to the user whose connections use the most memory",
+                EvictionReason::Unauthenticated => "has not authenticated",
+                EvictionReason::Slow => "sends or reads too slowly",
+                EvictionReason::HeaviestUser => "belongs to the user whose connections use the most memory",
             };
             let bytes = self.bytes;
             let budget_bytes = budget.bytes_max;

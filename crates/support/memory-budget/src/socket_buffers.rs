@@ -23,10 +23,10 @@ const DELIVERY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lets any thread measure the socket of a connection.
 #[derive(Debug, Default)]
-pub struct SocketBuffers(Mutex<State>);
+pub struct SocketBuffers(Mutex<SocketState>);
 
 #[derive(Debug, Default)]
-enum State {
+enum SocketState {
     /// The owner of the descriptor leaves this state before it closes the descriptor.
     Open(RawFd),
     /// The protocol has finished, but the peer has not received everything.
@@ -35,7 +35,7 @@ enum State {
     Closed,
 }
 
-impl State {
+impl SocketState {
     #[expect(
         unsafe_code,
         reason = "tokio cannot share a stream's descriptor, and a duplicate would halve the connection limit"
@@ -44,9 +44,9 @@ impl State {
         match self {
             // SAFETY: The descriptor is open in this state, which cannot change while it is
             // borrowed.
-            State::Open(socket) => Some(unsafe { BorrowedFd::borrow_raw(*socket) }),
-            State::Closing { socket, .. } => Some(socket.as_fd()),
-            State::Closed => None,
+            SocketState::Open(socket) => Some(unsafe { BorrowedFd::borrow_raw(*socket) }),
+            SocketState::Closing { socket, .. } => Some(socket.as_fd()),
+            SocketState::Closed => None,
         }
     }
 }
@@ -54,7 +54,7 @@ impl State {
 impl SocketBuffers {
     /// Starts to measure `stream`. Call [`SocketBuffers::release`] before dropping it.
     pub fn track(&self, stream: &TcpStream) {
-        *self.0.lock() = State::Open(stream.as_raw_fd());
+        *self.0.lock() = SocketState::Open(stream.as_raw_fd());
     }
 
     /// Returns the memory of the receive buffer and the send buffer.
@@ -76,12 +76,12 @@ impl SocketBuffers {
     /// open.
     pub fn release(&self, stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
         let has_unsent = self.has_unsent();
-        *self.0.lock() = State::Closed;
+        *self.0.lock() = SocketState::Closed;
         // `SO_LINGER` is set if `reset` was called.
         if has_unsent && sockopt::socket_linger(stream)?.is_none() {
             let socket = stream.as_fd().try_clone_to_owned()?;
             shutdown(&socket, Shutdown::Write)?;
-            *self.0.lock() = State::Closing { socket, write_timeout };
+            *self.0.lock() = SocketState::Closing { socket, write_timeout };
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ impl SocketBuffers {
     /// Waits until a released socket has delivered its bytes. Discards them if the peer reads
     /// nothing for the write timeout. `on_progress` gets the size of each delivered part.
     pub async fn deliver(&self, on_progress: impl Fn(usize)) {
-        let State::Closing { write_timeout, .. } = *self.0.lock() else { return };
+        let SocketState::Closing { write_timeout, .. } = *self.0.lock() else { return };
         let mut left_bytes = self.sizes().send_bytes;
         let mut last_progress = Instant::now();
         while self.has_unsent() {
@@ -104,7 +104,7 @@ impl SocketBuffers {
             }
             sleep(DELIVERY_INTERVAL).await;
         }
-        *self.0.lock() = State::Closed;
+        *self.0.lock() = SocketState::Closed;
     }
 
     /// Resets the connection and frees its buffers now. Under overload, the connection's task may

@@ -23,7 +23,7 @@ mod tests;
 mod tls;
 
 pub use raftkv_tls::{
-    Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain, is_other_protocol,
+    Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, TlsSources, explain, is_other_protocol,
 };
 
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};

@@ -210,7 +210,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::net::SocketAddr;
 
-    use raftkv_tls::{ClientConfig, ClientSettings, Keyring, Port, Secret, SecretSource, Sources};
+    use raftkv_tls::{ClientConfig, ClientSettings, Keyring, Port, Secret, SecretSource, TlsSources};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::sync::watch;
 
@@ -256,7 +256,8 @@ mod tests {
         let secret = Secret::generate().unwrap();
         let source = SecretSource::File(file.path().into());
         std::fs::write(&file, secret.to_string()).unwrap();
-        let keyring = Keyring::load(Sources { secret: Some(source), ..Sources::default() }, Arc::default()).unwrap();
+        let keyring =
+            Keyring::load(TlsSources { secret: Some(source), ..TlsSources::default() }, Arc::default()).unwrap();
         let credentials = keyring.credentials(&BTreeSet::from(["kv".to_owned()])).unwrap();
         let tls = Tls { credentials: watch::channel(Arc::new(credentials)).1, ..Tls::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

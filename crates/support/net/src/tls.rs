@@ -11,7 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_memory_budget::Budget;
-use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, Sources};
+use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, TlsSources};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -72,7 +72,7 @@ impl Tls {
     /// # Errors
     ///
     /// Fails if a file is unreadable or invalid.
-    pub fn load(sources: Sources) -> Result<Self, raftkv_tls::Error> {
+    pub fn load(sources: TlsSources) -> Result<Self, raftkv_tls::Error> {
         let tls = Tls::default();
         let credentials = Keyring::load(sources, tls.peer_names.clone())?.credentials(&BTreeSet::new())?;
         Ok(Tls { credentials: watch::channel(Arc::new(credentials)).1, ..tls })

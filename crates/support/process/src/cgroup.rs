@@ -10,11 +10,11 @@ const LIMIT_BYTES_MAX: u64 = 1 << 62;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Cgroup {
     dir: PathBuf,
-    version: Version,
+    version: CgroupVersion,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Version {
+enum CgroupVersion {
     V1,
     V2,
 }
@@ -46,9 +46,9 @@ impl Cgroup {
         // The two added lines are the roots of v2, which names no controllers, and of v1.
         for line in own_cgroups.lines().chain(["0::/", "1:memory:/"]) {
             let (mount, version, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-                [_, "", path] => (root.to_owned(), Version::V2, path),
+                [_, "", path] => (root.to_owned(), CgroupVersion::V2, path),
                 [_, controllers, path] if controllers.split(',').any(|name| name == "memory") => {
-                    (root.join("memory"), Version::V1, path)
+                    (root.join("memory"), CgroupVersion::V1, path)
                 }
                 _ => continue,
             };
@@ -72,8 +72,8 @@ impl Cgroup {
 
     fn limit_bytes(&self) -> Option<u64> {
         match self.version {
-            Version::V1 => self.read_number("memory.limit_in_bytes").filter(|bytes| *bytes < LIMIT_BYTES_MAX),
-            Version::V2 => ["memory.max", "memory.high"].iter().filter_map(|file| self.read_number(file)).min(),
+            CgroupVersion::V1 => self.read_number("memory.limit_in_bytes").filter(|bytes| *bytes < LIMIT_BYTES_MAX),
+            CgroupVersion::V2 => ["memory.max", "memory.high"].iter().filter_map(|file| self.read_number(file)).min(),
         }
     }
 
@@ -90,10 +90,10 @@ impl Cgroup {
         };
         let sum = |names: &[&str]| names.iter().filter_map(|name| get(name)).sum::<u64>();
         Some(match self.version {
-            Version::V1 => {
+            CgroupVersion::V1 => {
                 Counters { user_bytes: get("total_rss")? + sum(&["total_shmem"]), socket_bytes: 0, kernel_bytes: 0 }
             }
-            Version::V2 => Counters {
+            CgroupVersion::V2 => Counters {
                 user_bytes: get("anon")? + sum(&["shmem"]),
                 socket_bytes: sum(&["sock"]),
                 kernel_bytes: sum(&["slab_unreclaimable", "kernel_stack", "pagetables", "percpu", "vmalloc"]),
@@ -146,9 +146,11 @@ mod tests {
     fn usage_has_the_sockets_but_not_the_cache() {
         let v1 = "rss 1\ntotal_cache 9000\ntotal_rss_huge 7\ntotal_rss 100\ntotal_shmem 20\n";
         let v2 = "anon_thp 7\nanon 100\nfile 9000\npagetables 4\nsock 50\nshmem 20\nslab_reclaimable 800\n";
-        for (version, text, expected) in
-            [(Version::V1, v1, Some((120, 0, 0))), (Version::V2, v2, Some((120, 50, 4))), (Version::V2, "", None)]
-        {
+        for (version, text, expected) in [
+            (CgroupVersion::V1, v1, Some((120, 0, 0))),
+            (CgroupVersion::V2, v2, Some((120, 50, 4))),
+            (CgroupVersion::V2, "", None),
+        ] {
             let root = mount(&[("memory.stat", text)]);
             let counters = Cgroup { dir: root.path().to_owned(), version }.counters();
             assert_eq!(

@@ -13,9 +13,9 @@ use crate::peer::PeerNames;
 use crate::policy::ClientPolicy;
 use crate::reload::{Reload, Reloadable, Trigger};
 use crate::secret::SecretSource;
-use crate::sources::{CaFile, PeerCertificates, PeerFiles, Sources};
+use crate::sources::{CaFile, PeerCertificates, PeerFiles, TlsSources};
 
-/// The last valid content of each of the [`Sources`]. A failed reload leaves it in use.
+/// The last valid content of each of the [`TlsSources`]. A failed reload leaves it in use.
 pub struct Keyring {
     secrets: Option<Reloadable<SecretSource>>,
     server: Option<Reloadable<KeyFiles>>,
@@ -27,7 +27,7 @@ pub struct Keyring {
 
 impl Keyring {
     /// Reads all sources. Peer certificates from files must name one of `peer_names`.
-    pub fn load(sources: Sources, peer_names: Arc<PeerNames>) -> Result<Self, Error> {
+    pub fn load(sources: TlsSources, peer_names: Arc<PeerNames>) -> Result<Self, Error> {
         Ok(Keyring {
             secrets: sources.secret.map(Reloadable::load).transpose()?,
             server: sources.server.map(Reloadable::load).transpose()?,

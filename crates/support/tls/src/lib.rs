@@ -1,7 +1,7 @@
 //! Certificates and TLS configurations, derived from a cluster [`Secret`] or read from PEM files.
 //!
-//! A client builds its configuration from [`ClientSettings`]. A member loads its [`Sources`] into a
-//! [`Keyring`], which turns them into [`MemberCredentials`] for its ports.
+//! A client builds its configuration from [`ClientSettings`]. A member loads its [`TlsSources`]
+//! into a [`Keyring`], which turns them into [`MemberCredentials`] for its ports.
 //! `docs/design/transport/tls.md` gives the reasons for the design.
 //!
 //! This crate opens no connections. `raftkv-net` does.
@@ -42,4 +42,4 @@ pub use self::policy::{ClientPolicy, Tls12Suite};
 pub use self::provider::provider;
 pub use self::reload::{Reload, Trigger};
 pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets};
-pub use self::sources::{PeerFiles, Sources};
+pub use self::sources::{PeerFiles, TlsSources};

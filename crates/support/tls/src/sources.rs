@@ -17,7 +17,7 @@ use crate::secret::{SecretSource, Secrets};
 /// Where a member's secrets and certificates come from. Certificate files take precedence over
 /// the certificates that are derived from the secret.
 #[derive(Debug, Clone, Default)]
-pub struct Sources {
+pub struct TlsSources {
     pub secret: Option<SecretSource>,
     /// The certificate of the client ports.
     pub server: Option<KeyFiles>,
@@ -36,7 +36,7 @@ pub struct PeerFiles {
 /// A file with CA certificates.
 pub(crate) struct CaFile(pub PathBuf);
 
-/// One of the four [`Sources`].
+/// One of the four [`TlsSources`].
 pub(crate) trait CredentialSource {
     type Content: PartialEq;
 

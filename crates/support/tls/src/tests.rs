@@ -28,7 +28,7 @@ impl Member {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
         fs::write(&path, secrets).unwrap();
-        let sources = Sources { secret: Some(SecretSource::File(path)), ..Sources::default() };
+        let sources = TlsSources { secret: Some(SecretSource::File(path)), ..TlsSources::default() };
         Member { directory, keyring: Keyring::load(sources, Arc::default()).unwrap() }
     }
 
@@ -157,7 +157,7 @@ fn secret_from_pipe_is_read_once() {
     writer.write_all(ONE.as_bytes()).unwrap();
     drop(writer);
     let secret = Some(SecretSource::File(format!("/dev/fd/{}", reader.as_raw_fd()).into()));
-    let mut keyring = Keyring::load(Sources { secret, ..Sources::default() }, Arc::default()).unwrap();
+    let mut keyring = Keyring::load(TlsSources { secret, ..TlsSources::default() }, Arc::default()).unwrap();
     assert!(keyring.reload(Trigger::Poll).new_errors.is_empty());
 }
 

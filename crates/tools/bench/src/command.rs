@@ -7,12 +7,12 @@ use std::{process, thread};
 
 use hyper::header::HeaderValue;
 use raftkv_cli::load_generator::{
-    Bench, CommandError, DEFAULT_ENDPOINT, Format, Protocol, Result, USAGE, block_on, succeed, warn,
+    Bench, BenchProtocol, CommandError, DEFAULT_ENDPOINT, ReportFormat, Result, USAGE, block_on, succeed, warn,
 };
 use raftkv_client::{Client, Credentials, Range};
 use raftkv_process::{Signals, raise_open_files_limit};
 
-use crate::{KEY_PREFIX, Report, Settings};
+use crate::{BenchReport, KEY_PREFIX, Settings};
 
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
 
@@ -43,10 +43,10 @@ pub fn run(flags: &Bench) -> Result<()> {
 }
 
 /// Writes the results to stdout. Fails if no operation succeeded.
-fn print(flags: &Bench, report: &Report) -> Result<()> {
+fn print(flags: &Bench, report: &BenchReport) -> Result<()> {
     match flags.output {
-        Format::Table => succeed(report.to_string().trim_end())?,
-        Format::Json => succeed(serde_json::to_string_pretty(report).expect("a report is serializable"))?,
+        ReportFormat::Table => succeed(report.to_string().trim_end())?,
+        ReportFormat::Json => succeed(serde_json::to_string_pretty(report).expect("a report is serializable"))?,
     }
     if report.operations == 0 {
         let failures = crate::failures_line(&report.failures);
@@ -63,7 +63,7 @@ fn settings(flags: &Bench) -> Result<(Settings, Client)> {
             "--connections \"{connections}\": use at least one for each of the {servers} endpoints"
         )));
     }
-    if flags.pipeline > 1 && flags.protocol != Protocol::Etcd {
+    if flags.pipeline > 1 && flags.protocol != BenchProtocol::Etcd {
         return Err(CommandError::Usage(format!(
             "--pipeline \"{}\": requires --protocol etcd; for more concurrent HTTP requests, increase --connections",
             flags.pipeline
@@ -123,24 +123,24 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
 ///
 /// It first tests TLS and the credentials with one request, which fails with a clear error. The
 /// load itself would only count its failures.
-async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>> {
-    if protocol == Protocol::Etcd {
+async fn authorize(client: Client, protocol: BenchProtocol) -> Result<Option<String>> {
+    if protocol == BenchProtocol::Etcd {
         return Ok(client.etcd_token().await?);
     }
     let authorization = client.current_credentials().map(Credentials::authorization);
-    if protocol == Protocol::Http && (authorization.is_some() || client.tls().is_some()) {
+    if protocol == BenchProtocol::Http && (authorization.is_some() || client.tls().is_some()) {
         client.members_stale().await?;
     }
     Ok(authorization)
 }
 
-async fn delete_keys(client: Client, protocol: Protocol) -> Result<()> {
+async fn delete_keys(client: Client, protocol: BenchProtocol) -> Result<()> {
     match protocol {
-        Protocol::Etcd => {
+        BenchProtocol::Etcd => {
             let range_end = raftkv_store::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
             client.etcd_delete_range(KEY_PREFIX.as_bytes(), &range_end).await?;
         }
-        Protocol::Http | Protocol::Plain => {
+        BenchProtocol::Http | BenchProtocol::Plain => {
             client.delete_range(&Range::Prefix(KEY_PREFIX.into())).await?;
         }
     }
@@ -162,10 +162,13 @@ mod tests {
     #[test]
     fn no_flags_load_the_default_node() {
         let (settings, flags) = try_parse("").unwrap();
-        assert_eq!((&settings.endpoints[..], settings.protocol), (&["127.0.0.1:9121".to_owned()][..], Protocol::Http));
+        assert_eq!(
+            (&settings.endpoints[..], settings.protocol),
+            (&["127.0.0.1:9121".to_owned()][..], BenchProtocol::Http)
+        );
         assert_eq!((settings.connections, settings.pipeline, settings.rate, settings.reads_percent), (64, 1, None, 0));
         assert_eq!((settings.value_bytes, settings.keys, settings.duration), (128, 100_000, Some(DURATION_DEFAULT)));
-        assert_eq!(flags.output, Format::Table);
+        assert_eq!(flags.output, ReportFormat::Table);
         assert_eq!(try_parse("--stop-after 5").unwrap().0.duration, None);
     }
 
@@ -179,7 +182,7 @@ mod tests {
             assert_eq!(settings.endpoints, ["a:1", "[::1]:2"]);
             assert_eq!(
                 (settings.protocol, settings.connections, settings.pipeline, settings.threads),
-                (Protocol::Etcd, 4, 16, 2)
+                (BenchProtocol::Etcd, 4, 16, 2)
             );
             assert_eq!(
                 (settings.rate, settings.arrivals, settings.stop_after),
@@ -189,7 +192,7 @@ mod tests {
             assert_eq!((settings.timeout, settings.reads_percent), (Duration::from_secs(5), 90));
             assert_eq!((settings.consistency, settings.value_bytes, settings.keys), (Consistency::Stale, 1024, 9));
             assert_eq!((settings.distribution, settings.preload, settings.seed), (Distribution::Sequential, true, 0));
-            assert_eq!(flags.output, Format::Json);
+            assert_eq!(flags.output, ReportFormat::Json);
         }
     }
 

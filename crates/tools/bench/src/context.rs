@@ -10,30 +10,37 @@ use bytes::Bytes;
 use raftkv_base::Backoff;
 
 use super::Settings;
-use super::server::{Server, Stream};
-use super::source::{Operation, Source};
-use super::stats::{Outcome, RequestError, Stats};
-use super::timer::Timer;
+use super::server::{Stream, TargetServer};
+use super::source::{OperationSource, ScheduledOperation};
+use super::stats::{OperationError, OperationOutcome, Stats};
+use super::timer::ThreadTimer;
 
 #[derive(Clone)]
 pub struct ConnectionContext {
     pub settings: Arc<Settings>,
-    pub server: Server,
+    pub server: TargetServer,
     /// The value of every write.
     pub value: Bytes,
     pub stats: Rc<RefCell<Stats>>,
-    pub timer: Timer,
+    pub timer: ThreadTimer,
 }
 
 impl ConnectionContext {
-    pub async fn connect(&self) -> Result<Stream, RequestError> {
+    pub async fn connect(&self) -> Result<Stream, OperationError> {
         let connected = tokio::time::timeout(self.settings.timeout, self.server.connect()).await;
-        connected.map_err(|_| RequestError::Unreachable)?.map_err(|error| RequestError::from_connect(&error))
+        connected.map_err(|_| OperationError::Unreachable)?.map_err(|error| OperationError::from_connect(&error))
     }
 
     /// Counts the outcome of an operation. Schedules a retry if the load retries failures and
     /// another attempt can succeed.
-    pub fn record(&self, source: &mut Source, operation: Operation, sent: Instant, now: Instant, outcome: Outcome) {
+    pub fn record(
+        &self,
+        source: &mut OperationSource,
+        operation: ScheduledOperation,
+        sent: Instant,
+        now: Instant,
+        outcome: OperationOutcome,
+    ) {
         self.stats.borrow_mut().record(&operation, sent, now, outcome);
         if outcome.is_err_and(|failure| !failure.is_permanent()) {
             source.retry(operation, now);
@@ -42,7 +49,7 @@ impl ConnectionContext {
 
     /// Returns when a connection stops waiting for responses. A load that retries failures
     /// continues while operations succeed.
-    pub fn deadline(&self, source: &Source) -> Instant {
+    pub fn deadline(&self, source: &OperationSource) -> Instant {
         if source.retries_failures() {
             self.outage_deadline(source)
         } else {
@@ -51,7 +58,7 @@ impl ConnectionContext {
     }
 
     /// Returns when the server counts as gone: `timeout` after the last success.
-    fn outage_deadline(&self, source: &Source) -> Instant {
+    fn outage_deadline(&self, source: &OperationSource) -> Instant {
         self.stats.borrow().last_success.unwrap_or(source.timeline.measured_from) + self.settings.timeout
     }
 
@@ -60,9 +67,9 @@ impl ConnectionContext {
     ///
     /// A failed attempt to connect counts as a failure. A connection that breaks does not: its
     /// requests in flight have been counted.
-    pub fn should_reconnect(&self, source: &mut Source, failure: RequestError) -> bool {
+    pub fn should_reconnect(&self, source: &mut OperationSource, failure: OperationError) -> bool {
         let now = Instant::now();
-        if matches!(failure, RequestError::Unreachable | RequestError::Exhausted) {
+        if matches!(failure, OperationError::Unreachable | OperationError::Exhausted) {
             self.stats.borrow_mut().record_failures(failure, 1, now);
         }
         // A closed loop, which sends each request after the previous response, has nothing to send
@@ -77,7 +84,7 @@ impl ConnectionContext {
             self.deadline(source)
         };
         if now >= deadline && self.settings.duration.is_some() {
-            self.stats.borrow_mut().record_failures(RequestError::Unsent, source.abandon(), now);
+            self.stats.borrow_mut().record_failures(OperationError::Unsent, source.abandon(), now);
         }
         now < deadline
     }
@@ -91,15 +98,15 @@ pub const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), D
 #[cfg(test)]
 pub mod fixture {
     use super::super::keys::KeyChooser;
-    use super::super::schedule::Timeline;
+    use super::super::schedule::RunTimes;
     use super::super::source::{Load, Remaining};
-    use super::super::stats::Progress;
-    use super::super::{Arrivals, Consistency, Distribution, Protocol};
+    use super::super::stats::RunProgress;
+    use super::super::{Arrivals, BenchProtocol, Consistency, Distribution};
     use super::*;
 
     /// Must be called on a `LocalSet`.
-    pub fn context(protocol: Protocol, address: &str, pipeline: usize, timeout: Duration) -> ConnectionContext {
-        let progress = Arc::new(Progress::default());
+    pub fn context(protocol: BenchProtocol, address: &str, pipeline: usize, timeout: Duration) -> ConnectionContext {
+        let progress = Arc::new(RunProgress::default());
         ConnectionContext {
             settings: Arc::new(Settings {
                 protocol,
@@ -108,15 +115,15 @@ pub mod fixture {
                 duration: Some(Duration::from_secs(3600)),
                 ..settings()
             }),
-            server: Server { address: address.to_owned(), tls: None, authorization: None },
+            server: TargetServer { address: address.to_owned(), tls: None, authorization: None },
             value: Bytes::from(vec![b'v'; 1 << 16]),
             stats: Rc::new(RefCell::new(Stats::new(timeline(), progress))),
-            timer: Timer::start().unwrap(),
+            timer: ThreadTimer::start().unwrap(),
         }
     }
 
     /// Returns `count` sources that share `limit` operations.
-    pub fn sources(count: usize, limit: Option<u64>) -> Vec<Source> {
+    pub fn sources(count: usize, limit: Option<u64>) -> Vec<OperationSource> {
         let load = Load {
             keys: KeyChooser::new(Distribution::Uniform, 9),
             settings: Arc::new(settings()),
@@ -124,7 +131,7 @@ pub mod fixture {
             retry_failures: false,
         };
         let timeline = timeline();
-        (0..count).map(|index| Source::new(&load, timeline, index, count)).collect()
+        (0..count).map(|index| OperationSource::new(&load, timeline, index, count)).collect()
     }
 
     pub fn settings() -> Settings {
@@ -132,7 +139,7 @@ pub mod fixture {
             endpoints: vec!["a:1".to_owned()],
             tls: None,
             authorization: None,
-            protocol: Protocol::Http,
+            protocol: BenchProtocol::Http,
             connections: 1,
             pipeline: 1,
             threads: 1,
@@ -153,8 +160,8 @@ pub mod fixture {
         }
     }
 
-    fn timeline() -> Timeline {
+    fn timeline() -> RunTimes {
         let start = Instant::now();
-        Timeline { start, measured_from: start, end: start + Duration::from_secs(3600) }
+        RunTimes { start, measured_from: start, end: start + Duration::from_secs(3600) }
     }
 }

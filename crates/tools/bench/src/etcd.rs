@@ -17,9 +17,9 @@ use tracing::debug;
 use super::Consistency;
 use super::context::{ConnectionContext, RECONNECT_BACKOFF};
 use super::keys::key_name;
-use super::server::{Server, Stream};
-use super::source::{Next, Operation, OperationKind, Source};
-use super::stats::{Outcome, RequestError, Success};
+use super::server::{Stream, TargetServer};
+use super::source::{NextStep, OperationKind, OperationSource, ScheduledOperation};
+use super::stats::{OperationError, OperationOutcome, OperationSuccess};
 
 /// HTTP/2's flow-control window.
 const WINDOW_BYTES: u32 = 16 << 20;
@@ -29,12 +29,12 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Runs a client for each source. Reconnects when the connection breaks.
-pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: Stream) {
+pub async fn run(context: ConnectionContext, mut sources: Vec<OperationSource>, stream: Stream) {
     let mut connected = Ok(stream);
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let connection = match connected {
-            Ok(stream) => Connection::start(stream).await,
+            Ok(stream) => EtcdConnection::start(stream).await,
             Err(failure) => Err(failure),
         };
         match connection {
@@ -47,7 +47,7 @@ pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: S
         }
         // Pass `Broken` even after a failure to connect, so that `should_reconnect` does not count
         // that failure again.
-        sources.retain_mut(|source| context.should_reconnect(source, RequestError::Broken));
+        sources.retain_mut(|source| context.should_reconnect(source, OperationError::Broken));
         if sources.is_empty() {
             return;
         }
@@ -58,7 +58,11 @@ pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: S
 
 /// Runs a client for each source until all are done or the connection is closed. Returns the
 /// sources that are not done.
-async fn run_clients(context: &ConnectionContext, sources: Vec<Source>, connection: Connection) -> Vec<Source> {
+async fn run_clients(
+    context: &ConnectionContext,
+    sources: Vec<OperationSource>,
+    connection: EtcdConnection,
+) -> Vec<OperationSource> {
     let mut clients = JoinSet::new();
     for mut source in sources {
         let context = context.clone();
@@ -83,24 +87,24 @@ async fn run_clients(context: &ConnectionContext, sources: Vec<Source>, connecti
 /// passed.
 async fn run_client(
     context: &ConnectionContext,
-    source: &mut Source,
-    mut connection: Connection,
-) -> Result<(), RequestError> {
+    source: &mut OperationSource,
+    mut connection: EtcdConnection,
+) -> Result<(), OperationError> {
     let [put, range] = ["Put", "Range"].map(|method| request_head(&context.server, method));
     loop {
         let now = Instant::now();
         if now >= context.deadline(source) {
-            return Err(RequestError::TimedOut);
+            return Err(OperationError::TimedOut);
         }
         let operation = match source.next(now) {
-            Next::Send(operation) => operation,
-            Next::Done => return Ok(()),
-            Next::WaitUntil(instant) => {
+            NextStep::Send(operation) => operation,
+            NextStep::Done => return Ok(()),
+            NextStep::WaitUntil(instant) => {
                 tokio::select! {
                     () = context.timer.sleep_until(instant) => continue,
                     // The clients reconnect together, so the others wait for this client to
                     // return.
-                    () = connection.closed.cancelled() => return Err(RequestError::Broken),
+                    () = connection.closed.cancelled() => return Err(OperationError::Broken),
                 }
             }
         };
@@ -108,18 +112,19 @@ async fn run_client(
         let message = request_body(&operation, &context.value, context.settings.consistency);
         let head = if operation.kind == OperationKind::Write { &put } else { &range };
         let call = call(&mut connection.requests, head.clone(), message, &operation);
-        let outcome = tokio::time::timeout(context.settings.timeout, call).await.unwrap_or(Err(RequestError::TimedOut));
+        let outcome =
+            tokio::time::timeout(context.settings.timeout, call).await.unwrap_or(Err(OperationError::TimedOut));
         let completed = Instant::now();
         context.record(source, operation, now, completed, outcome);
         match outcome {
-            Err(RequestError::Broken) => return Err(RequestError::Broken),
+            Err(OperationError::Broken) => return Err(OperationError::Broken),
             // No client had a response since this call began, so the server is probably gone.
-            Err(RequestError::TimedOut) if connection.last_response.get() <= now => {
+            Err(OperationError::TimedOut) if connection.last_response.get() <= now => {
                 connection.closed.cancel();
-                return Err(RequestError::Broken);
+                return Err(OperationError::Broken);
             }
             // The server still responds to other clients, so the connection stays open.
-            Err(RequestError::TimedOut) => {}
+            Err(OperationError::TimedOut) => {}
             Ok(_) | Err(_) => connection.last_response.set(completed),
         }
     }
@@ -127,7 +132,7 @@ async fn run_client(
 
 /// A client's handle to the shared connection.
 #[derive(Clone)]
-struct Connection {
+struct EtcdConnection {
     requests: SendRequest<Bytes>,
     /// When any client last had a response.
     last_response: Rc<Cell<Instant>>,
@@ -135,11 +140,11 @@ struct Connection {
     closed: CancellationToken,
 }
 
-impl Connection {
-    async fn start(stream: Stream) -> Result<Self, RequestError> {
+impl EtcdConnection {
+    async fn start(stream: Stream) -> Result<Self, OperationError> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES).enable_push(false);
-        let (requests, driver) = builder.handshake(stream).await.map_err(|_| RequestError::Unreachable)?;
+        let (requests, driver) = builder.handshake(stream).await.map_err(|_| OperationError::Unreachable)?;
         let closed = CancellationToken::new();
         let closing = closed.clone();
         spawn_local(async move {
@@ -149,25 +154,30 @@ impl Connection {
             }
             closing.cancel();
         });
-        Ok(Connection { requests, last_response: Rc::new(Cell::new(Instant::now())), closed })
+        Ok(EtcdConnection { requests, last_response: Rc::new(Cell::new(Instant::now())), closed })
     }
 }
 
 /// Sends one unary gRPC call, and reads its response.
-async fn call(requests: &mut SendRequest<Bytes>, head: Request<()>, message: Bytes, operation: &Operation) -> Outcome {
+async fn call(
+    requests: &mut SendRequest<Bytes>,
+    head: Request<()>,
+    message: Bytes,
+    operation: &ScheduledOperation,
+) -> OperationOutcome {
     // Waits if the server allows fewer concurrent streams than there are clients.
-    std::future::poll_fn(|cx| requests.poll_ready(cx)).await.map_err(|_| RequestError::Broken)?;
-    let (response, mut stream) = requests.send_request(head, false).map_err(|_| RequestError::Broken)?;
+    std::future::poll_fn(|cx| requests.poll_ready(cx)).await.map_err(|_| OperationError::Broken)?;
+    let (response, mut stream) = requests.send_request(head, false).map_err(|_| OperationError::Broken)?;
     stream.send_data(message, true).map_err(failure)?;
     let response = response.await.map_err(failure)?;
     if response.status() != StatusCode::OK {
-        return Err(RequestError::Status(response.status().as_u16()));
+        return Err(OperationError::Status(response.status().as_u16()));
     }
     // A call that fails immediately has its status in the headers, and no trailers.
     if let Some(code) = grpc_status(response.headers())?
         && code != 0
     {
-        return Err(RequestError::Grpc(code));
+        return Err(OperationError::Grpc(code));
     }
 
     let mut body = response.into_body();
@@ -176,24 +186,24 @@ async fn call(requests: &mut SendRequest<Bytes>, head: Request<()>, message: Byt
         let data = data.map_err(failure)?;
         body.flow_control().release_capacity(data.len()).map_err(failure)?;
         if message.len() + data.len() > RESPONSE_BYTES_MAX {
-            return Err(RequestError::Malformed);
+            return Err(OperationError::Malformed);
         }
         message.extend_from_slice(&data);
     }
-    let trailers = body.trailers().await.map_err(failure)?.ok_or(RequestError::Malformed)?;
-    match grpc_status(&trailers)?.ok_or(RequestError::Malformed)? {
+    let trailers = body.trailers().await.map_err(failure)?.ok_or(OperationError::Malformed)?;
+    match grpc_status(&trailers)?.ok_or(OperationError::Malformed)? {
         0 => response_outcome(operation.kind, message),
-        code => Err(RequestError::Grpc(code)),
+        code => Err(OperationError::Grpc(code)),
     }
 }
 
 /// Distinguishes a broken connection from a failed stream.
-fn failure(error: h2::Error) -> RequestError {
-    if error.is_io() || error.is_go_away() { RequestError::Broken } else { RequestError::Reset }
+fn failure(error: h2::Error) -> OperationError {
+    if error.is_io() || error.is_go_away() { OperationError::Broken } else { OperationError::Reset }
 }
 
 /// Returns the HTTP head for a method of the KV service.
-fn request_head(server: &Server, method: &str) -> Request<()> {
+fn request_head(server: &TargetServer, method: &str) -> Request<()> {
     let scheme = if server.tls.is_some() { "https" } else { "http" };
     let mut request = Request::post(format!("{scheme}://{}/etcdserverpb.KV/{method}", server.address));
     if let Some(token) = &server.authorization {
@@ -203,7 +213,7 @@ fn request_head(server: &Server, method: &str) -> Request<()> {
     request.body(()).expect("the address was valid when connecting")
 }
 
-fn request_body(operation: &Operation, value: &Bytes, consistency: Consistency) -> Bytes {
+fn request_body(operation: &ScheduledOperation, value: &Bytes, consistency: Consistency) -> Bytes {
     let key = Bytes::copy_from_slice(&key_name(operation.key));
     let serializable = consistency == Consistency::Stale;
     match operation.kind {
@@ -222,29 +232,29 @@ fn encode(message: &impl Message) -> Bytes {
     body.into()
 }
 
-fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, RequestError> {
+fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, OperationError> {
     let Some(value) = headers.get("grpc-status") else { return Ok(None) };
     let code = value.to_str().ok().and_then(|text| text.parse().ok());
-    code.map(Some).ok_or(RequestError::Malformed)
+    code.map(Some).ok_or(OperationError::Malformed)
 }
 
 /// Returns the outcome of a call from its response body: gRPC's prefix, then the message.
-fn response_outcome(kind: OperationKind, body: Vec<u8>) -> Outcome {
+fn response_outcome(kind: OperationKind, body: Vec<u8>) -> OperationOutcome {
     let mut message = Bytes::from(body);
     if message.len() < GRPC_PREFIX_BYTES {
-        return Err(RequestError::Malformed);
+        return Err(OperationError::Malformed);
     }
     let is_compressed = message.get_u8() != 0;
     let length = message.get_u32() as usize;
     if is_compressed || length != message.len() {
-        return Err(RequestError::Malformed);
+        return Err(OperationError::Malformed);
     }
     match kind {
-        OperationKind::Write => Ok(Success::Written),
+        OperationKind::Write => Ok(OperationSuccess::Written),
         OperationKind::Read => match RangeResponse::decode(message) {
-            Ok(found) if found.kvs.is_empty() => Ok(Success::NotFound),
-            Ok(_) => Ok(Success::Found),
-            Err(_) => Err(RequestError::Malformed),
+            Ok(found) if found.kvs.is_empty() => Ok(OperationSuccess::NotFound),
+            Ok(_) => Ok(OperationSuccess::Found),
+            Err(_) => Err(OperationError::Malformed),
         },
     }
 }
@@ -256,7 +266,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::task::LocalSet;
 
-    use super::super::Protocol;
+    use super::super::BenchProtocol;
     use super::super::context::fixture;
     use super::*;
 
@@ -297,13 +307,13 @@ mod tests {
 
     /// Runs two clients that share `operations` writes. Returns the number of successes, the
     /// failures, and the number of connections.
-    async fn run_against(scripts: Vec<Vec<Reaction>>, operations: u64) -> (u64, Vec<(RequestError, u64)>, usize) {
+    async fn run_against(scripts: Vec<Vec<Reaction>>, operations: u64) -> (u64, Vec<(OperationError, u64)>, usize) {
         let body = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let accepted = Rc::new(Cell::new(0));
             spawn_local(serve(listener, scripts, accepted.clone()));
-            let context = fixture::context(Protocol::Etcd, &address, 2, Duration::from_secs(1));
+            let context = fixture::context(BenchProtocol::Etcd, &address, 2, Duration::from_secs(1));
             let sources = fixture::sources(2, Some(operations));
             let stream = context.connect().await.unwrap();
             tokio::time::timeout(Duration::from_secs(60), run(context.clone(), sources, stream)).await.unwrap();
@@ -317,7 +327,7 @@ mod tests {
     async fn reset_stream_keeps_the_connection() {
         use Reaction::{Reset, Respond};
         let outcome = run_against(vec![vec![Respond, Reset, Respond, Reset, Reset, Respond]], 20).await;
-        assert_eq!(outcome, (17, vec![(RequestError::Reset, 3)], 1));
+        assert_eq!(outcome, (17, vec![(OperationError::Reset, 3)], 1));
     }
 
     #[tokio::test]
@@ -327,20 +337,22 @@ mod tests {
         assert_eq!((successes, connections), (18, 2), "{failures:?}");
         // Either client can time out first. The other's call then breaks, or times out too.
         assert_eq!(failures.iter().map(|(_, count)| count).sum::<u64>(), 2, "{failures:?}");
-        assert!(failures.iter().any(|(failure, _)| *failure == RequestError::TimedOut), "{failures:?}");
+        assert!(failures.iter().any(|(failure, _)| *failure == OperationError::TimedOut), "{failures:?}");
     }
 
     #[tokio::test]
     async fn one_timed_out_call_keeps_the_connection() {
         use Reaction::{Ignore, Respond};
         let (_, failures, connections) = run_against(vec![vec![Ignore, Respond]], 200).await;
-        assert_eq!((failures, connections), (vec![(RequestError::TimedOut, 1)], 1));
+        assert_eq!((failures, connections), (vec![(OperationError::TimedOut, 1)], 1));
     }
 
     #[test]
     fn grpc_messages_follow_the_proto() {
         let value = Bytes::from(vec![b'v'; 300]);
-        let body = |kind| request_body(&Operation { kind, key: 1234, due: Instant::now() }, &value, Consistency::Stale);
+        let body = |kind| {
+            request_body(&ScheduledOperation { kind, key: 1234, due: Instant::now() }, &value, Consistency::Stale)
+        };
         let write = body(OperationKind::Write);
         // The key field has 20 bytes. Then come the tag, two bytes of length, and the value.
         assert_eq!(write[..7], [0, 0, 0, 1, 67, 0x0a, 18]);
@@ -361,16 +373,16 @@ mod tests {
             let found = RangeResponse { kvs, count: 300, more: true, ..RangeResponse::default() };
             response_outcome(OperationKind::Read, response_body(&found.encode_to_vec()))
         };
-        assert_eq!(response_outcome(OperationKind::Write, response_body(&[])), Ok(Success::Written));
-        assert_eq!(read(vec![]), Ok(Success::NotFound));
-        assert_eq!(read(vec![Default::default()]), Ok(Success::Found));
+        assert_eq!(response_outcome(OperationKind::Write, response_body(&[])), Ok(OperationSuccess::Written));
+        assert_eq!(read(vec![]), Ok(OperationSuccess::NotFound));
+        assert_eq!(read(vec![Default::default()]), Ok(OperationSuccess::Found));
     }
 
     #[test]
     fn invalid_response_body_is_malformed() {
         let bodies = [vec![], vec![0; 4], vec![0, 0, 0, 0, 9, 1], vec![1, 0, 0, 0, 0], response_body(&[0x12, 200])];
         for body in bodies {
-            assert_eq!(response_outcome(OperationKind::Read, body.clone()), Err(RequestError::Malformed), "{body:?}");
+            assert_eq!(response_outcome(OperationKind::Read, body.clone()), Err(OperationError::Malformed), "{body:?}");
         }
     }
 
@@ -379,6 +391,6 @@ mod tests {
         let headers = |value| HeaderMap::from_iter([("grpc-status".parse().unwrap(), value)]);
         assert_eq!(grpc_status(&HeaderMap::new()), Ok(None));
         assert_eq!(grpc_status(&headers("14".parse().unwrap())), Ok(Some(14)));
-        assert_eq!(grpc_status(&headers("".parse().unwrap())), Err(RequestError::Malformed));
+        assert_eq!(grpc_status(&headers("".parse().unwrap())), Err(OperationError::Malformed));
     }
 }

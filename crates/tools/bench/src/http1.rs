@@ -15,12 +15,12 @@ use tokio_util::task::AbortOnDropHandle;
 use super::context::{ConnectionContext, RECONNECT_BACKOFF};
 use super::keys::key_name;
 use super::server::Stream;
-use super::source::{Next, Operation, OperationKind, Source};
-use super::stats::{Outcome, RequestError, Success};
-use super::{Consistency, Protocol};
+use super::source::{NextStep, OperationKind, OperationSource, ScheduledOperation};
+use super::stats::{OperationError, OperationOutcome, OperationSuccess};
+use super::{BenchProtocol, Consistency};
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
-pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream) {
+pub async fn run(context: ConnectionContext, mut source: OperationSource, stream: Stream) {
     let mut connected = Ok(stream);
     let mut backoff = RECONNECT_BACKOFF;
     loop {
@@ -42,7 +42,11 @@ pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream)
 
 /// Sends one request after the other until the source is done. Fails when the connection is closed,
 /// a request times out, or the run's deadline has passed.
-async fn run_connection(context: &ConnectionContext, source: &mut Source, stream: Stream) -> Result<(), RequestError> {
+async fn run_connection(
+    context: &ConnectionContext,
+    source: &mut OperationSource,
+    stream: Stream,
+) -> Result<(), OperationError> {
     let (mut requests, driver) = handshake(TokioIo::new(stream)).await?;
     let mut driver = AbortOnDropHandle::new(spawn_local(driver));
     let host = HeaderValue::from_str(&context.server.address).expect("the address was valid when connecting");
@@ -51,14 +55,14 @@ async fn run_connection(context: &ConnectionContext, source: &mut Source, stream
     loop {
         let now = Instant::now();
         if now >= context.deadline(source) {
-            return Err(RequestError::TimedOut);
+            return Err(OperationError::TimedOut);
         }
         let operation = match source.next(now) {
-            Next::Send(operation) => operation,
-            Next::Done => return Ok(()),
-            Next::WaitUntil(instant) => tokio::select! {
+            NextStep::Send(operation) => operation,
+            NextStep::Done => return Ok(()),
+            NextStep::WaitUntil(instant) => tokio::select! {
                 biased;
-                _closed = &mut driver => return Err(RequestError::Broken),
+                _closed = &mut driver => return Err(OperationError::Broken),
                 () = context.timer.sleep_until(instant) => continue,
             },
         };
@@ -67,7 +71,7 @@ async fn run_connection(context: &ConnectionContext, source: &mut Source, stream
         let status = tokio::select! {
             biased;
             status = send(&mut requests, request(context, &host, &operation)) => status,
-            () = &mut timeout => Err(RequestError::TimedOut),
+            () = &mut timeout => Err(OperationError::TimedOut),
         };
         let outcome = status.and_then(|status| outcome(context.settings.protocol, operation.kind, status));
         context.record(source, operation, now, Instant::now(), outcome);
@@ -78,12 +82,12 @@ async fn run_connection(context: &ConnectionContext, source: &mut Source, stream
         tokio::select! {
             biased;
             ready = requests.ready() => ready?,
-            () = &mut timeout => return Err(RequestError::TimedOut),
+            () = &mut timeout => return Err(OperationError::TimedOut),
         }
     }
 }
 
-fn request(context: &ConnectionContext, host: &HeaderValue, operation: &Operation) -> Request<Full<Bytes>> {
+fn request(context: &ConnectionContext, host: &HeaderValue, operation: &ScheduledOperation) -> Request<Full<Bytes>> {
     let (method, query, body) = match (operation.kind, context.settings.consistency) {
         (OperationKind::Write, _) => (Method::PUT, "", context.value.clone()),
         (OperationKind::Read, Consistency::Linearizable) => (Method::GET, "", Bytes::new()),
@@ -101,7 +105,7 @@ fn request(context: &ConnectionContext, host: &HeaderValue, operation: &Operatio
 }
 
 /// Sends a request, reads the whole response, and returns its status.
-async fn send(requests: &mut SendRequest<Full<Bytes>>, request: Request<Full<Bytes>>) -> Result<u16, RequestError> {
+async fn send(requests: &mut SendRequest<Full<Bytes>>, request: Request<Full<Bytes>>) -> Result<u16, OperationError> {
     let response = requests.send_request(request).await?;
     let status = response.status().as_u16();
     let mut body = response.into_body();
@@ -111,13 +115,13 @@ async fn send(requests: &mut SendRequest<Full<Bytes>>, request: Request<Full<Byt
     Ok(status)
 }
 
-fn outcome(protocol: Protocol, kind: OperationKind, status: u16) -> Outcome {
+fn outcome(protocol: BenchProtocol, kind: OperationKind, status: u16) -> OperationOutcome {
     use OperationKind::{Read, Write};
     match (protocol, kind, status) {
-        (Protocol::Http, Write, 204) | (Protocol::Plain, Write, 200..300) => Ok(Success::Written),
-        (Protocol::Http, Read, 200) | (Protocol::Plain, Read, 200..300) => Ok(Success::Found),
-        (Protocol::Http, Read, 404) => Ok(Success::NotFound),
-        _ => Err(RequestError::Status(status)),
+        (BenchProtocol::Http, Write, 204) | (BenchProtocol::Plain, Write, 200..300) => Ok(OperationSuccess::Written),
+        (BenchProtocol::Http, Read, 200) | (BenchProtocol::Plain, Read, 200..300) => Ok(OperationSuccess::Found),
+        (BenchProtocol::Http, Read, 404) => Ok(OperationSuccess::NotFound),
+        _ => Err(OperationError::Status(status)),
     }
 }
 
@@ -150,12 +154,12 @@ mod tests {
 
     /// Sends five writes. The first connection gets `response`, and the second one works. Returns
     /// the number of successes, and the failures.
-    async fn run_against(response: &'static str) -> (u64, Vec<(RequestError, u64)>) {
+    async fn run_against(response: &'static str) -> (u64, Vec<(OperationError, u64)>) {
         let body = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             spawn_local(serve(listener, [response, WRITTEN]));
-            let mut context = fixture::context(Protocol::Http, &address, 1, Duration::from_secs(1));
+            let mut context = fixture::context(BenchProtocol::Http, &address, 1, Duration::from_secs(1));
             context.value.clear();
             let source = fixture::sources(1, Some(5)).remove(0);
             let stream = context.connect().await.unwrap();
@@ -174,37 +178,37 @@ mod tests {
     #[tokio::test]
     async fn error_status_keeps_the_connection() {
         let outcome = run_against("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 2\r\n\r\nno").await;
-        assert_eq!(outcome, (0, vec![(RequestError::Status(503), 5)]));
+        assert_eq!(outcome, (0, vec![(OperationError::Status(503), 5)]));
     }
 
     #[tokio::test]
     async fn incomplete_response_times_out() {
         let outcome = run_against("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n").await;
-        assert_eq!(outcome, (4, vec![(RequestError::TimedOut, 1)]));
+        assert_eq!(outcome, (4, vec![(OperationError::TimedOut, 1)]));
     }
 
     #[tokio::test]
     async fn unreadable_body_breaks_the_connection() {
         let outcome = run_against("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n").await;
-        assert_eq!(outcome, (4, vec![(RequestError::Broken, 1)]));
+        assert_eq!(outcome, (4, vec![(OperationError::Broken, 1)]));
     }
 
     #[tokio::test]
     async fn invalid_response_is_malformed() {
-        assert_eq!(run_against("SSH-2.0-OpenSSH\r\n").await, (4, vec![(RequestError::Malformed, 1)]));
+        assert_eq!(run_against("SSH-2.0-OpenSSH\r\n").await, (4, vec![(OperationError::Malformed, 1)]));
     }
 
     #[tokio::test]
     async fn only_a_stale_read_has_a_query() {
         let body = async {
-            let mut context = fixture::context(Protocol::Http, "h:1", 1, Duration::ZERO);
+            let mut context = fixture::context(BenchProtocol::Http, "h:1", 1, Duration::ZERO);
             for (kind, consistency, expected) in [
                 (OperationKind::Write, Consistency::Stale, "PUT /_bench/00000001234"),
                 (OperationKind::Read, Consistency::Linearizable, "GET /_bench/00000001234"),
                 (OperationKind::Read, Consistency::Stale, "GET /_bench/00000001234?consistency=stale"),
             ] {
                 Arc::make_mut(&mut context.settings).consistency = consistency;
-                let operation = Operation { kind, key: 1234, due: Instant::now() };
+                let operation = ScheduledOperation { kind, key: 1234, due: Instant::now() };
                 let request = request(&context, &HeaderValue::from_static("h:1"), &operation);
                 assert_eq!(format!("{} {}", request.method(), request.uri()), expected);
             }
@@ -215,11 +219,11 @@ mod tests {
     #[test]
     fn outcome_depends_on_the_protocol() {
         use OperationKind::{Read, Write};
-        assert_eq!(outcome(Protocol::Http, Write, 204), Ok(Success::Written));
-        assert_eq!(outcome(Protocol::Http, Write, 200), Err(RequestError::Status(200)));
-        assert_eq!(outcome(Protocol::Http, Write, 404), Err(RequestError::Status(404)));
-        assert_eq!(outcome(Protocol::Http, Read, 404), Ok(Success::NotFound));
-        assert_eq!(outcome(Protocol::Plain, Read, 404), Err(RequestError::Status(404)));
-        assert_eq!(outcome(Protocol::Plain, Write, 201), Ok(Success::Written));
+        assert_eq!(outcome(BenchProtocol::Http, Write, 204), Ok(OperationSuccess::Written));
+        assert_eq!(outcome(BenchProtocol::Http, Write, 200), Err(OperationError::Status(200)));
+        assert_eq!(outcome(BenchProtocol::Http, Write, 404), Err(OperationError::Status(404)));
+        assert_eq!(outcome(BenchProtocol::Http, Read, 404), Ok(OperationSuccess::NotFound));
+        assert_eq!(outcome(BenchProtocol::Plain, Read, 404), Err(OperationError::Status(404)));
+        assert_eq!(outcome(BenchProtocol::Plain, Write, 201), Ok(OperationSuccess::Written));
     }
 }

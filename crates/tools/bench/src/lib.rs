@@ -30,16 +30,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use raftkv_base::counted;
-use raftkv_cli::load_generator::{Arrivals, Consistency, Distribution, Protocol};
+use raftkv_cli::load_generator::{Arrivals, BenchProtocol, Consistency, Distribution};
 use rustix::time::{ClockId, clock_gettime};
 
 pub use self::keys::KEY_PREFIX;
 use self::keys::KeyChooser;
-pub use self::report::{Report, failures_line};
-use self::schedule::Timeline;
-use self::server::Server;
+pub use self::report::{BenchReport, failures_line};
+use self::schedule::RunTimes;
+use self::server::TargetServer;
 use self::source::{Load, Remaining};
-use self::stats::{Progress, Stats};
+use self::stats::{RunProgress, Stats};
 use self::worker::Worker;
 
 /// Longer than any run. Used when only the number of operations ends the run.
@@ -55,7 +55,7 @@ pub struct Settings {
     pub tls: Option<raftkv_tls::ClientConfig>,
     /// The value of the `Authorization` header.
     pub authorization: Option<HeaderValue>,
-    pub protocol: Protocol,
+    pub protocol: BenchProtocol,
     pub connections: usize,
     /// The maximum number of requests in flight on each connection. Always 1 for HTTP/1.
     pub pipeline: usize,
@@ -94,7 +94,7 @@ pub enum Error {
 }
 
 /// Runs a benchmark, starting with its preload. Shows the progress if stderr is a terminal.
-pub fn run(settings: &Settings) -> Result<Report, Error> {
+pub fn run(settings: &Settings) -> Result<BenchReport, Error> {
     for endpoint in &settings.endpoints {
         check_reachable(endpoint)
             .map_err(|error| Error::Unreachable { endpoint: endpoint.clone(), why: error.to_string() })?;
@@ -104,7 +104,7 @@ pub fn run(settings: &Settings) -> Result<Report, Error> {
     }
     let retry_failures = false;
     let finished = run_load(settings, "load", retry_failures)?;
-    Ok(Report::new(settings, &finished))
+    Ok(BenchReport::new(settings, &finished))
 }
 
 /// Writes every key once.
@@ -143,7 +143,7 @@ fn check_reachable(endpoint: &str) -> io::Result<()> {
 /// The results of a load that has ended.
 struct FinishedLoad {
     stats: Stats,
-    timeline: Timeline,
+    timeline: RunTimes,
     /// CPU time of the load generator, warm-up included.
     cpu_seconds: f64,
     /// Whether all operations of `stop_after` were sent, perhaps before the end of `duration`.
@@ -157,7 +157,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     let budget = Arc::new(Remaining::new(settings.stop_after));
     let load = Load { keys, settings: settings.clone(), budget, retry_failures };
     let value = random_value(settings.value_bytes, settings.seed);
-    let servers = Vec::from_iter(settings.endpoints.iter().map(|address| Server::new(address, settings)));
+    let servers = Vec::from_iter(settings.endpoints.iter().map(|address| TargetServer::new(address, settings)));
     let threads = settings.threads.min(settings.connections);
     let first =
         Worker { settings: settings.clone(), load, servers, value, progress: Arc::default(), thread: 0, threads };
@@ -181,7 +181,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
 
     let start = Instant::now();
     let measured_from = start + settings.warm_up;
-    let timeline = Timeline { start, measured_from, end: measured_from + settings.duration.unwrap_or(UNLIMITED) };
+    let timeline = RunTimes { start, measured_from, end: measured_from + settings.duration.unwrap_or(UNLIMITED) };
     let cpu_before = cpu_seconds();
     for start in starts {
         start.send(timeline).expect("each worker waits for its start");
@@ -197,7 +197,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
 }
 
 /// Prints a line each second until every worker has dropped its sender of `ready`.
-fn show_progress(ready: &mpsc::Receiver<Result<(), Error>>, progress: &Progress, name: &str, timeline: Timeline) {
+fn show_progress(ready: &mpsc::Receiver<Result<(), Error>>, progress: &RunProgress, name: &str, timeline: RunTimes) {
     let mut done_before = 0;
     let mut last = Instant::now();
     while let Err(RecvTimeoutError::Timeout) = ready.recv_timeout(PROGRESS_INTERVAL) {

@@ -16,7 +16,7 @@ use super::{FinishedLoad, Settings};
 const BUSY_SHARE: f64 = 0.9;
 
 #[derive(Serialize)]
-pub struct Report {
+pub struct BenchReport {
     #[serde(serialize_with = "serialize_load")]
     pub load: Settings,
     /// The measured time: see `measured_seconds`.
@@ -83,7 +83,7 @@ pub struct Latency {
     pub max_us: f64,
 }
 
-impl Report {
+impl BenchReport {
     pub(super) fn new(settings: &Settings, finished: &FinishedLoad) -> Self {
         let FinishedLoad { stats, timeline, cpu_seconds, .. } = finished;
         let seconds = measured_seconds(settings, finished);
@@ -114,7 +114,7 @@ impl Report {
         let running = settings.warm_up.as_secs_f64() + seconds;
         let busy = *cpu_seconds > BUSY_SHARE * running * threads as f64;
         let send_seconds = (timeline.end - timeline.measured_from).as_secs_f64();
-        Report {
+        BenchReport {
             load: settings.clone(),
             seconds,
             operations,
@@ -225,7 +225,7 @@ pub fn failures_line<K: fmt::Display>(failures: &BTreeMap<K, u64>) -> String {
     kinds.join(", ")
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for BenchReport {
     /// Writes the table.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let load = &self.load;
@@ -291,9 +291,9 @@ mod tests {
     use std::sync::Arc;
     use std::time::{Duration, Instant};
 
-    use super::super::schedule::Timeline;
-    use super::super::source::{Operation, OperationKind};
-    use super::super::stats::{RequestError, Stats, Success};
+    use super::super::schedule::RunTimes;
+    use super::super::source::{OperationKind, ScheduledOperation};
+    use super::super::stats::{OperationError, OperationSuccess, Stats};
     use super::*;
     use crate::context::fixture::settings;
 
@@ -316,12 +316,12 @@ mod tests {
     fn run_lasts_its_duration_unless_stop_after_ends_it() {
         let start = Instant::now();
         let after = |millis| start + Duration::from_millis(millis);
-        let timeline = Timeline { start, measured_from: start, end: after(9000) };
+        let timeline = RunTimes { start, measured_from: start, end: after(9000) };
         let seconds = |duration, reached_stop_after| {
             let mut stats = Stats::new(timeline, Arc::default());
-            let write = Operation { kind: OperationKind::Write, key: 0, due: start };
-            stats.record(&write, start, after(1000), Ok(Success::Written));
-            stats.record(&write, start, after(2000), Err(RequestError::TimedOut));
+            let write = ScheduledOperation { kind: OperationKind::Write, key: 0, due: start };
+            stats.record(&write, start, after(1000), Ok(OperationSuccess::Written));
+            stats.record(&write, start, after(2000), Err(OperationError::TimedOut));
             let settings = Settings { duration, stop_after: Some(2), ..settings() };
             measured_seconds(&settings, &FinishedLoad { stats, timeline, cpu_seconds: 0.0, reached_stop_after })
         };

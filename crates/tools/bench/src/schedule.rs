@@ -11,7 +11,7 @@ use super::{Arrivals, Settings};
 
 /// The instants that all clients of a run share.
 #[derive(Debug, Clone, Copy)]
-pub struct Timeline {
+pub struct RunTimes {
     pub start: Instant,
     /// The end of the warm-up.
     pub measured_from: Instant,
@@ -21,20 +21,20 @@ pub struct Timeline {
 
 /// When the requests of one source are due in an open loop.
 #[derive(Debug)]
-pub struct Schedule {
+pub struct RequestSchedule {
     /// When the next request is due.
     pub due: Instant,
     arrivals: Arrivals,
     interval: Duration,
 }
 
-impl Schedule {
+impl RequestSchedule {
     /// Returns the schedule of the `index`th of `count` sources, which together send `rate`
     /// requests per second. A closed loop has none.
     pub fn new(settings: &Settings, start: Instant, index: usize, count: usize, random: &mut Rng) -> Option<Self> {
         let rate = settings.rate?;
         let interval = Duration::from_secs_f64(count as f64 / rate);
-        let mut schedule = Schedule { due: start, arrivals: settings.arrivals, interval };
+        let mut schedule = RequestSchedule { due: start, arrivals: settings.arrivals, interval };
         match settings.arrivals {
             Arrivals::Poisson => schedule.advance(random),
             // The sources take turns.

@@ -9,12 +9,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use super::{Protocol, Settings};
+use super::{BenchProtocol, Settings};
 
 pub type Stream = Either<TcpStream, TlsStream<TcpStream>>;
 
 #[derive(Clone)]
-pub struct Server {
+pub struct TargetServer {
     /// `HOST:PORT`.
     pub address: String,
     pub tls: Option<TlsConnector>,
@@ -22,14 +22,14 @@ pub struct Server {
     pub authorization: Option<HeaderValue>,
 }
 
-impl Server {
+impl TargetServer {
     pub fn new(address: &str, settings: &Settings) -> Self {
         let tls = settings.tls.clone().map(|mut config| {
-            let protocol = if settings.protocol == Protocol::Etcd { "h2" } else { "http/1.1" };
+            let protocol = if settings.protocol == BenchProtocol::Etcd { "h2" } else { "http/1.1" };
             config.alpn_protocols = vec![protocol.into()];
             TlsConnector::from(Arc::new(config))
         });
-        Server { address: address.to_owned(), tls, authorization: settings.authorization.clone() }
+        TargetServer { address: address.to_owned(), tls, authorization: settings.authorization.clone() }
     }
 
     pub async fn connect(&self) -> io::Result<Stream> {

@@ -9,33 +9,33 @@ use std::time::{Duration, Instant};
 
 use super::Settings;
 use super::keys::KeyChooser;
-use super::schedule::{Schedule, Timeline};
+use super::schedule::{RequestSchedule, RunTimes};
 
 /// The delay before a retry, so that a server that rejects requests immediately is not flooded.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The operations of one client.
-pub struct Source {
+pub struct OperationSource {
     load: Load,
-    pub timeline: Timeline,
+    pub timeline: RunTimes,
     /// `None` in a closed loop.
-    schedule: Option<Schedule>,
+    schedule: Option<RequestSchedule>,
     random: fastrand::Rng,
     /// Failed operations and when to send them again. At most as many as were in flight.
-    retries: VecDeque<(Instant, Operation)>,
+    retries: VecDeque<(Instant, ScheduledOperation)>,
     done: bool,
 }
 
 /// What a client does next.
 #[derive(Debug)]
-pub enum Next {
-    Send(Operation),
+pub enum NextStep {
+    Send(ScheduledOperation),
     WaitUntil(Instant),
     Done,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Operation {
+pub struct ScheduledOperation {
     pub kind: OperationKind,
     pub key: u64,
     /// When the operation was due. Its latency counts from here, so it includes the time that a
@@ -59,50 +59,50 @@ pub struct Load {
     pub retry_failures: bool,
 }
 
-impl Source {
+impl OperationSource {
     /// Returns the `index`th of `count` sources.
-    pub fn new(load: &Load, timeline: Timeline, index: usize, count: usize) -> Self {
+    pub fn new(load: &Load, timeline: RunTimes, index: usize, count: usize) -> Self {
         // The large factor keeps runs with adjacent seeds from sharing the seeds of their sources.
         let mut random =
             fastrand::Rng::with_seed(load.settings.seed.wrapping_mul(1_000_003).wrapping_add(index as u64));
-        let schedule = Schedule::new(&load.settings, timeline.start, index, count, &mut random);
-        Source { load: load.clone(), timeline, schedule, random, retries: VecDeque::new(), done: false }
+        let schedule = RequestSchedule::new(&load.settings, timeline.start, index, count, &mut random);
+        OperationSource { load: load.clone(), timeline, schedule, random, retries: VecDeque::new(), done: false }
     }
 
     /// Returns a retry if there is one, else a new operation.
-    pub fn next(&mut self, now: Instant) -> Next {
+    pub fn next(&mut self, now: Instant) -> NextStep {
         if let Some((_, operation)) = self.retries.pop_front_if(|(due, _)| *due <= now) {
-            return Next::Send(Operation { due: now, ..operation });
+            return NextStep::Send(ScheduledOperation { due: now, ..operation });
         }
         // No new operation before the retry is due: it would probably fail for the same reason.
         if let Some((due, _)) = self.retries.front() {
-            return Next::WaitUntil(*due);
+            return NextStep::WaitUntil(*due);
         }
 
         let due = self.schedule.as_ref().map_or(now, |schedule| schedule.due);
         if self.done || due >= self.timeline.end {
-            return Next::Done;
+            return NextStep::Done;
         }
         if due > now {
-            return Next::WaitUntil(due);
+            return NextStep::WaitUntil(due);
         }
 
         // The operations of the warm-up do not count toward `--stop-after`.
         let allowed = if due < self.timeline.measured_from { 1 } else { self.load.budget.take_up_to(1) };
         if allowed == 0 || self.load.settings.interrupted.load(Ordering::Relaxed) {
             self.done = true;
-            return Next::Done;
+            return NextStep::Done;
         }
         if let Some(schedule) = &mut self.schedule {
             schedule.advance(&mut self.random);
         }
         let is_read = self.random.u8(..100) < self.load.settings.reads_percent;
         let kind = if is_read { OperationKind::Read } else { OperationKind::Write };
-        Next::Send(Operation { kind, key: self.load.keys.choose(&mut self.random), due })
+        NextStep::Send(ScheduledOperation { kind, key: self.load.keys.choose(&mut self.random), due })
     }
 
     /// Schedules an operation that failed at `now` to be sent again, if the load retries failures.
-    pub fn retry(&mut self, operation: Operation, now: Instant) {
+    pub fn retry(&mut self, operation: ScheduledOperation, now: Instant) {
         if self.load.retry_failures {
             self.retries.push_back((now + RETRY_DELAY, operation));
         }
@@ -175,16 +175,16 @@ mod tests {
     }
 
     /// One second of warm-up, then ten seconds that are measured.
-    fn timeline() -> Timeline {
+    fn timeline() -> RunTimes {
         let start = Instant::now();
-        Timeline { start, measured_from: start + SECOND, end: start + 11 * SECOND }
+        RunTimes { start, measured_from: start + SECOND, end: start + 11 * SECOND }
     }
 
     /// Returns all operations that can be sent at `now`.
-    fn drain(source: &mut Source, now: Instant) -> Vec<Operation> {
+    fn drain(source: &mut OperationSource, now: Instant) -> Vec<ScheduledOperation> {
         std::iter::from_fn(|| match source.next(now) {
-            Next::Send(operation) => Some(operation),
-            Next::WaitUntil(_) | Next::Done => None,
+            NextStep::Send(operation) => Some(operation),
+            NextStep::WaitUntil(_) | NextStep::Done => None,
         })
         .collect()
     }
@@ -193,7 +193,7 @@ mod tests {
     fn fixed_arrivals_after_stall_keep_their_due_times() {
         let load = load(Some(100.0), Arrivals::Fixed, None);
         let timeline = timeline();
-        let mut sources: Vec<_> = (0..4).map(|index| Source::new(&load, timeline, index, 4)).collect();
+        let mut sources: Vec<_> = (0..4).map(|index| OperationSource::new(&load, timeline, index, 4)).collect();
         // The first call comes after two seconds: everything due until then is sent immediately.
         let now = timeline.start + 2 * SECOND;
         let mut sent: Vec<_> = sources.iter_mut().flat_map(|source| drain(source, now)).collect();
@@ -202,18 +202,19 @@ mod tests {
         for (n, operation) in sent.iter().enumerate() {
             assert_eq!(operation.due, timeline.start + Duration::from_millis(10) * n as u32);
         }
-        assert!(matches!(sources[1].next(now), Next::WaitUntil(_)));
-        let unsent: u64 = sources.iter_mut().map(Source::abandon).sum();
+        assert!(matches!(sources[1].next(now), NextStep::WaitUntil(_)));
+        let unsent: u64 = sources.iter_mut().map(OperationSource::abandon).sum();
         assert_eq!(unsent, 1100 - 201);
-        assert!(matches!(sources[0].next(timeline.end), Next::Done));
+        assert!(matches!(sources[0].next(timeline.end), NextStep::Done));
     }
 
     #[test]
     fn abandon_at_high_rate_returns_unsent_count() {
         let week = Duration::from_secs(7 * 24 * 3600);
         let timeline = timeline();
-        let timeline = Timeline { end: timeline.start + week, ..timeline };
-        let unsent = |arrivals, limit| Source::new(&load(Some(1e8), arrivals, limit), timeline, 0, 1).abandon();
+        let timeline = RunTimes { end: timeline.start + week, ..timeline };
+        let unsent =
+            |arrivals, limit| OperationSource::new(&load(Some(1e8), arrivals, limit), timeline, 0, 1).abandon();
         let due = (week - SECOND).as_nanos() as u64 / 10;
         assert_eq!(unsent(Arrivals::Fixed, None), due);
         assert!(unsent(Arrivals::Poisson, None).abs_diff(due) < due / 1000);
@@ -224,7 +225,7 @@ mod tests {
     fn poisson_arrivals_match_rate_and_deviation() {
         let load = load(Some(1000.0), Arrivals::Poisson, None);
         let timeline = timeline();
-        let mut source = Source::new(&load, timeline, 0, 1);
+        let mut source = OperationSource::new(&load, timeline, 0, 1);
         let sent = drain(&mut source, timeline.end);
         assert!((10_600..11_400).contains(&sent.len()), "{}", sent.len());
         let gaps: Vec<f64> = sent.windows(2).map(|two| (two[1].due - two[0].due).as_secs_f64()).collect();
@@ -241,13 +242,13 @@ mod tests {
     fn closed_loop_budget_excludes_the_warm_up() {
         let load = load(None, Arrivals::Fixed, Some(5));
         let timeline = timeline();
-        let mut source = Source::new(&load, timeline, 0, 1);
+        let mut source = OperationSource::new(&load, timeline, 0, 1);
         for _ in 0..10 {
-            assert!(matches!(source.next(timeline.start), Next::Send(_)));
+            assert!(matches!(source.next(timeline.start), NextStep::Send(_)));
         }
         let sent = drain(&mut source, timeline.measured_from);
         assert_eq!((sent.len(), sent[0].key, sent[0].due), (5, 10, timeline.measured_from));
-        assert!(matches!(source.next(timeline.measured_from), Next::Done));
+        assert!(matches!(source.next(timeline.measured_from), NextStep::Done));
         assert_eq!(source.abandon(), 0, "a closed loop has no unsent operations");
     }
 
@@ -255,19 +256,19 @@ mod tests {
     fn failed_operation_is_retried_before_new_ones() {
         let load = Load { retry_failures: true, ..load(None, Arrivals::Fixed, Some(3)) };
         let timeline = timeline();
-        let mut source = Source::new(&load, timeline, 0, 1);
+        let mut source = OperationSource::new(&load, timeline, 0, 1);
         let now = timeline.measured_from;
-        let next = |source: &mut Source, now| match source.next(now) {
-            Next::Send(operation) => operation,
+        let next = |source: &mut OperationSource, now| match source.next(now) {
+            NextStep::Send(operation) => operation,
             other => panic!("{other:?}"),
         };
         let first = next(&mut source, now);
         source.retry(first, now);
-        assert!(matches!(source.next(now), Next::WaitUntil(due) if due == now + RETRY_DELAY));
+        assert!(matches!(source.next(now), NextStep::WaitUntil(due) if due == now + RETRY_DELAY));
         assert_eq!(next(&mut source, now + RETRY_DELAY).key, first.key);
         assert_eq!(drain(&mut source, now).iter().map(|operation| operation.key).collect::<Vec<_>>(), [1, 2]);
         source.retry(first, now);
         assert_eq!(next(&mut source, now + RETRY_DELAY).key, first.key, "a retry takes nothing from the budget");
-        assert!(matches!(source.next(now + RETRY_DELAY), Next::Done));
+        assert!(matches!(source.next(now + RETRY_DELAY), NextStep::Done));
     }
 }

@@ -19,19 +19,19 @@ use self::portable::SystemTimer;
 
 /// A handle to the timer of a thread.
 #[derive(Debug, Clone)]
-pub struct Timer {
+pub struct ThreadTimer {
     queue: Rc<AlarmQueue>,
     /// Ends when the last handle is dropped.
     _task: Rc<AbortOnDropHandle<()>>,
 }
 
-impl Timer {
+impl ThreadTimer {
     /// Starts the timer's task. Must be called on a `LocalSet`.
     pub fn start() -> io::Result<Self> {
         let system = SystemTimer::new()?;
         let queue = Rc::new(AlarmQueue::default());
         let task = spawn_local(wake_when_due(system, queue.clone()));
-        Ok(Timer { queue, _task: Rc::new(AbortOnDropHandle::new(task)) })
+        Ok(ThreadTimer { queue, _task: Rc::new(AbortOnDropHandle::new(task)) })
     }
 
     /// Returns at `instant` or shortly after it. The future can be dropped at any time.
@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn interrupted_waits_share_one_alarm() {
         let body = async {
-            let timer = Timer::start().unwrap();
+            let timer = ThreadTimer::start().unwrap();
             let later = Instant::now() + Duration::from_secs(3600);
             for micros in [0, 300, 2000] {
                 let due = Instant::now() + Duration::from_micros(micros);
@@ -174,7 +174,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_tasks_wake_in_the_order_of_due_times() {
         let body = async {
-            let timer = Timer::start().unwrap();
+            let timer = ThreadTimer::start().unwrap();
             let woken = Rc::new(RefCell::new(Vec::new()));
             let start = Instant::now();
             let tasks = [30, 20, 10].map(|millis| {

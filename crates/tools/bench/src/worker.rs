@@ -9,21 +9,21 @@ use bytes::Bytes;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::context::ConnectionContext;
-use super::schedule::Timeline;
-use super::server::{Server, Stream};
-use super::source::{Load, Source};
-use super::stats::{Progress, RequestError, Stats};
-use super::timer::Timer;
-use super::{Error, Protocol, Settings, etcd, http1};
+use super::schedule::RunTimes;
+use super::server::{Stream, TargetServer};
+use super::source::{Load, OperationSource};
+use super::stats::{OperationError, RunProgress, Stats};
+use super::timer::ThreadTimer;
+use super::{BenchProtocol, Error, Settings, etcd, http1};
 
 #[derive(Clone)]
 pub struct Worker {
     pub settings: Arc<Settings>,
     pub load: Load,
-    pub servers: Vec<Server>,
+    pub servers: Vec<TargetServer>,
     /// The value of every write.
     pub value: Bytes,
-    pub progress: Arc<Progress>,
+    pub progress: Arc<RunProgress>,
     /// This worker's index, from 0 to `threads - 1`.
     pub thread: usize,
     pub threads: usize,
@@ -32,7 +32,7 @@ pub struct Worker {
 impl Worker {
     /// Connects, reports that on `ready`, waits for `start`, and runs the load. Returns what it
     /// counted, or `None` if any worker could not connect.
-    pub fn run(&self, ready: &mpsc::Sender<Result<(), Error>>, start: &mpsc::Receiver<Timeline>) -> Option<Stats> {
+    pub fn run(&self, ready: &mpsc::Sender<Result<(), Error>>, start: &mpsc::Receiver<RunTimes>) -> Option<Stats> {
         // Fails if another worker could not connect: the receiver is gone then.
         let report = |outcome: Result<(), Error>| ready.send(outcome).ok();
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -62,12 +62,12 @@ impl Worker {
         (self.thread..self.settings.connections).step_by(self.threads)
     }
 
-    fn server(&self, connection: usize) -> &Server {
+    fn server(&self, connection: usize) -> &TargetServer {
         &self.servers[connection % self.servers.len()]
     }
 
-    async fn connect(&self) -> Result<(Timer, Vec<Stream>), Error> {
-        let timer = Timer::start()?;
+    async fn connect(&self) -> Result<(ThreadTimer, Vec<Stream>), Error> {
+        let timer = ThreadTimer::start()?;
         let mut streams = Vec::new();
         for connection in self.connections() {
             let server = self.server(connection);
@@ -75,13 +75,13 @@ impl Worker {
             match tokio::time::timeout(self.settings.timeout, server.connect()).await {
                 Ok(Ok(stream)) => streams.push(stream),
                 Ok(Err(error)) => return Err(unreachable(explain(&error))),
-                Err(_) => return Err(unreachable(RequestError::TimedOut.to_string())),
+                Err(_) => return Err(unreachable(OperationError::TimedOut.to_string())),
             }
         }
         Ok((timer, streams))
     }
 
-    async fn run_connections(&self, streams: Vec<Stream>, timeline: Timeline, timer: &Timer) -> Stats {
+    async fn run_connections(&self, streams: Vec<Stream>, timeline: RunTimes, timer: &ThreadTimer) -> Stats {
         let settings = &self.settings;
         let stats = Rc::new(RefCell::new(Stats::new(timeline, self.progress.clone())));
         let mut connections = JoinSet::new();
@@ -93,15 +93,15 @@ impl Worker {
                 stats: stats.clone(),
                 timer: timer.clone(),
             };
-            if settings.protocol == Protocol::Etcd {
-                // A `Source` yields the operations of one simulated client. With gRPC, `pipeline`
-                // clients share a connection. With HTTP/1, a connection is one client.
+            if settings.protocol == BenchProtocol::Etcd {
+                // An `OperationSource` yields the operations of one simulated client. With gRPC,
+                // `pipeline` clients share a connection. With HTTP/1, a connection is one client.
                 let clients = connection * settings.pipeline..(connection + 1) * settings.pipeline;
                 let total = settings.connections * settings.pipeline;
-                let sources = clients.map(|client| Source::new(&self.load, timeline, client, total)).collect();
+                let sources = clients.map(|client| OperationSource::new(&self.load, timeline, client, total)).collect();
                 connections.spawn_local(etcd::run(context, sources, stream));
             } else {
-                let source = Source::new(&self.load, timeline, connection, settings.connections);
+                let source = OperationSource::new(&self.load, timeline, connection, settings.connections);
                 connections.spawn_local(http1::run(context, source, stream));
             }
         }
@@ -113,8 +113,8 @@ impl Worker {
 
 /// Says why a connection attempt has failed.
 fn explain(error: &io::Error) -> String {
-    if RequestError::from_connect(error) == RequestError::Exhausted {
-        return format!("{}: {error}", RequestError::Exhausted);
+    if OperationError::from_connect(error) == OperationError::Exhausted {
+        return format!("{}: {error}", OperationError::Exhausted);
     }
     raftkv_tls::explain(error).unwrap_or_else(|| error.to_string())
 }

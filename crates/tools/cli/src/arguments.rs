@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args};
 
-use crate::client::Connection;
+use crate::client::ConnectionArgs;
 
 /// The command that runs if the arguments name none.
 pub const DEFAULT_COMMAND: &str = "serve";
@@ -85,7 +85,7 @@ fn two_dashes(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
 
 /// Returns how many leading arguments are client flags or their values.
 fn client_flags(args: &[OsString]) -> usize {
-    let flags = Connection::augment_args(clap::Command::new("raftkv"));
+    let flags = ConnectionArgs::augment_args(clap::Command::new("raftkv"));
     let mut count = 0;
     while let Some(arg) = args.get(count).and_then(|arg| arg.to_str()) {
         let Some(flag) = flags.get_arguments().find(|flag| is_flag(arg, flag)) else { break };

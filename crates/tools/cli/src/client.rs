@@ -11,7 +11,7 @@ use raftkv_client::Client;
 use raftkv_config::values::duration;
 
 use crate::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn};
-use crate::printer::{Output, Printer};
+use crate::printer::{OutputFormat, Printer};
 use crate::security::Security;
 
 /// TTL limits for keys and leases, the same as the server's.
@@ -24,14 +24,14 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// A command that sends requests to a cluster.
-pub trait Request: Args {
+pub trait ClientCommand: Args {
     /// Whether the command succeeds if its reader stops early, as in `raftkv list | head`. A
     /// truncated export or backup is a failure.
     const ALLOWS_TRUNCATION: bool = false;
 
     /// Returns the format to use without `--output`.
-    fn default_output(&self) -> Output {
-        Output::Plain
+    fn default_output(&self) -> OutputFormat {
+        OutputFormat::Plain
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
@@ -45,28 +45,28 @@ fn long_help<R: Args>() -> String {
     }
 }
 
-// A `Request` together with the flags that say where to send it.
+// A `ClientCommand` together with the flags that say where to send it.
 //
-// `Remote` and `Connection` have no doc comments, because clap would print them instead of the
-// command's.
+// `RemoteCommand` and `ConnectionArgs` have no doc comments, because clap would print them instead
+// of the command's.
 #[derive(Debug, Args)]
 #[command(after_long_help = long_help::<R>())]
-pub struct Remote<R: Request> {
+pub struct RemoteCommand<R: ClientCommand> {
     #[command(flatten)]
     request: R,
     #[command(flatten, next_help_heading = "Connection and output")]
-    connection: Connection,
+    connection: ConnectionArgs,
 }
 
 // A command that consists of subcommands, such as `raftkv user`. Its help comes from `C`.
 #[derive(Debug, Args)]
-pub struct Group<C: Subcommand> {
+pub struct CommandGroup<C: Subcommand> {
     #[command(subcommand)]
     pub command: C,
 }
 
 #[derive(Debug, Args)]
-pub struct Connection {
+pub struct ConnectionArgs {
     /// Comma-separated client URLs of members. RAFTKV_ENDPOINTS sets them for all commands except
     /// bench
     ///
@@ -86,20 +86,20 @@ pub struct Connection {
     ///
     /// The default is table for `status` and for members, users and roles, and plain otherwise.
     #[arg(short, long, global = true, value_name = "FORMAT", hide_possible_values = true)]
-    output: Option<Output>,
+    output: Option<OutputFormat>,
 
     #[command(flatten, next_help_heading = "Security")]
     security: Security,
 }
 
-impl<R: Request> Remote<R> {
+impl<R: ClientCommand> RemoteCommand<R> {
     /// Sends the request, and prints the response.
     pub fn run(self) -> Result<()> {
         block_on(self.send())
     }
 
     async fn send(self) -> Result<()> {
-        let Connection { endpoints, timeout, output, security } = self.connection;
+        let ConnectionArgs { endpoints, timeout, output, security } = self.connection;
         let client = report_retries(security.client(&endpoints)?.timeout(timeout));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = match self.request.send(&client, &mut out).await {
@@ -146,7 +146,7 @@ fn endpoints_tip(client: &Client) -> Option<String> {
 pub struct Local {
     /// Output format: plain, table, or json
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "plain", hide_possible_values = true)]
-    output: Output,
+    output: OutputFormat,
 }
 
 impl Local {

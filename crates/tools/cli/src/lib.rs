@@ -25,9 +25,9 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use raftkv_config::{Config, Notice, sources};
+use raftkv_config::{Config, DeferredLogLine, sources};
 
-use self::commands::{Command, Serve};
+use self::commands::{CliCommand, Serve};
 use self::error::CommandError;
 
 /// A replicated key-value server, and its command-line client
@@ -44,12 +44,12 @@ enum Invocation {
     Serve(Box<Serve>),
     Etcd(etcd::Etcd),
     #[command(flatten)]
-    Command(Box<Command>),
+    Command(Box<CliCommand>),
 }
 
 /// What the program does after [`run`].
 pub enum Next {
-    Serve(Box<Config>, Vec<Notice>),
+    Serve(Box<Config>, Vec<DeferredLogLine>),
     Exit(ExitCode),
 }
 
@@ -62,8 +62,8 @@ pub fn run(args: impl Iterator<Item = OsString>) -> Next {
             return Next::Serve(Box::new(serve.config), Vec::from_iter(etcd::warn_about_variables(&variables)));
         }
         Ok(Invocation::Etcd(command)) => match command.translate(&variables) {
-            Ok(etcd::Outcome::Serve(config, notices)) => return Next::Serve(config, notices),
-            Ok(etcd::Outcome::Print(text)) => error::printed(io::stdout().write_all(text.as_bytes())),
+            Ok(etcd::EtcdOutcome::Serve(config, notices)) => return Next::Serve(config, notices),
+            Ok(etcd::EtcdOutcome::Print(text)) => error::printed(io::stdout().write_all(text.as_bytes())),
             Err(problem) => Err(CommandError::Usage(problem)),
         },
         Ok(Invocation::Command(command)) => command.run(Cli::command),
@@ -112,7 +112,7 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
         Invocation::Serve(serve) => serve.config.tls.reads_secret_variable = reads_variables,
         Invocation::Etcd(_) => {}
         Invocation::Command(command) => {
-            if let Command::Config(show) = command.as_mut() {
+            if let CliCommand::Config(show) = command.as_mut() {
                 show.config.tls.reads_secret_variable = reads_variables;
                 show.settings = settings;
             }

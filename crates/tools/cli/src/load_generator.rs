@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use crate::client::{DEFAULT_ENDPOINT, block_on};
-use crate::commands::Command;
-pub use crate::commands::bench::{Arrivals, Bench, Consistency, Distribution, Format, KEYS_MAX, Protocol};
+use crate::commands::CliCommand;
+pub use crate::commands::bench::{Arrivals, Bench, BenchProtocol, Consistency, Distribution, KEYS_MAX, ReportFormat};
 pub use crate::error::{CommandError, Result, USAGE, succeed, warn};
 use crate::{Invocation, exit_code, print_parse_error};
 
@@ -22,7 +22,7 @@ pub fn main(args: impl Iterator<Item = OsString>, load: fn(&Bench) -> Result<()>
 pub fn parse(args: impl Iterator<Item = OsString>) -> Result<Bench, clap::Error> {
     let command = ["raftkv", "bench"].map(OsString::from);
     if let Invocation::Command(command) = crate::parse(command.into_iter().chain(args))?
-        && let Command::Bench(flags) = *command
+        && let CliCommand::Bench(flags) = *command
     {
         return Ok(flags);
     }

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Write};
 
 use comfy_table::presets::ASCII_FULL_CONDENSED;
 use comfy_table::{ContentArrangement, Table};
-use raftkv_client::{Borrowed, Entry, Event, Field, Found};
+use raftkv_client::{Borrowed, Event, Field, Found, ListEntry};
 use serde_json::{Value, json};
 
 use crate::error::{Result, ignore_closed_pipe};
@@ -22,7 +22,7 @@ const RESET: &str = "\x1b[0m";
 
 /// How to print results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// For scripts: one value as it is, or one escaped line for each key.
     Plain,
     /// Aligned columns with a header.
@@ -33,7 +33,7 @@ pub enum Output {
 
 /// Prints results in the selected format.
 pub struct Printer {
-    output: Output,
+    output: OutputFormat,
     is_terminal: bool,
     out: Box<dyn Write>,
     /// The rows since the last flush. Column widths depend on all of them.
@@ -68,7 +68,7 @@ pub fn escape_line(bytes: &[u8]) -> String {
 }
 
 impl Printer {
-    pub fn new(output: Output) -> Self {
+    pub fn new(output: OutputFormat) -> Self {
         Printer {
             output,
             is_terminal: io::stdout().is_terminal(),
@@ -79,11 +79,11 @@ impl Printer {
     }
 
     #[cfg(test)]
-    pub fn with_writer(output: Output, out: impl Write + 'static) -> Self {
+    pub fn with_writer(output: OutputFormat, out: impl Write + 'static) -> Self {
         Printer { output, is_terminal: false, out: Box::new(out), table: None, table_width: None }
     }
 
-    pub fn output(&self) -> Output {
+    pub fn output(&self) -> OutputFormat {
         self.output
     }
 
@@ -124,12 +124,12 @@ impl Printer {
     /// Like [`Printer::row`], but fails if the reader has closed the pipe.
     pub fn stream_row(&mut self, json: &Value, columns: &[&str], plain: &str) -> io::Result<()> {
         match self.output {
-            Output::Json => self.json(json)?,
-            Output::Table => {
+            OutputFormat::Json => self.json(json)?,
+            OutputFormat::Table => {
                 self.table.get_or_insert_with(|| table(columns)).add_row(cells(json, columns));
             }
-            Output::Plain if plain.is_empty() => {}
-            Output::Plain => writeln!(self.out, "{plain}")?,
+            OutputFormat::Plain if plain.is_empty() => {}
+            OutputFormat::Plain => writeln!(self.out, "{plain}")?,
         }
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Printer {
 
     /// Prints the value of one key, as raw bytes unless stdout is a terminal.
     pub fn value(&mut self, key: &str, found: &Found) -> Result<()> {
-        if self.output != Output::Plain {
+        if self.output != OutputFormat::Plain {
             let mut json = json!({ "key": key, "mod_revision": found.revision });
             set_bytes(&mut json, "value", &found.value);
             return self.result(&json, "");
@@ -160,15 +160,15 @@ impl Printer {
     }
 
     /// Prints one line of a list.
-    pub fn entry(&mut self, entry: &Entry, keys_only: bool) -> Result<()> {
+    pub fn entry(&mut self, entry: &ListEntry, keys_only: bool) -> Result<()> {
         let [key, value] = [&entry.key, &entry.value].map(|bytes| escape_line(bytes));
         match self.output {
-            Output::Json if keys_only => self.json(&describe_key(entry))?,
-            Output::Json => self.json(&describe(entry))?,
-            Output::Table if keys_only => self.row(&describe(entry), &["key", "mod_revision", "version"], "")?,
-            Output::Table => self.row(&describe(entry), &["key", "mod_revision", "version", "value"], "")?,
-            Output::Plain if keys_only => writeln!(self.out, "{key}")?,
-            Output::Plain => writeln!(self.out, "{key}\t{value}")?,
+            OutputFormat::Json if keys_only => self.json(&describe_key(entry))?,
+            OutputFormat::Json => self.json(&describe(entry))?,
+            OutputFormat::Table if keys_only => self.row(&describe(entry), &["key", "mod_revision", "version"], "")?,
+            OutputFormat::Table => self.row(&describe(entry), &["key", "mod_revision", "version", "value"], "")?,
+            OutputFormat::Plain if keys_only => writeln!(self.out, "{key}")?,
+            OutputFormat::Plain => writeln!(self.out, "{key}\t{value}")?,
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl Printer {
         let kind = event.kind();
         // A deletion has the same fields as a put, with an empty value and zeros.
         let put = event.put.clone().unwrap_or_default();
-        if self.output == Output::Json {
+        if self.output == OutputFormat::Json {
             let mut json =
                 json!(Event { revision: event.revision, key: event.key.clone(), put: Some(put), prev: None });
             set_bytes(&mut json, "type", kind.as_bytes());
@@ -240,14 +240,14 @@ fn cell(value: &Value) -> String {
 }
 
 /// Returns a key with its value, as a line of `raftkv export`.
-pub fn describe(entry: &Entry) -> Value {
+pub fn describe(entry: &ListEntry) -> Value {
     json!(entry)
 }
 
-fn describe_key(entry: &Entry) -> Value {
-    let Entry { create_revision, mod_revision, version, lease, .. } = *entry;
+fn describe_key(entry: &ListEntry) -> Value {
+    let ListEntry { create_revision, mod_revision, version, lease, .. } = *entry;
     let key: Borrowed<'_> = Some(entry.key[..].into());
-    json!(Entry { key, value: None, create_revision, mod_revision, version, lease })
+    json!(ListEntry { key, value: None, create_revision, mod_revision, version, lease })
 }
 
 /// Returns an object that has only the name of a key.
@@ -268,7 +268,7 @@ mod tests {
     #[test]
     fn table_has_header_and_aligned_columns() {
         let columns = ["key", "status/mod_revision"];
-        let mut printer = Printer::new(Output::Table);
+        let mut printer = Printer::new(OutputFormat::Table);
         for row in [json!({ "key": "greeting", "status": { "mod_revision": 7 } }), json!({ "key": "a" })] {
             printer.row(&row, &columns, "").unwrap();
         }

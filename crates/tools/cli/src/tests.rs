@@ -130,7 +130,7 @@ fn client_flags_may_precede_the_command() {
         assert_eq!(format!("{get:?}"), format!("{:?}", parse("get k --output json --timeout 2s").unwrap()), "{line}");
     }
     let lease = parse("--timeout 2s lease list").unwrap();
-    assert!(matches!(lease, Invocation::Command(command) if matches!(*command, Command::Lease(_))));
+    assert!(matches!(lease, Invocation::Command(command) if matches!(*command, CliCommand::Lease(_))));
     assert!(matches!(parse("-id 1 --data-dir get").unwrap(), Invocation::Serve(_)), "a directory can have any name");
 }
 

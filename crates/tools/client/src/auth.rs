@@ -11,7 +11,7 @@ use raftkv_json_types::{
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::request::{Request, encode};
+use crate::request::{ClientRequest, encode};
 
 impl Client {
     /// Returns whether authentication is enabled. This needs no credentials.
@@ -20,7 +20,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn is_auth_enabled(&self) -> Result<bool, Error> {
-        Ok(self.fetch::<AuthSetting>(Request::new(Method::GET, "/v1/auth")).await?.enabled)
+        Ok(self.fetch::<AuthSetting>(ClientRequest::new(Method::GET, "/v1/auth")).await?.enabled)
     }
 
     /// Enables or disables authentication.
@@ -30,7 +30,7 @@ impl Client {
     /// - [`Error::Rejected`] if `enabled` is set, but there is no user `root` with the role `root`.
     /// - The [common errors](Error#common-errors).
     pub async fn set_auth_enabled(&self, enabled: bool) -> Result<(), Error> {
-        self.change(Request::new(Method::PUT, "/v1/auth").json(&SetAuthRequest { enabled })).await
+        self.change(ClientRequest::new(Method::PUT, "/v1/auth").json(&SetAuthRequest { enabled })).await
     }
 
     /// Returns a token for a user. It works at every member, and expires after 1 hour without use.
@@ -41,7 +41,7 @@ impl Client {
     /// - [`Error::Rejected`] if authentication is disabled.
     /// - The [common errors](Error#common-errors).
     pub async fn login(&self, user: &str, password: &str) -> Result<String, Error> {
-        let request = Request::new(Method::POST, "/v1/auth/tokens").reads();
+        let request = ClientRequest::new(Method::POST, "/v1/auth/tokens").reads();
         let body = LoginRequest { user: user.to_owned(), password: password.to_owned() };
         Ok(self.fetch::<Token>(request.json(&body)).await?.token)
     }
@@ -52,7 +52,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn users(&self) -> Result<Vec<User>, Error> {
-        Ok(self.fetch::<UserList>(Request::new(Method::GET, "/v1/users")).await?.users)
+        Ok(self.fetch::<UserList>(ClientRequest::new(Method::GET, "/v1/users")).await?.users)
     }
 
     /// Returns a user with the names of its roles.
@@ -73,7 +73,7 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn add_user(&self, name: &str, password: Option<&str>) -> Result<(), Error> {
         let body = AddUserRequest { name: name.to_owned(), password: password.map(str::to_owned) };
-        self.change(Request::new(Method::POST, "/v1/users").json(&body)).await
+        self.change(ClientRequest::new(Method::POST, "/v1/users").json(&body)).await
     }
 
     /// Deletes a user, and revokes its tokens.
@@ -126,7 +126,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn roles(&self) -> Result<Vec<Role>, Error> {
-        Ok(self.fetch::<RoleList>(Request::new(Method::GET, "/v1/roles")).await?.roles)
+        Ok(self.fetch::<RoleList>(ClientRequest::new(Method::GET, "/v1/roles")).await?.roles)
     }
 
     /// Returns a role with its permissions.
@@ -146,7 +146,7 @@ impl Client {
     /// - [`Error::Rejected`] if the role already exists.
     /// - The [common errors](Error#common-errors).
     pub async fn add_role(&self, name: &str) -> Result<(), Error> {
-        self.change(Request::new(Method::POST, "/v1/roles").json(&AddRoleRequest { name: name.to_owned() })).await
+        self.change(ClientRequest::new(Method::POST, "/v1/roles").json(&AddRoleRequest { name: name.to_owned() })).await
     }
 
     /// Deletes a role, and takes it from its users.
@@ -183,15 +183,15 @@ impl Client {
         self.change(role_request(Method::DELETE, name, "/permissions").range(keys)).await
     }
 
-    async fn change(&self, request: Request) -> Result<(), Error> {
+    async fn change(&self, request: ClientRequest) -> Result<(), Error> {
         self.send(request.without_idempotency_key()).await.map(drop)
     }
 }
 
-fn user_request(method: Method, name: &str, rest: &str) -> Request {
-    Request::new(method, &format!("/v1/users/{}{rest}", encode(name)))
+fn user_request(method: Method, name: &str, rest: &str) -> ClientRequest {
+    ClientRequest::new(method, &format!("/v1/users/{}{rest}", encode(name)))
 }
 
-fn role_request(method: Method, name: &str, rest: &str) -> Request {
-    Request::new(method, &format!("/v1/roles/{}{rest}", encode(name)))
+fn role_request(method: Method, name: &str, rest: &str) -> ClientRequest {
+    ClientRequest::new(method, &format!("/v1/roles/{}{rest}", encode(name)))
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::http::{Client, LONG_TIMEOUT};
-use crate::request::Request;
+use crate::request::ClientRequest;
 
 /// The download fails if the member sends nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ impl Client {
     /// credentials. Otherwise the error of the last member, typically [`Error::NotApplied`] because
     /// that member is unreachable or has no leader.
     pub async fn backup(&self) -> Result<Backup, Error> {
-        let request = Request::new(Method::GET, "/v1/backup");
+        let request = ClientRequest::new(Method::GET, "/v1/backup");
         let first = self.current();
         let connect_timeout = self.attempts().connect_timeout;
         let mut last = None;
@@ -72,7 +72,7 @@ impl Client {
     async fn probe_until_failure(&self, endpoint: usize) -> Error {
         loop {
             sleep(PROBE_INTERVAL).await;
-            if let Err(error) = self.send_to(endpoint, Request::new(Method::GET, "/livez")).await {
+            if let Err(error) = self.send_to(endpoint, ClientRequest::new(Method::GET, "/livez")).await {
                 return error;
             }
         }

@@ -6,7 +6,7 @@ use raftkv_json_types::{AddedMember, Member, MemberList, Status, Verdict, Verifi
 use crate::error::Error;
 use crate::http::Client;
 use crate::keys::Condition;
-use crate::request::Request;
+use crate::request::ClientRequest;
 
 impl Client {
     /// Returns all members.
@@ -28,7 +28,7 @@ impl Client {
     }
 
     async fn read_members(&self, consistency: &str) -> Result<Vec<Member>, Error> {
-        let request = Request::new(Method::GET, "/v1/members").consistency(consistency);
+        let request = ClientRequest::new(Method::GET, "/v1/members").consistency(consistency);
         Ok(self.fetch::<MemberList>(request).await?.members)
     }
 
@@ -41,7 +41,7 @@ impl Client {
     /// - [`Error::Rejected`] if a URL is invalid, or conflicts with the URLs of the other members.
     /// - The [common errors](Error#common-errors).
     pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<u64, Error> {
-        let request = Request::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
+        let request = ClientRequest::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
         Ok(self.fetch::<AddedMember>(request.body(urls.to_owned().into())).await?.id)
     }
 
@@ -53,7 +53,7 @@ impl Client {
     /// - [`Error::Rejected`] if a URL is invalid, in use or unreachable.
     /// - The [common errors](Error#common-errors).
     pub async fn update_member(&self, id: u64, urls: &str) -> Result<(), Error> {
-        let request = Request::new(Method::PUT, &format!("/v1/members/{id}")).body(urls.to_owned().into());
+        let request = ClientRequest::new(Method::PUT, &format!("/v1/members/{id}")).body(urls.to_owned().into());
         match self.send(request.when(Condition::Exists)).await {
             Err(Error::Condition(why)) => Err(Error::NotFound(why)),
             result => result.map(drop),
@@ -68,7 +68,7 @@ impl Client {
     ///   quorum.
     /// - The [common errors](Error#common-errors).
     pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
-        self.send(Request::new(Method::DELETE, &format!("/v1/members/{id}"))).await.map(drop)
+        self.send(ClientRequest::new(Method::DELETE, &format!("/v1/members/{id}"))).await.map(drop)
     }
 
     /// Promotes a learner to a voter.
@@ -79,7 +79,7 @@ impl Client {
     ///   vote.
     /// - The [common errors](Error#common-errors).
     pub async fn promote_member(&self, id: u64) -> Result<(), Error> {
-        self.send(Request::new(Method::POST, &format!("/v1/members/{id}/promote"))).await.map(drop)
+        self.send(ClientRequest::new(Method::POST, &format!("/v1/members/{id}/promote"))).await.map(drop)
     }
 
     /// Transfers leadership to a voter.
@@ -89,7 +89,7 @@ impl Client {
     /// - [`Error::Rejected`] if the member is not a voter, or does not take over.
     /// - The [common errors](Error#common-errors).
     pub async fn transfer_leadership(&self, id: u64) -> Result<(), Error> {
-        self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
+        self.send(ClientRequest::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
     }
 
     /// Makes all members verify their memory and files, and returns their findings.
@@ -103,7 +103,7 @@ impl Client {
     pub async fn verify(&self) -> Result<Verification, Error> {
         // A hung member looks like a long check, so a short request selects the member.
         self.members_stale().await?;
-        self.send_long(Request::new(Method::POST, "/v1/verify").reads()).await?.json()
+        self.send_long(ClientRequest::new(Method::POST, "/v1/verify").reads()).await?.json()
     }
 
     /// Returns the status of one member, as `GET /status` does.
@@ -116,7 +116,7 @@ impl Client {
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn status_at(&self, endpoint: usize) -> Result<Status, Error> {
-        self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
+        self.send_to(endpoint, ClientRequest::new(Method::GET, "/status")).await?.json()
     }
 
     /// Returns the health of the cluster as one member sees it, as `GET /v1/verdict` does.
@@ -129,7 +129,7 @@ impl Client {
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn verdict_at(&self, endpoint: usize) -> Result<Verdict, Error> {
-        self.send_to(endpoint, Request::new(Method::GET, "/v1/verdict")).await?.json()
+        self.send_to(endpoint, ClientRequest::new(Method::GET, "/v1/verdict")).await?.json()
     }
 
     /// Like [`Client::verdict_at`], from any member that responds.
@@ -138,7 +138,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn verdict(&self) -> Result<Verdict, Error> {
-        self.fetch(Request::new(Method::GET, "/v1/verdict")).await
+        self.fetch(ClientRequest::new(Method::GET, "/v1/verdict")).await
     }
 
     /// Like [`Client::status_at`], from any member that responds.
@@ -147,7 +147,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn status(&self) -> Result<Status, Error> {
-        self.fetch(Request::new(Method::GET, "/status")).await
+        self.fetch(ClientRequest::new(Method::GET, "/status")).await
     }
 
     /// Returns the cluster ID, as 16 hexadecimal digits.
@@ -170,6 +170,6 @@ impl Client {
     ///
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn ready(&self, endpoint: usize) -> Result<(), Error> {
-        self.send_to(endpoint, Request::new(Method::GET, "/readyz")).await.map(drop)
+        self.send_to(endpoint, ClientRequest::new(Method::GET, "/readyz")).await.map(drop)
     }
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::http::{Client, sensitive};
-use crate::request::Request;
+use crate::request::ClientRequest;
 
 impl Client {
     /// Returns the token for the etcd API, and logs in if the client has a password. Returns `None`
@@ -23,14 +23,14 @@ impl Client {
         let credentials = self.credentials.take();
         // Report a failed handshake even if there is no login.
         if self.tls().is_some() {
-            self.send(Request::new(Method::GET, "/version")).await?;
+            self.send(ClientRequest::new(Method::GET, "/version")).await?;
         }
         let login = match credentials {
             Some(Credentials::Password { user, password }) => json!({ "name": user, "password": password }),
             Some(Credentials::Token(token)) => return Ok(Some(token)),
             None => return Ok(None),
         };
-        let request = Request::new(Method::POST, "/v3/auth/authenticate").reads().json(&login);
+        let request = ClientRequest::new(Method::POST, "/v3/auth/authenticate").reads().json(&login);
         // These errors have no status of their own. etcd's client compares the text, too.
         match self.fetch::<Token>(request).await {
             Err(Error::Rejected(why)) if why.contains("authentication failed") => Err(Error::Unauthenticated(why)),
@@ -47,7 +47,7 @@ impl Client {
     /// deleted after any error, even [`Error::NotApplied`].
     pub async fn etcd_delete_range(mut self, start: &[u8], end: &[u8]) -> Result<(), Error> {
         let range = json!({ "key": BASE64_STANDARD.encode(start), "range_end": BASE64_STANDARD.encode(end) });
-        let mut request = Request::new(Method::POST, "/v3/kv/deleterange").reads().json(&range);
+        let mut request = ClientRequest::new(Method::POST, "/v3/kv/deleterange").reads().json(&range);
         // etcd takes the token without a scheme such as `Bearer`.
         if let Some(token) = self.clone().etcd_token().await? {
             request.headers.insert(AUTHORIZATION, sensitive(&token)?);

@@ -10,13 +10,13 @@ use bytes::BytesMut;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Method};
-use raftkv_json_types::{Entry, Event, NewValue, Range, WatchMark, WatchMessage};
+use raftkv_json_types::{Event, ListEntry, NewValue, Range, WatchMark, WatchMessage};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::request::Request;
-use crate::retry::Attempts;
+use crate::request::ClientRequest;
+use crate::retry::FailedAttempts;
 
 /// A stream that is silent for this long is dead: the server sends progress events every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -25,7 +25,7 @@ const PAGE_KEYS: usize = 1000;
 
 /// Where a watch starts, until it has an event ID.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Start {
+pub(crate) enum WatchStart {
     NextChange,
     Revision(u64),
     CurrentKeys,
@@ -36,11 +36,11 @@ pub(crate) enum Start {
 pub(crate) struct EventSource {
     client: Client,
     range: Range,
-    start: Start,
+    start: WatchStart,
     last_event_id: Option<String>,
     endpoint: usize,
     /// Consecutive failed attempts to open a stream.
-    attempts: Attempts,
+    attempts: FailedAttempts,
     stream: Option<Incoming>,
     /// The messages that [`Self::list_and_watch`] puts before the stream.
     listed: VecDeque<WatchMessage>,
@@ -51,7 +51,7 @@ pub(crate) struct EventSource {
 
 impl EventSource {
     /// Waits until a member has accepted the watch.
-    pub async fn open(client: &Client, range: Range, start: Start) -> Result<Self, Error> {
+    pub async fn open(client: &Client, range: Range, start: WatchStart) -> Result<Self, Error> {
         let mut source = EventSource {
             client: client.clone(),
             range,
@@ -121,10 +121,10 @@ impl EventSource {
         match opened {
             Ok((headers, body)) => {
                 // The connection may break before the first event ID, and the start must not move.
-                if let Start::NextChange = self.start {
+                if let WatchStart::NextChange = self.start {
                     let revision = headers.get("x-raft-revision").and_then(|value| value.to_str().ok()?.parse().ok());
                     let revision: u64 = revision.ok_or_else(|| Error::unexpected("X-Raft-Revision is missing"))?;
-                    self.start = Start::Revision(revision + 1);
+                    self.start = WatchStart::Revision(revision + 1);
                 }
                 self.attempts = self.client.attempts();
                 Ok(Some(body))
@@ -141,12 +141,12 @@ impl EventSource {
     }
 
     /// Sends one request for a stream. The member prefers the event ID to the start.
-    async fn request(&self, start: Start, last_event_id: Option<&str>) -> Result<(HeaderMap, Incoming), Error> {
-        let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
+    async fn request(&self, start: WatchStart, last_event_id: Option<&str>) -> Result<(HeaderMap, Incoming), Error> {
+        let request = ClientRequest::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
         let request = match start {
-            Start::NextChange => request,
-            Start::Revision(revision) => request.parameter("revision", &revision.to_string()),
-            Start::CurrentKeys => request.parameter("initial", "true"),
+            WatchStart::NextChange => request,
+            WatchStart::Revision(revision) => request.parameter("revision", &revision.to_string()),
+            WatchStart::CurrentKeys => request.parameter("initial", "true"),
         };
         let request = request.optional("last_event_id", last_event_id);
         let connect_by = Instant::now() + self.attempts.connect_timeout;
@@ -158,7 +158,7 @@ impl EventSource {
     /// after the last event if possible, and otherwise lists the keys again.
     async fn emulate_initial(&mut self) -> Result<(HeaderMap, Incoming), Error> {
         if let Some(id) = &self.last_event_id {
-            match self.request(Start::NextChange, Some(id)).await {
+            match self.request(WatchStart::NextChange, Some(id)).await {
                 Err(Error::Compacted(_) | Error::Rejected(_)) => {}
                 resumed => return resumed,
             }
@@ -171,7 +171,7 @@ impl EventSource {
         let mut cursor = None;
         let revision = loop {
             let page = self.client.list(&self.range, false, None, PAGE_KEYS, cursor.as_deref()).await?;
-            for Entry { key, value, create_revision, mod_revision, version, lease } in page.kvs {
+            for ListEntry { key, value, create_revision, mod_revision, version, lease } in page.kvs {
                 let put = Some(NewValue { value, create_revision, mod_revision, version, lease });
                 listed.push_back(WatchMessage::Change(Event { revision: mod_revision, key, put, prev: None }));
             }
@@ -183,7 +183,7 @@ impl EventSource {
         listed.push_front(WatchMessage::Reset(WatchMark { revision }));
         listed.push_back(WatchMessage::Progress(WatchMark { revision }));
 
-        let opened = self.request(Start::Revision(revision + 1), None).await?;
+        let opened = self.request(WatchStart::Revision(revision + 1), None).await?;
         self.listed = listed;
         self.last_event_id = None;
         Ok(opened)

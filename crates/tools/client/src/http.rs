@@ -1,7 +1,7 @@
 //! The [`Client`]: its settings, and how it sends a request with retries and failover.
 //!
-//! The operations are in the other files, such as `keys.rs`. Each builds a [`Request`], and most
-//! pass it to [`Client::send`].
+//! The operations are in the other files, such as `keys.rs`. Each builds a [`ClientRequest`], and
+//! most pass it to [`Client::send`].
 
 use std::fmt;
 use std::pin::pin;
@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::pool::{Pool, is_https, parse_endpoints};
-use crate::request::{Request, Response, error_code, to_error};
-use crate::retry::{Attempts, Failure, LastErrors};
+use crate::request::{ClientRequest, ClientResponse, error_code, to_error};
+use crate::retry::{AttemptFailure, FailedAttempts, LastErrors};
 
 /// The server recognizes a retried write for 60 s. Retries stop after half of that time, so that a
 /// delayed retry is not applied twice.
@@ -143,7 +143,7 @@ impl Client {
     }
 
     /// Calls the retry callback if the first round of attempts has just failed.
-    pub(crate) fn report_outage(&self, attempts: &Attempts, error: &Error) {
+    pub(crate) fn report_outage(&self, attempts: &FailedAttempts, error: &Error) {
         if attempts.failed == self.endpoints.len() {
             (self.on_retry.0)(error);
         }
@@ -161,7 +161,7 @@ impl Client {
     }
 
     /// Retries a request until a member serves it or the timeout expires.
-    pub(crate) async fn send(&self, mut request: Request) -> Result<Response, Error> {
+    pub(crate) async fn send(&self, mut request: ClientRequest) -> Result<ClientResponse, Error> {
         let deadline = Instant::now() + self.timeout;
         if request.has_idempotency_key {
             request.headers.insert(&IDEMPOTENCY_KEY, random_idempotency_key()?);
@@ -213,7 +213,7 @@ impl Client {
     }
 
     /// Sends a request, and parses its JSON response.
-    pub(crate) async fn fetch<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
+    pub(crate) async fn fetch<T: DeserializeOwned>(&self, request: ClientRequest) -> Result<T, Error> {
         self.send(request).await?.json()
     }
 
@@ -223,12 +223,12 @@ impl Client {
     }
 
     /// Sends a request once, to one member.
-    pub(crate) async fn send_to(&self, endpoint: usize, request: Request) -> Result<Response, Error> {
+    pub(crate) async fn send_to(&self, endpoint: usize, request: ClientRequest) -> Result<ClientResponse, Error> {
         self.attempt(endpoint, &request, self.timeout, Instant::now() + self.timeout).await.map_err(Error::from)
     }
 
     /// Sends a slow request once, to the member that responded last.
-    pub(crate) async fn send_long(&self, request: Request) -> Result<Response, Error> {
+    pub(crate) async fn send_long(&self, request: ClientRequest) -> Result<ClientResponse, Error> {
         self.attempt(self.current(), &request, self.timeout, Instant::now() + LONG_TIMEOUT).await.map_err(Error::from)
     }
 
@@ -238,29 +238,29 @@ impl Client {
     }
 
     /// Returns the retry state for a new request.
-    pub(crate) fn attempts(&self) -> Attempts {
-        Attempts::new(self.endpoints.len(), self.timeout)
+    pub(crate) fn attempts(&self) -> FailedAttempts {
+        FailedAttempts::new(self.endpoints.len(), self.timeout)
     }
 
     /// Sends a request to one member, and reads the whole response.
     async fn attempt(
         &self,
         endpoint: usize,
-        request: &Request,
+        request: &ClientRequest,
         connect_timeout: Duration,
         deadline: Instant,
-    ) -> Result<Response, Failure> {
+    ) -> Result<ClientResponse, AttemptFailure> {
         let connect_by = deadline.min(Instant::now() + connect_timeout);
         let response = async {
             let (headers, body) = self.open(endpoint, request, connect_by).await?;
             let body = read_body(request, body).await?;
-            Ok(Response { headers, body })
+            Ok(ClientResponse { headers, body })
         };
         match timeout_at(deadline, response).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 let why = format!("{}: request timed out", self.endpoints[endpoint]);
-                Err(Failure::Connection(request.lost(why)))
+                Err(AttemptFailure::Connection(request.lost(why)))
             }
         }
     }
@@ -270,11 +270,11 @@ impl Client {
     pub(crate) async fn open(
         &self,
         endpoint: usize,
-        request: &Request,
+        request: &ClientRequest,
         connect_by: Instant,
-    ) -> Result<(HeaderMap, Incoming), Failure> {
+    ) -> Result<(HeaderMap, Incoming), AttemptFailure> {
         let endpoint = &self.endpoints[endpoint];
-        let response = self.exchange(endpoint, request, connect_by).await.map_err(Failure::Connection)?;
+        let response = self.exchange(endpoint, request, connect_by).await.map_err(AttemptFailure::Connection)?;
         self.contact.found_server.store(true, Ordering::Relaxed);
         let (head, body) = response.into_parts();
         if head.status.is_success() {
@@ -286,16 +286,16 @@ impl Client {
         if code == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
             let why = format!("{endpoint} does not support this request; upgrade that member");
-            return Err(Failure::Unsupported(request.not_sent(&why)));
+            return Err(AttemptFailure::Unsupported(request.not_sent(&why)));
         }
-        Err(Failure::Rejection(to_error(request, head.status, code, &body)))
+        Err(AttemptFailure::Rejection(to_error(request, head.status, code, &body)))
     }
 
     /// Sends a request, and waits for the head of the response, whatever its status.
     async fn exchange(
         &self,
         endpoint: &str,
-        request: &Request,
+        request: &ClientRequest,
         connect_by: Instant,
     ) -> Result<hyper::Response<Incoming>, Error> {
         let url = format!("{endpoint}{}", request.target);
@@ -323,7 +323,7 @@ impl Client {
     }
 
     /// Converts hyper's error into an error that says whether the request may have been applied.
-    fn connection_error(&self, endpoint: &str, request: &Request, error: &legacy::Error) -> Error {
+    fn connection_error(&self, endpoint: &str, request: &ClientRequest, error: &legacy::Error) -> Error {
         if let Some(why) = raftkv_tls::explain(error) {
             let why = format!("{endpoint}: {why}");
             // In TLS 1.3, the server rejects a certificate after the client has sent its request.
@@ -339,8 +339,9 @@ impl Client {
 }
 
 /// Reads the whole body of the response to `request`.
-async fn read_body(request: &Request, body: Incoming) -> Result<Bytes, Failure> {
-    let collected = body.collect().await.map_err(|error| Failure::Connection(request.lost(error.to_string())))?;
+async fn read_body(request: &ClientRequest, body: Incoming) -> Result<Bytes, AttemptFailure> {
+    let collected =
+        body.collect().await.map_err(|error| AttemptFailure::Connection(request.lost(error.to_string())))?;
     Ok(collected.to_bytes())
 }
 

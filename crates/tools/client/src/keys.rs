@@ -11,7 +11,7 @@ use raftkv_json_types::{DeleteResult, Directory, HistoryPage, Page, Range, Txn, 
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::request::Request;
+use crate::request::ClientRequest;
 
 /// The value of a key, and the revision of its last write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Condition {
 #[must_use = "the write is sent with .await"]
 pub struct Put<'c> {
     client: &'c Client,
-    request: Request,
+    request: ClientRequest,
 }
 
 impl Put<'_> {
@@ -70,7 +70,7 @@ impl<'c> IntoFuture for Put<'c> {
     }
 }
 
-impl Request {
+impl ClientRequest {
     pub fn ttl(self, ttl: Duration) -> Self {
         self.parameter("ttl", &format!("{}ms", ttl.as_millis()))
     }
@@ -94,7 +94,7 @@ impl Client {
     /// - [`Error::Rejected`] if the value is too large, or has both a TTL and a lease.
     /// - The [common errors](Error#common-errors).
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put<'_> {
-        Put { client: self, request: Request::key(Method::PUT, key.as_ref()).body(value.into()) }
+        Put { client: self, request: ClientRequest::key(Method::PUT, key.as_ref()).body(value.into()) }
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
@@ -103,7 +103,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
-        self.read(Request::key(Method::GET, key.as_ref())).await
+        self.read(ClientRequest::key(Method::GET, key.as_ref())).await
     }
 
     /// Returns the value that a key had at a moment: a revision, an RFC 3339 time, or a duration
@@ -115,7 +115,7 @@ impl Client {
     /// - [`Error::Rejected`] if the moment is malformed or in the future.
     /// - The [common errors](Error#common-errors).
     pub async fn get_at(&self, key: impl AsRef<[u8]>, moment: impl ToString) -> Result<Option<Found>, Error> {
-        self.read(Request::key(Method::GET, key.as_ref()).parameter("at", &moment.to_string())).await
+        self.read(ClientRequest::key(Method::GET, key.as_ref()).parameter("at", &moment.to_string())).await
     }
 
     /// Returns one member's local value, which may be stale.
@@ -124,10 +124,10 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
-        self.read(Request::key(Method::GET, key.as_ref()).consistency("stale")).await
+        self.read(ClientRequest::key(Method::GET, key.as_ref()).consistency("stale")).await
     }
 
-    async fn read(&self, request: Request) -> Result<Option<Found>, Error> {
+    async fn read(&self, request: ClientRequest) -> Result<Option<Found>, Error> {
         match self.send(request).await {
             Ok(response) => Ok(Some(Found { revision: response.revision(), value: response.body })),
             Err(Error::NotFound(_)) => Ok(None),
@@ -142,7 +142,7 @@ impl Client {
     /// - [`Error::Condition`] if the condition does not hold.
     /// - The [common errors](Error#common-errors).
     pub async fn delete(&self, key: impl AsRef<[u8]>, condition: Option<Condition>) -> Result<bool, Error> {
-        let mut request = Request::key(Method::DELETE, key.as_ref());
+        let mut request = ClientRequest::key(Method::DELETE, key.as_ref());
         if let Some(condition) = condition {
             request = request.when(condition);
         }
@@ -161,7 +161,7 @@ impl Client {
     ///   instead.
     /// - The [common errors](Error#common-errors).
     pub async fn delete_range(&self, range: &Range) -> Result<u64, Error> {
-        Ok(self.fetch::<DeleteResult>(Request::new(Method::DELETE, "/v1/kv").range(range)).await?.deleted)
+        Ok(self.fetch::<DeleteResult>(ClientRequest::new(Method::DELETE, "/v1/kv").range(range)).await?.deleted)
     }
 
     /// Deletes every key of the store. Returns their number.
@@ -170,7 +170,10 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn delete_all(&self) -> Result<u64, Error> {
-        Ok(self.fetch::<DeleteResult>(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true")).await?.deleted)
+        Ok(self
+            .fetch::<DeleteResult>(ClientRequest::new(Method::DELETE, "/v1/kv").parameter("all", "true"))
+            .await?
+            .deleted)
     }
 
     /// Deletes a range, or every key if it is `None`, provided that the history or the scheduled
@@ -181,7 +184,7 @@ impl Client {
     /// - [`Error::Condition`] if the deletion could not be undone.
     /// - The [common errors](Error#common-errors).
     pub async fn delete_if_reversible(&self, range: Option<&Range>) -> Result<u64, Error> {
-        let request = Request::new(Method::DELETE, "/v1/kv").parameter("if_reversible", "true");
+        let request = ClientRequest::new(Method::DELETE, "/v1/kv").parameter("if_reversible", "true");
         let request = match range {
             Some(range) => request.range(range),
             None => request.parameter("all", "true"),
@@ -196,7 +199,8 @@ impl Client {
     /// - [`Error::Rejected`] if the value is not an integer, or the sum overflows.
     /// - The [common errors](Error#common-errors).
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
-        let response = self.send(Request::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
+        let response =
+            self.send(ClientRequest::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
         let text = std::str::from_utf8(&response.body).ok();
         text.and_then(|text| text.parse().ok()).ok_or_else(|| Error::unexpected("the value is not a number"))
     }
@@ -218,7 +222,7 @@ impl Client {
         limit: usize,
         cursor: Option<&str>,
     ) -> Result<Page, Error> {
-        let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", &limit.to_string());
+        let request = ClientRequest::new(Method::GET, "/v1/kv").range(range).parameter("limit", &limit.to_string());
         let request = if keys_only { request.parameter("keys_only", "true") } else { request };
         self.fetch(request.optional("at", at).optional("cursor", cursor)).await
     }
@@ -238,7 +242,8 @@ impl Client {
         limit: usize,
         cursor: Option<&str>,
     ) -> Result<HistoryPage, Error> {
-        let request = Request::new(Method::GET, "/v1/history").range(range).parameter("limit", &limit.to_string());
+        let request =
+            ClientRequest::new(Method::GET, "/v1/history").range(range).parameter("limit", &limit.to_string());
         self.fetch(request.optional("since", since).optional("cursor", cursor)).await
     }
 
@@ -248,7 +253,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn count(&self, range: &Range) -> Result<u64, Error> {
-        let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
+        let request = ClientRequest::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
         Ok(self.fetch::<Page>(request).await?.count)
     }
 
@@ -261,7 +266,7 @@ impl Client {
     /// - [`Error::NotFound`] if a put names a lease that does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Error> {
-        self.fetch(Request::new(Method::POST, "/v1/txn").json(txn)).await
+        self.fetch(ClientRequest::new(Method::POST, "/v1/txn").json(txn)).await
     }
 
     /// Discards the history before a revision.
@@ -272,7 +277,7 @@ impl Client {
     /// - [`Error::Rejected`] if the revision is in the future.
     /// - The [common errors](Error#common-errors).
     pub async fn compact(&self, revision: u64) -> Result<(), Error> {
-        let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
+        let request = ClientRequest::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
         self.send(request).await.map(drop)
     }
 
@@ -284,8 +289,9 @@ impl Client {
     /// - [`Error::Rejected`] if `limit` is out of range, or `cursor` is invalid.
     /// - The [common errors](Error#common-errors).
     pub async fn browse(&self, prefix: &[u8], limit: usize, cursor: Option<&str>) -> Result<Directory, Error> {
-        let request =
-            Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", &limit.to_string());
+        let request = ClientRequest::new(Method::GET, "/v1/browse")
+            .parameter("prefix", prefix)
+            .parameter("limit", &limit.to_string());
         self.fetch(request.optional("cursor", cursor)).await
     }
 }

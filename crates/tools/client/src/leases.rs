@@ -7,7 +7,7 @@ use raftkv_json_types::{Lease, LeaseList, LeaseTtl};
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::request::Request;
+use crate::request::ClientRequest;
 
 impl Client {
     /// Grants a lease that expires `ttl` after its last renewal. Returns the lease ID.
@@ -17,7 +17,7 @@ impl Client {
     /// - [`Error::Rejected`] if `ttl` is below 1 ms or above 3660 days.
     /// - The [common errors](Error#common-errors).
     pub async fn grant(&self, ttl: Duration) -> Result<u64, Error> {
-        Ok(self.fetch::<LeaseTtl>(Request::new(Method::POST, "/v1/leases").ttl(ttl)).await?.lease)
+        Ok(self.fetch::<LeaseTtl>(ClientRequest::new(Method::POST, "/v1/leases").ttl(ttl)).await?.lease)
     }
 
     /// Renews a lease for its full TTL, and returns the TTL.
@@ -27,7 +27,7 @@ impl Client {
     /// - [`Error::NotFound`] if the lease has expired, was revoked, or never existed.
     /// - The [common errors](Error#common-errors).
     pub async fn renew(&self, lease: u64) -> Result<Duration, Error> {
-        let request = Request::new(Method::POST, &format!("/v1/leases/{lease}"));
+        let request = ClientRequest::new(Method::POST, &format!("/v1/leases/{lease}"));
         Ok(Duration::from_millis(self.fetch::<LeaseTtl>(request).await?.ttl_ms))
     }
 
@@ -38,7 +38,7 @@ impl Client {
     /// - [`Error::NotFound`] if the lease has expired, was revoked, or never existed.
     /// - The [common errors](Error#common-errors).
     pub async fn revoke(&self, lease: u64) -> Result<(), Error> {
-        self.send(Request::new(Method::DELETE, &format!("/v1/leases/{lease}"))).await.map(drop)
+        self.send(ClientRequest::new(Method::DELETE, &format!("/v1/leases/{lease}"))).await.map(drop)
     }
 
     /// Returns the IDs of all leases.
@@ -47,7 +47,7 @@ impl Client {
     ///
     /// Only the [common errors](Error#common-errors).
     pub async fn leases(&self) -> Result<Vec<u64>, Error> {
-        Ok(self.fetch::<LeaseList>(Request::new(Method::GET, "/v1/leases")).await?.leases)
+        Ok(self.fetch::<LeaseList>(ClientRequest::new(Method::GET, "/v1/leases")).await?.leases)
     }
 
     /// Returns a lease with its remaining TTL and its keys.
@@ -57,7 +57,7 @@ impl Client {
     /// - [`Error::NotFound`] if the lease has expired, was revoked, or never existed.
     /// - The [common errors](Error#common-errors).
     pub async fn lease(&self, lease: u64) -> Result<Lease, Error> {
-        self.fetch(Request::new(Method::GET, &format!("/v1/leases/{lease}"))).await
+        self.fetch(ClientRequest::new(Method::GET, &format!("/v1/leases/{lease}"))).await
     }
 
     /// Returns the time until a lease or the TTL of a key ends. It needs no permission for the
@@ -68,7 +68,7 @@ impl Client {
     /// - [`Error::NotFound`] if the lease has expired, was revoked, or never existed.
     /// - The [common errors](Error#common-errors).
     pub async fn time_left(&self, lease: u64) -> Result<Duration, Error> {
-        let request = Request::new(Method::GET, &format!("/v1/leases/{lease}")).parameter("ttl_only", "true");
+        let request = ClientRequest::new(Method::GET, &format!("/v1/leases/{lease}")).parameter("ttl_only", "true");
         Ok(Duration::from_millis(self.fetch::<Lease>(request).await?.left_ms))
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::request::{Request, encode};
+use crate::request::{ClientRequest, encode};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -31,7 +31,7 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
         let request = || {
-            let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name)));
+            let request = ClientRequest::new(Method::POST, &format!("/v1/locks/{}", encode(name)));
             request.parameter("lease", &lease.to_string()).parameter("value", value)
         };
         if wait.is_zero() {
@@ -63,7 +63,7 @@ impl Client {
     }
 
     /// Returns `None` if other clients are ahead.
-    async fn request_lock(&self, request: Request) -> Result<Option<Lock>, Error> {
+    async fn request_lock(&self, request: ClientRequest) -> Result<Option<Lock>, Error> {
         match self.send(request).await {
             Ok(response) => Ok(Some(response.json()?)),
             Err(Error::Condition(_)) => Ok(None),
@@ -78,6 +78,6 @@ impl Client {
     /// - [`Error::NotFound`] if the lock is free.
     /// - The [common errors](Error#common-errors).
     pub async fn lock_holder(&self, name: &str) -> Result<Lock, Error> {
-        self.fetch(Request::new(Method::GET, &format!("/v1/locks/{}", encode(name)))).await
+        self.fetch(ClientRequest::new(Method::GET, &format!("/v1/locks/{}", encode(name)))).await
     }
 }

@@ -15,7 +15,7 @@ use crate::error::Error;
 
 /// A request before it is sent. It lacks `Debug`, because its body may hold a password.
 #[derive(Default)]
-pub(crate) struct Request {
+pub(crate) struct ClientRequest {
     pub method: Method,
     /// The path and the query.
     pub target: String,
@@ -32,12 +32,12 @@ pub(crate) struct Request {
 
 /// A successful response.
 #[derive(Debug)]
-pub(crate) struct Response {
+pub(crate) struct ClientResponse {
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Response {
+impl ClientResponse {
     /// Returns the revision of the key from `ETag`, or 0 without that header.
     pub fn revision(&self) -> u64 {
         let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
@@ -49,15 +49,22 @@ impl Response {
     }
 }
 
-impl Request {
+impl ClientRequest {
     pub fn new(method: Method, path: &str) -> Self {
         let writes = method != Method::GET;
         let target = path.to_owned();
-        Request { method, target, writes, has_idempotency_key: writes, needs_leader: true, ..Request::default() }
+        ClientRequest {
+            method,
+            target,
+            writes,
+            has_idempotency_key: writes,
+            needs_leader: true,
+            ..ClientRequest::default()
+        }
     }
 
     pub fn key(method: Method, key: &[u8]) -> Self {
-        Request::new(method, &format!("/v1/kv/{}", encode(key)))
+        ClientRequest::new(method, &format!("/v1/kv/{}", encode(key)))
     }
 
     pub fn parameter(mut self, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) -> Self {
@@ -75,7 +82,7 @@ impl Request {
     }
 
     pub fn consistency(self, consistency: &str) -> Self {
-        Request { needs_leader: consistency != "stale", ..self.parameter("consistency", consistency) }
+        ClientRequest { needs_leader: consistency != "stale", ..self.parameter("consistency", consistency) }
     }
 
     pub fn range(mut self, range: &Range) -> Self {
@@ -91,7 +98,7 @@ impl Request {
     }
 
     pub fn body(self, body: Bytes) -> Self {
-        Request { body, ..self }
+        ClientRequest { body, ..self }
     }
 
     pub fn json(self, body: &impl Serialize) -> Self {
@@ -99,13 +106,13 @@ impl Request {
     }
 
     pub fn without_idempotency_key(self) -> Self {
-        Request { has_idempotency_key: false, ..self }
+        ClientRequest { has_idempotency_key: false, ..self }
     }
 
     /// Treats the request like a read, although its method is not GET: it is safe to repeat, and a
     /// lost response gives `Error::NotApplied`.
     pub fn reads(self) -> Self {
-        Request { writes: false, ..self.without_idempotency_key() }
+        ClientRequest { writes: false, ..self.without_idempotency_key() }
     }
 
     /// Returns the error for a request that the member did not get.
@@ -138,7 +145,7 @@ enum ErrorBody {
 }
 
 /// Converts an error response into an [`Error`].
-pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
+pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
     let why = match serde_json::from_slice(body) {
         Ok(ErrorBody::Native(problem)) => problem.detail,
         Ok(ErrorBody::Etcd { message }) => message,
@@ -183,8 +190,8 @@ mod tests {
 
     #[test]
     fn server_error_is_unknown_unless_it_says_otherwise() {
-        let write = Request::key(Method::PUT, b"k");
-        let read = Request::key(Method::GET, b"k");
+        let write = ClientRequest::key(Method::PUT, b"k");
+        let read = ClientRequest::key(Method::GET, b"k");
         for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
             assert!(matches!(to_error(&write, status, None, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
             assert!(matches!(to_error(&read, status, None, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");

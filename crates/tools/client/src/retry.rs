@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftkv_base::Backoff;
 
 use crate::error::Error;
-use crate::request::Request;
+use crate::request::ClientRequest;
 
 /// How long the first round waits for a connection before it tries the next member.
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT_MAX: Duration = CONNECT_TIMEOUT_MIN.saturating_mul(256);
 
 /// Counts the attempts that have failed in a row.
 #[derive(Debug)]
-pub(crate) struct Attempts {
+pub(crate) struct FailedAttempts {
     pub failed: usize,
     /// How many of the latest attempts failed in the TLS handshake.
     failed_handshakes: usize,
@@ -28,7 +28,7 @@ pub(crate) struct Attempts {
     backoff: Backoff,
 }
 
-impl Attempts {
+impl FailedAttempts {
     pub fn new(endpoints: usize, request_timeout: Duration) -> Self {
         let mut backoff = if endpoints == 1 {
             // There is no other member to try, so the connection may take the whole timeout.
@@ -37,7 +37,7 @@ impl Attempts {
             Backoff::new(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX)
         };
         let connect_timeout = backoff.next_delay();
-        Attempts { failed: 0, failed_handshakes: 0, endpoints, connect_timeout, backoff }
+        FailedAttempts { failed: 0, failed_handshakes: 0, endpoints, connect_timeout, backoff }
     }
 
     pub fn record_failure(&mut self, error: &Error) {
@@ -65,7 +65,7 @@ impl Attempts {
 }
 
 /// Why one attempt failed.
-pub(crate) enum Failure {
+pub(crate) enum AttemptFailure {
     /// The request could not be sent, or no complete response arrived.
     Connection(Error),
     /// The member runs an older version, which does not know the request.
@@ -74,18 +74,22 @@ pub(crate) enum Failure {
     Rejection(Error),
 }
 
-impl Failure {
+impl AttemptFailure {
     pub fn error(&self) -> &Error {
         match self {
-            Failure::Connection(error) | Failure::Unsupported(error) | Failure::Rejection(error) => error,
+            AttemptFailure::Connection(error)
+            | AttemptFailure::Unsupported(error)
+            | AttemptFailure::Rejection(error) => error,
         }
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<AttemptFailure> for Error {
+    fn from(failure: AttemptFailure) -> Self {
         match failure {
-            Failure::Connection(error) | Failure::Unsupported(error) | Failure::Rejection(error) => error,
+            AttemptFailure::Connection(error)
+            | AttemptFailure::Unsupported(error)
+            | AttemptFailure::Rejection(error) => error,
         }
     }
 }
@@ -104,10 +108,10 @@ pub(crate) struct LastErrors {
 }
 
 impl LastErrors {
-    pub fn record(&mut self, failure: Failure) {
+    pub fn record(&mut self, failure: AttemptFailure) {
         if let Error::Unknown(_) = failure.error() {
             self.unknown = Some(failure.into());
-        } else if let Failure::Rejection(error @ Error::NotApplied(_)) = failure {
+        } else if let AttemptFailure::Rejection(error @ Error::NotApplied(_)) = failure {
             self.rejection = Some(error);
         } else {
             self.other = failure.into();
@@ -128,7 +132,7 @@ impl LastErrors {
     /// If an earlier attempt may have been applied, the outcome usually stays unknown. For example,
     /// a retry of "delete this user" fails precisely because the first attempt succeeded. Or the
     /// first attempt reached a member with higher limits.
-    pub fn after_final_error(self, request: &Request, error: Error) -> Error {
+    pub fn after_final_error(self, request: &ClientRequest, error: Error) -> Error {
         let Some(unknown) = self.unknown else { return error };
         // These errors come from the store, which gives the same result to all attempts that share
         // an idempotency key.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use raftkv_json_types::{Event, Range, WatchError, WatchMark, WatchMessage};
 
 use crate::error::Error;
-use crate::event_source::{EventSource, Start};
+use crate::event_source::{EventSource, WatchStart};
 use crate::http::Client;
 
 /// The changes to a range, in order. If its member fails, a watch resumes on another one.
@@ -40,7 +40,8 @@ impl Client {
     ///
     /// Fails as [`Watch::next`] does.
     pub async fn watch(&self, range: Range, revision: Option<u64>) -> Result<Watch, Error> {
-        let source = EventSource::open(self, range, revision.map_or(Start::NextChange, Start::Revision)).await?;
+        let source =
+            EventSource::open(self, range, revision.map_or(WatchStart::NextChange, WatchStart::Revision)).await?;
         Ok(Watch { source, pending: None, keys: None })
     }
 
@@ -54,7 +55,7 @@ impl Client {
     ///
     /// Fails as [`Watch::next`] does.
     pub async fn watch_initial(&self, range: Range) -> Result<Watch, Error> {
-        let source = EventSource::open(self, range, Start::CurrentKeys).await?;
+        let source = EventSource::open(self, range, WatchStart::CurrentKeys).await?;
         Ok(Watch { source, pending: None, keys: Some(BTreeSet::new()) })
     }
 }

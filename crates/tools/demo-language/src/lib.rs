@@ -7,7 +7,7 @@
 mod members;
 mod partitions;
 
-pub use self::members::{Members, ProcessState, Target};
+pub use self::members::{Members, ProcessState, RequestTarget};
 pub use self::partitions::{NetworkChange, Partitions};
 
 /// The reference of the shared commands.
@@ -17,8 +17,8 @@ pub const COMMANDS: &str = include_str!("../commands.txt").trim_ascii_end();
 pub const LAB_COMMANDS: &str = include_str!("../lab-commands.txt").trim_ascii_end();
 
 /// One of [`COMMANDS`].
-pub enum Command {
-    Request(Request, Target),
+pub enum DemoCommand {
+    Request(DemoRequest, RequestTarget),
     Network(NetworkChange),
     Process(Action, u64),
     Status,
@@ -27,7 +27,7 @@ pub enum Command {
 }
 
 /// What a client asks of a member.
-pub enum Request {
+pub enum DemoRequest {
     Put { key: String, value: String },
     Get { key: String, is_stale: bool },
 }
@@ -42,24 +42,24 @@ pub enum Action {
     Restart,
 }
 
-impl Command {
+impl DemoCommand {
     /// Parses the command `name`, for a cluster with these members.
     pub fn parse(name: &str, arguments: &[&str], members: &Members) -> Result<Self, String> {
         use ProcessState::{Down, Frozen, Running};
         let command = match (name, arguments) {
             ("put" | "get", _) => parse_request(name, arguments, members)?,
-            ("partition", [member]) => Command::Network(NetworkChange::Isolate(members.find(member)?)),
-            ("partition", _) => Command::Network(parse_groups(arguments, members)?),
-            ("reconnect", []) => Command::Network(NetworkChange::ReconnectAll),
-            ("reconnect", [member]) => Command::Network(NetworkChange::Reconnect(members.find(member)?)),
-            ("freeze", [member]) => Command::Process(Action::Freeze, members.find_in(member, &[Running])?),
-            ("thaw", [member]) => Command::Process(Action::Thaw, members.find_in(member, &[Frozen])?),
-            ("kill", [member]) => Command::Process(Action::Kill, members.find_in(member, &[Running, Frozen])?),
-            ("start", [member]) => Command::Process(Action::Start, members.find_in(member, &[Down])?),
-            ("restart", [member]) => Command::Process(Action::Restart, members.find(member)?),
-            ("status", []) => Command::Status,
-            ("help", []) => Command::Help,
-            ("quit", []) => Command::Quit,
+            ("partition", [member]) => DemoCommand::Network(NetworkChange::Isolate(members.find(member)?)),
+            ("partition", _) => DemoCommand::Network(parse_groups(arguments, members)?),
+            ("reconnect", []) => DemoCommand::Network(NetworkChange::ReconnectAll),
+            ("reconnect", [member]) => DemoCommand::Network(NetworkChange::Reconnect(members.find(member)?)),
+            ("freeze", [member]) => DemoCommand::Process(Action::Freeze, members.find_in(member, &[Running])?),
+            ("thaw", [member]) => DemoCommand::Process(Action::Thaw, members.find_in(member, &[Frozen])?),
+            ("kill", [member]) => DemoCommand::Process(Action::Kill, members.find_in(member, &[Running, Frozen])?),
+            ("start", [member]) => DemoCommand::Process(Action::Start, members.find_in(member, &[Down])?),
+            ("restart", [member]) => DemoCommand::Process(Action::Restart, members.find(member)?),
+            ("status", []) => DemoCommand::Status,
+            ("help", []) => DemoCommand::Help,
+            ("quit", []) => DemoCommand::Quit,
             _ if is_lab_command(name) => return Err(format!("`{name}` works only in the lab; see docs/lab.md")),
             _ if is_command(name) => return Err(usage(name)),
             _ => return Err(format!("unknown command `{name}`; `help` lists the commands")),
@@ -68,15 +68,15 @@ impl Command {
     }
 }
 
-fn parse_request(name: &str, arguments: &[&str], members: &Members) -> Result<Command, String> {
+fn parse_request(name: &str, arguments: &[&str], members: &Members) -> Result<DemoCommand, String> {
     let (arguments, target) = members.split_target(arguments)?;
     let request = match (name, arguments) {
-        ("put", &[key, value]) => Request::Put { key: key.to_owned(), value: value.to_owned() },
-        ("get", &[key]) => Request::Get { key: key.to_owned(), is_stale: false },
-        ("get", &[key, "stale"]) => Request::Get { key: key.to_owned(), is_stale: true },
+        ("put", &[key, value]) => DemoRequest::Put { key: key.to_owned(), value: value.to_owned() },
+        ("get", &[key]) => DemoRequest::Get { key: key.to_owned(), is_stale: false },
+        ("get", &[key, "stale"]) => DemoRequest::Get { key: key.to_owned(), is_stale: true },
         _ => return Err(usage(name)),
     };
-    Ok(Command::Request(request, target))
+    Ok(DemoCommand::Request(request, target))
 }
 
 /// Parses groups such as `1 2 | 3` into the links between them.

@@ -18,7 +18,7 @@ pub enum ProcessState {
 
 /// Where and how a request is sent: the `[at N] [&]` at the end of its command.
 #[derive(Clone, Copy)]
-pub struct Target {
+pub struct RequestTarget {
     pub member: u64,
     pub is_background: bool,
 }
@@ -54,7 +54,7 @@ impl Members {
     }
 
     /// Splits `[at N] [&]` off the arguments of a request.
-    pub fn split_target<'a>(&self, arguments: &'a [&'a str]) -> Result<(&'a [&'a str], Target), String> {
+    pub fn split_target<'a>(&self, arguments: &'a [&'a str]) -> Result<(&'a [&'a str], RequestTarget), String> {
         let (arguments, is_background) = match arguments {
             [rest @ .., "&"] => (rest, true),
             _ => (arguments, false),
@@ -63,7 +63,7 @@ impl Members {
             [rest @ .., "at", member] => (rest, self.find_in(member, &[ProcessState::Running, ProcessState::Frozen])?),
             _ => (arguments, self.default_target()?),
         };
-        Ok((arguments, Target { member, is_background }))
+        Ok((arguments, RequestTarget { member, is_background }))
     }
 
     /// Returns the leader, or else a running member, at which a request waits for the election.

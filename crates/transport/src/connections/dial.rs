@@ -16,7 +16,7 @@ use raftkv_cluster::PeerUrl;
 use raftkv_net::{Connection, DialError, Port, Tls, resolve};
 use tokio::time::timeout;
 
-use crate::state::peer::{Peer, Route};
+use crate::state::peer::{Peer, PeerRoute};
 
 /// The timeout for each connection attempt, and for a DNS lookup. A slower lookup continues, and its
 /// answer serves the next attempt.
@@ -40,11 +40,11 @@ pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, 
 pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     match peer.route() {
         None => dial(tls, peer).await,
-        Some(Route::Direct(address)) => match tls.connect_member(address, CONNECT_TIMEOUT).await {
+        Some(PeerRoute::Direct(address)) => match tls.connect_member(address, CONNECT_TIMEOUT).await {
             Ok(connection) => Ok(connection),
             Err(error) => peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)),
         },
-        Some(Route::Reverse) => {
+        Some(PeerRoute::Reverse) => {
             let connection = timeout(CONNECT_TIMEOUT, peer.reverse_slot.next()).await;
             connection.map_err(|_| {
                 io::Error::other("no connection to or from the peer; check that it is running, and check the firewall")

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
-use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
+use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, PeerUrl};
 use raftkv_net::{DialError, Tls, explain, is_other_protocol};
@@ -67,7 +67,7 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
     request: JoinRequest,
     view: &ClusterView,
     discover: impl Fn(PeerUrl) -> F,
-) -> Result<Change, Conflict> {
+) -> Result<ClusterChange, Conflict> {
     let listed = view.member_at(&request.urls);
     let directory_id = request.directory.map(|own| own.directory_id);
     let mut why = "it has no URL".to_owned();
@@ -76,9 +76,11 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
             continue;
         }
         why = match discover(url.clone()).await {
-            Ok(Report::Empty(empty)) if directory_id == Some(empty.directory_id) => return Ok(Change::Join(request)),
+            Ok(Report::Empty(empty)) if directory_id == Some(empty.directory_id) => {
+                return Ok(ClusterChange::Join(request));
+            }
             Ok(Report::Member(found)) if directory_id == Some(found.directory_id()) && found.is_same_cluster(view) => {
-                return Ok(Change::Move(Member { id: found.id, urls: found.urls }));
+                return Ok(ClusterChange::Move(Member { id: found.id, urls: found.urls }));
             }
             Ok(_) => format!("another process listens at {url}"),
             Err(error) => error.to_string(),

@@ -26,7 +26,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The maximum length of response text quoted in an error message.
 const ERROR_TEXT_BYTES_MAX: usize = 200;
 
-type Sender = SendRequest<Full<Bytes>>;
+type RequestSender = SendRequest<Full<Bytes>>;
 
 /// A response from the verified peer, with any status.
 pub struct PeerResponse {
@@ -65,7 +65,7 @@ pub async fn exchange(
             return Err(ForwardError::Unknown("timed out".to_owned()));
         };
         match attempt.flatten().map_err(ForwardError::Unknown)? {
-            Attempt::Response(response) => {
+            ExchangeAttempt::Response(response) => {
                 let round_trip = start.elapsed();
                 keep_idle(peer, sender);
                 return match verify_response(shared, peer, &response).await {
@@ -76,8 +76,8 @@ pub async fn exchange(
                 };
             }
             // The peer closed the connection while it was idle. Try the next one.
-            Attempt::Unsent(unsent) if !is_new => request = unsent,
-            Attempt::Unsent(_) => {
+            ExchangeAttempt::Unsent(unsent) if !is_new => request = unsent,
+            ExchangeAttempt::Unsent(_) => {
                 return Err(ForwardError::NotSent("the peer closed the connection immediately".to_owned()));
             }
         }
@@ -85,26 +85,26 @@ pub async fn exchange(
 }
 
 /// How an attempt on one connection has ended.
-enum Attempt {
+enum ExchangeAttempt {
     Response(Response<Bytes>),
     /// The connection returned the request without writing a byte.
     Unsent(Request<Full<Bytes>>),
 }
 
-async fn send(sender: &mut Sender, request: Request<Full<Bytes>>) -> Result<Attempt, String> {
+async fn send(sender: &mut RequestSender, request: Request<Full<Bytes>>) -> Result<ExchangeAttempt, String> {
     if sender.ready().await.is_err() {
-        return Ok(Attempt::Unsent(request));
+        return Ok(ExchangeAttempt::Unsent(request));
     }
     match sender.try_send_request(request).await {
-        Ok(response) => read_response(response, RESPONSE_BYTES_MAX).await.map(Attempt::Response),
+        Ok(response) => read_response(response, RESPONSE_BYTES_MAX).await.map(ExchangeAttempt::Response),
         Err(mut error) => match error.take_message() {
-            Some(request) => Ok(Attempt::Unsent(request)),
+            Some(request) => Ok(ExchangeAttempt::Unsent(request)),
             None => Err(error.into_error().to_string()),
         },
     }
 }
 
-async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, ForwardError> {
+async fn open_connection(shared: &Shared, peer: &Peer) -> Result<RequestSender, ForwardError> {
     if !peer.may_connect() {
         return Err(ForwardError::NotSent("the peer was unreachable a moment ago".to_owned()));
     }
@@ -124,7 +124,7 @@ async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, Forward
     Ok(sender)
 }
 
-fn keep_idle(peer: &Peer, sender: Sender) {
+fn keep_idle(peer: &Peer, sender: RequestSender) {
     let mut idle = peer.idle.lock();
     idle.retain(|sender| !sender.is_closed());
     if idle.len() < IDLE_MAX && !sender.is_closed() {

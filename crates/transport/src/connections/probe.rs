@@ -46,7 +46,7 @@ impl Probe {
 
 /// Probes a peer every [`PROBE_INTERVAL`] and when it connects, until the task is cancelled.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
-    let label = metrics::Peer { peer: peer.id };
+    let label = metrics::PeerLabel { peer: peer.id };
     let mut was_drifting = false;
     let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

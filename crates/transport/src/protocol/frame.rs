@@ -7,7 +7,7 @@
 //! 8        boot      u64   boot number of the sender's process
 //! 16       sequence  u64   counts the messages of this boot to this receiver, from 1
 //! 24       checksum  u32   CRC32C of boot, sequence, header and message
-//! 28       header    `Header` in bincode
+//! 28       header    `MessageHeader` in bincode
 //!          message   eraftpb.Message in protobuf
 //! ```
 //!
@@ -35,7 +35,7 @@ pub(crate) const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
 
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Frame {
+pub struct PeerFrame {
     pub boot: u64,
     pub sequence: u64,
     pub packet: Packet,
@@ -120,17 +120,17 @@ fn checksum(frame: &[u8]) -> u32 {
 /// Each frame is copied once, to an allocation that its entries share. An entry that pointed into a
 /// chunk would keep the whole read buffer alive.
 #[derive(Default)]
-pub struct Decoder {
+pub struct FrameDecoder {
     /// The received bytes that are not part of `partial` yet.
     chunk: Bytes,
     /// The start of the next frame.
     partial: Vec<u8>,
 }
 
-impl Decoder {
+impl FrameDecoder {
     /// Adds the next bytes of the stream.
     ///
-    /// Panics if [`Decoder::next`] has not returned `None` since the last call.
+    /// Panics if [`FrameDecoder::next`] has not returned `None` since the last call.
     pub fn push(&mut self, chunk: Bytes) {
         assert!(self.chunk.is_empty(), "{} bytes of the last chunk were not decoded", self.chunk.len());
         self.chunk = chunk;
@@ -140,7 +140,7 @@ impl Decoder {
     ///
     /// After an error, the rest of the stream is unusable.
     #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Result<Option<Frame>, FrameError> {
+    pub fn next(&mut self) -> Result<Option<PeerFrame>, FrameError> {
         loop {
             self.fill(LENGTH_BYTES);
             let Some(length) = read_length(&self.partial)? else { return Ok(None) };
@@ -156,7 +156,8 @@ impl Decoder {
         }
     }
 
-    /// Returns the bytes after the last frame. Call it after [`Decoder::next`] returned a frame.
+    /// Returns the bytes after the last frame. Call it after [`FrameDecoder::next`] returned a
+    /// frame.
     pub fn rest(self) -> Bytes {
         assert!(self.partial.is_empty(), "{} bytes of an incomplete frame", self.partial.len());
         self.chunk
@@ -194,7 +195,7 @@ pub(crate) fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
 /// Checks and parses a frame.
 ///
 /// `frame` starts after the length and has at least [`PREFIX_BYTES`] bytes.
-pub(crate) fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
+pub(crate) fn decode_body(frame: Bytes) -> Result<PeerFrame, FrameError> {
     let (mut prefix, mut message) = frame.split_at(PREFIX_BYTES);
     let boot = prefix.get_u64();
     let sequence = prefix.get_u64();
@@ -208,7 +209,7 @@ pub(crate) fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
     }
     let message =
         Message::parse_from_carllerche_bytes(&frame.slice_ref(message)).map_err(|_| FrameError::Undecodable)?;
-    Ok(Frame { boot, sequence, packet: Packet { header, message } })
+    Ok(PeerFrame { boot, sequence, packet: Packet { header, message } })
 }
 
 /// Counts the entries of an encoded message without parsing them.
@@ -263,7 +264,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{FRAME_OVERHEAD_BYTES, decode_one};
-    use crate::{Header, Health};
+    use crate::{MessageHeader, ReportedHealth};
 
     const EMPTY_HEADER_BYTES: usize = 19;
 
@@ -282,7 +283,7 @@ mod tests {
         buffer
     }
 
-    fn drain(decoder: &mut Decoder) -> Result<Vec<Frame>, FrameError> {
+    fn drain(decoder: &mut FrameDecoder) -> Result<Vec<PeerFrame>, FrameError> {
         let mut frames = Vec::new();
         while let Some(frame) = decoder.next()? {
             frames.push(frame);
@@ -301,29 +302,29 @@ mod tests {
         assert_eq!(bytes[28..47], [0; EMPTY_HEADER_BYTES]);
         assert_eq!(bytes[47..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
         assert_eq!(bytes[24..28], crc32c::crc32c(&[&bytes[8..24], &bytes[28..]].concat()).to_be_bytes());
-        assert_eq!(decode_one(&bytes).unwrap(), Frame { boot: 7, sequence: 9, packet: message.into() });
+        assert_eq!(decode_one(&bytes).unwrap(), PeerFrame { boot: 7, sequence: 9, packet: message.into() });
     }
 
     #[test]
     fn health_flags_have_the_documented_order() {
-        let none = Health::default();
+        let none = ReportedHealth::default();
         for (offset, health) in [
-            (9, Health { is_hung: true, ..none }),
-            (10, Health { is_full: true, ..none }),
-            (11, Health { has_apply_backlog: true, ..none }),
-            (12, Health { is_corrupt: true, ..none }),
-            (13, Health { is_slow: true, ..none }),
-            (14, Health { is_last_resort: true, ..none }),
-            (15, Health { connected_voters: 1, ..none }),
+            (9, ReportedHealth { is_hung: true, ..none }),
+            (10, ReportedHealth { is_full: true, ..none }),
+            (11, ReportedHealth { has_apply_backlog: true, ..none }),
+            (12, ReportedHealth { is_corrupt: true, ..none }),
+            (13, ReportedHealth { is_slow: true, ..none }),
+            (14, ReportedHealth { is_last_resort: true, ..none }),
+            (15, ReportedHealth { connected_voters: 1, ..none }),
         ] {
-            let bytes = bincode::serialize(&Header { health, ..Header::default() }).unwrap();
+            let bytes = bincode::serialize(&MessageHeader { health, ..MessageHeader::default() }).unwrap();
             assert_eq!(bytes[offset], 1, "{health:?}");
         }
     }
 
     #[test]
     fn wrong_length_is_rejected_before_the_body_arrives() {
-        let mut decoder = Decoder::default();
+        let mut decoder = FrameDecoder::default();
         decoder.push(Bytes::from((FRAME_BYTES_MAX as u64 + 1).to_be_bytes().to_vec()));
         assert_eq!(decoder.next(), Err(FrameError::TooLong(FRAME_BYTES_MAX as u64 + 1)));
         assert_eq!(decode_one(&u64::MAX.to_be_bytes()), Err(FrameError::TooLong(u64::MAX)));
@@ -385,7 +386,7 @@ mod tests {
         fn decoder_never_panics_on_any_bytes(
             chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..20),
         ) {
-            let mut decoder = Decoder::default();
+            let mut decoder = FrameDecoder::default();
             for chunk in chunks {
                 decoder.push(chunk.into());
                 if drain(&mut decoder).is_err() {
@@ -417,10 +418,10 @@ mod tests {
                 bytes.put_slice(&KEEP_ALIVE);
                 let packet = Packet::from(append(count, b"some data"));
                 encode(&mut bytes, 7, sequence, &packet);
-                sent.push(Frame { boot: 7, sequence, packet });
+                sent.push(PeerFrame { boot: 7, sequence, packet });
             }
             let mut bytes = bytes.freeze();
-            let mut decoder = Decoder::default();
+            let mut decoder = FrameDecoder::default();
             let mut received = Vec::new();
             for at in splits.iter().cycle() {
                 decoder.push(bytes.split_to((*at).min(bytes.len())));

@@ -11,24 +11,24 @@ use serde::{Deserialize, Serialize};
 /// A raft message with its header.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Packet {
-    pub header: Header,
+    pub header: MessageHeader,
     pub message: Message,
 }
 
 impl From<Message> for Packet {
     fn from(message: Message) -> Self {
-        Packet { header: Header::default(), message }
+        Packet { header: MessageHeader::default(), message }
     }
 }
 
 /// The state of the sender at the moment when a message leaves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Header {
+pub struct MessageHeader {
     /// The sender's term. A message that has waited for the disk may have an older one.
     pub term: u64,
     /// The cluster's time, if the sender leads.
     pub time: Option<Timestamp>,
-    pub health: Health,
+    pub health: ReportedHealth,
     pub hashes: Option<Hashes>,
     /// In an append, the hash of the log before its entries.
     pub previous_log_hash: Option<u64>,
@@ -36,7 +36,7 @@ pub struct Header {
 
 /// How well a member can store entries and lead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Health {
+pub struct ReportedHealth {
     /// Its disk hangs, while the others commit entries.
     pub is_hung: bool,
     /// Its disk is full.

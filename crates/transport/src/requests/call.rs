@@ -10,13 +10,13 @@ use tokio::time::timeout;
 use crate::IO_TIMEOUT;
 use crate::connections::exchange::{ForwardError, describe_failure, exchange};
 use crate::protocol::handshake::CALL;
-use crate::supervisor::Supervisor;
+use crate::supervisor::PeerSupervisor;
 
 /// The size limit of a call and of its response.
 pub const CALL_BYTES_MAX: usize = 64 << 10;
 
 /// Sends a call to member `to`. Returns its response.
-pub async fn call(supervisor: &Supervisor, to: u64, body: Bytes) -> Result<Bytes, ForwardError> {
+pub async fn call(supervisor: &PeerSupervisor, to: u64, body: Bytes) -> Result<Bytes, ForwardError> {
     if body.len() > CALL_BYTES_MAX {
         let error = format!("the request has {} bytes, but the limit is {CALL_BYTES_MAX}", body.len());
         return Err(ForwardError::NotSent(error));

@@ -5,31 +5,31 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raftkv_channels::{Change, ChangeFailure};
+use raftkv_channels::{ChangeFailure, ClusterChange};
 use tokio::sync::oneshot;
 use tracing::info;
 
-use crate::events::Event;
+use crate::events::PeerEvent;
 use crate::state::shared::Shared;
 
-type Outcome = Option<Result<u64, ChangeFailure>>;
+type JoinOutcome = Option<Result<u64, ChangeFailure>>;
 
 /// Passes a verified change from the process at `address` to the node. Returns the member's ID, or
 /// `None` if the node does not respond in time.
-pub async fn reconfigure(shared: &Arc<Shared>, change: Change, address: SocketAddr) -> Outcome {
+pub async fn reconfigure(shared: &Arc<Shared>, change: ClusterChange, address: SocketAddr) -> JoinOutcome {
     let (sender, receiver) = oneshot::channel();
     let task_shared = shared.clone();
     // The change proceeds even if the requester disconnects, so a separate task records the
     // outcome.
     shared.tasks.spawn(async move {
-        let outcome = task_shared.events.ask(|reply| Event::Join { change: change.clone(), reply }).await;
+        let outcome = task_shared.events.ask(|reply| PeerEvent::Join { change: change.clone(), reply }).await;
         audit(&task_shared, &change, &outcome, address);
         sender.send(outcome).ok();
     });
     receiver.await.ok()?
 }
 
-fn audit(shared: &Shared, change: &Change, outcome: &Outcome, address: SocketAddr) {
+fn audit(shared: &Shared, change: &ClusterChange, outcome: &JoinOutcome, address: SocketAddr) {
     let (outcome, action, is_logged) = match outcome {
         Some(Ok(_)) => ("ok", change.to_string(), true),
         None | Some(Err(ChangeFailure::Unknown)) => ("unknown", format!("{change}: {}", ChangeFailure::Unknown), true),

@@ -31,13 +31,13 @@ use crate::connections::discover::{discover, verify_joiner};
 use crate::connections::probe::Probe;
 use crate::connections::reverse;
 use crate::connections::stream::send::MessageStream;
-use crate::events::Event;
+use crate::events::PeerEvent;
 use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, PROBING, REVERSE, SNAPSHOT, STREAM, check_host_and_version};
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
 use crate::protocol::versioned_report::VersionedReport;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
-use crate::supervisor::Supervisor;
+use crate::supervisor::PeerSupervisor;
 
 /// The header timeout of a connection's first request. Silent connections would otherwise exhaust
 /// the connection limit and lock out members.
@@ -51,28 +51,28 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 const CONNECTIONS_MAX: usize = 256;
 
 /// Serves peers until the transport closes.
-pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
+pub async fn serve(supervisor: Arc<PeerSupervisor>, listeners: Vec<TcpListener>) {
     let limits = raftkv_net::PortLimits { connections_max: CONNECTIONS_MAX, ..raftkv_net::PortLimits::default() };
     let open = supervisor.shared.connections.clone();
     let stop = supervisor.shared.tasks.stop.clone();
     supervisor.shared.tasks.spawn(serve_reversed(supervisor.clone()));
-    raftkv_net::serve(listeners, supervisor.shared.tls.clone(), Port(supervisor), limits, open, stop).await;
+    raftkv_net::serve(listeners, supervisor.shared.tls.clone(), PeerProtocol(supervisor), limits, open, stop).await;
 }
 
 /// Serves the connections that this member has opened for its peers' requests.
-async fn serve_reversed(supervisor: Arc<Supervisor>) {
+async fn serve_reversed(supervisor: Arc<PeerSupervisor>) {
     let shared = &supervisor.shared;
     let mut reversed = shared.reversed_receiver.lock().await;
     while let Some(connection) = reversed.recv().await {
-        shared.tasks.spawn(Port(supervisor.clone()).serve(connection, shared.tasks.stop.child_token()));
+        shared.tasks.spawn(PeerProtocol(supervisor.clone()).serve(connection, shared.tasks.stop.child_token()));
     }
 }
 
 /// The protocol of the peer port.
 #[derive(Clone)]
-struct Port(Arc<Supervisor>);
+struct PeerProtocol(Arc<PeerSupervisor>);
 
-impl Protocol for Port {
+impl Protocol for PeerProtocol {
     const PORT: raftkv_net::Port = raftkv_net::Port::Peer;
 
     /// Returns immediately if the transport closes, or if the peer is no longer a member.
@@ -95,7 +95,7 @@ impl Protocol for Port {
     }
 }
 
-async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, stop: CancellationToken) {
+async fn serve_connection(supervisor: &Arc<PeerSupervisor>, connection: Connection, stop: CancellationToken) {
     // This fails if the peer has already disconnected.
     let Ok(from) = connection.peer_addr() else { return };
     let has_request = AtomicBool::new(false);
@@ -131,11 +131,11 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
 
 /// Handles one request. Cancelling `connection` closes the connection on which it has arrived.
 async fn respond(
-    supervisor: &Arc<Supervisor>,
+    supervisor: &Arc<PeerSupervisor>,
     connection: CancellationToken,
     from: SocketAddr,
     request: Request<Incoming>,
-) -> Response<ResponseBody> {
+) -> Response<PeerResponseBody> {
     let shared = &supervisor.shared;
     let mut response = match route(supervisor, connection, from, request).await {
         Ok(response) => response,
@@ -150,11 +150,11 @@ async fn respond(
 }
 
 async fn route(
-    supervisor: &Arc<Supervisor>,
+    supervisor: &Arc<PeerSupervisor>,
     connection: CancellationToken,
     from: SocketAddr,
     request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, RequestError> {
+) -> Result<Response<PeerResponseBody>, RequestError> {
     let shared = &supervisor.shared;
     let path = request.uri().path();
     let allowed = match path {
@@ -202,16 +202,24 @@ async fn route(
 }
 
 /// Returns the endless response from which the peer reads this member's raft messages.
-async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Response<ResponseBody> {
+async fn open_stream(
+    shared: &Arc<Shared>,
+    peer: Arc<Peer>,
+    connection: CancellationToken,
+) -> Response<PeerResponseBody> {
     peer.wake();
     let id = peer.id;
     let stream = MessageStream::attach(shared.clone(), peer, connection);
-    shared.events.send(Event::StreamOpened { peer: id }).await;
+    shared.events.send(PeerEvent::StreamOpened { peer: id }).await;
     Response::new(Either::Right(stream))
 }
 
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
-async fn join(shared: &Arc<Shared>, from: SocketAddr, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+async fn join(
+    shared: &Arc<Shared>,
+    from: SocketAddr,
+    body: Incoming,
+) -> Result<Response<PeerResponseBody>, RequestError> {
     let body = read_body(shared, body, CALL_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
     let view = view(shared).await?;
@@ -224,12 +232,12 @@ async fn join(shared: &Arc<Shared>, from: SocketAddr, body: Incoming) -> Result<
 }
 
 async fn view(shared: &Shared) -> Result<ClusterView, RequestError> {
-    shared.events.ask(|reply| Event::Describe { reply }).await.ok_or(RequestError::Busy)
+    shared.events.ask(|reply| PeerEvent::Describe { reply }).await.ok_or(RequestError::Busy)
 }
 
-async fn call(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+async fn call(shared: &Shared, body: Incoming) -> Result<Response<PeerResponseBody>, RequestError> {
     let body = read_body(shared, body, CALL_BYTES_MAX).await?;
-    let response = shared.events.ask(|reply| Event::Call { body, reply }).await;
+    let response = shared.events.ask(|reply| PeerEvent::Call { body, reply }).await;
     Ok(encoded_json(response.ok_or(RequestError::Timeout)?))
 }
 
@@ -250,23 +258,23 @@ async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<
     }
 }
 
-fn empty(status: StatusCode) -> Response<ResponseBody> {
+fn empty(status: StatusCode) -> Response<PeerResponseBody> {
     let mut response = Response::new(Either::Left(Full::default()));
     *response.status_mut() = status;
     response
 }
 
-fn json(value: &impl serde::Serialize) -> Response<ResponseBody> {
+fn json(value: &impl serde::Serialize) -> Response<PeerResponseBody> {
     encoded_json(serde_json::to_vec(value).expect("a response is plain data").into())
 }
 
-fn encoded_json(body: Bytes) -> Response<ResponseBody> {
+fn encoded_json(body: Bytes) -> Response<PeerResponseBody> {
     let mut response = Response::new(Either::Left(Full::new(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-fn error_response(error: &RequestError) -> Response<ResponseBody> {
+fn error_response(error: &RequestError) -> Response<PeerResponseBody> {
     let mut response = Response::new(Either::Left(Full::new(format!("{error}\n").into())));
     *response.status_mut() = error.status();
     let headers = response.headers_mut();
@@ -292,4 +300,4 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
 }
 
 /// A complete body, or the stream of raft messages.
-type ResponseBody = Either<Full<Bytes>, MessageStream>;
+type PeerResponseBody = Either<Full<Bytes>, MessageStream>;

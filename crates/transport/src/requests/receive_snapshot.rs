@@ -17,11 +17,11 @@ use raftkv_cluster::LogPosition;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::events::Event;
-use crate::protocol::frame::{Decoder, Frame};
+use crate::events::PeerEvent;
+use crate::protocol::frame::{FrameDecoder, PeerFrame};
 use crate::protocol::header::Packet;
 use crate::protocol::rejection::RequestError;
-use crate::snapshot::progress::Meter;
+use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{
     BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT,
     SnapshotFiles, SnapshotSink,
@@ -82,7 +82,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
 }
 
 /// Checks that a frame holds a new `MsgSnapshot` without data, and returns that message.
-fn check_message(shared: &Shared, peer: &Peer, frame: Frame) -> Result<Message, RequestError> {
+fn check_message(shared: &Shared, peer: &Peer, frame: PeerFrame) -> Result<Message, RequestError> {
     let Some(Packet { message, .. }) = shared.check_frame(peer, frame)? else {
         return Err(RequestError::Malformed("the snapshot request is a duplicate"));
     };
@@ -96,8 +96,8 @@ fn check_message(shared: &Shared, peer: &Peer, frame: Frame) -> Result<Message, 
 }
 
 /// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
-async fn read_frame(body: &mut Incoming) -> Result<(Frame, Bytes), RequestError> {
-    let mut decoder = Decoder::default();
+async fn read_frame(body: &mut Incoming) -> Result<(PeerFrame, Bytes), RequestError> {
+    let mut decoder = FrameDecoder::default();
     let mut read_bytes = 0;
     while read_bytes <= MESSAGE_FRAME_BYTES_MAX {
         let chunk = read_chunk(body).await?.ok_or(RequestError::Malformed("the body is incomplete"))?;
@@ -119,7 +119,7 @@ async fn read_file(
     rest: Bytes,
     mut body: Incoming,
     blocks: mpsc::Sender<Bytes>,
-    meter: &Meter,
+    meter: &TransferMeter,
 ) -> Result<(), RequestError> {
     let mut block = BytesMut::with_capacity(BLOCK_BYTES);
     let mut chunk = rest;
@@ -183,7 +183,7 @@ async fn finish_file(shared: &Shared, sink: Sink, message: Message) -> Result<()
         return Err(RequestError::SnapshotMismatch);
     }
     tracing::info!(peer = message.from, index, term, "received a snapshot");
-    shared.events.send(Event::Snapshot { message }).await;
+    shared.events.send(PeerEvent::Snapshot { message }).await;
     Ok(())
 }
 

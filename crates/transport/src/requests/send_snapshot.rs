@@ -19,11 +19,11 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::connections::dial::{connect, drive, handshake};
 use crate::connections::exchange::{describe_failure, read_response, verify_response};
-use crate::events::Event;
+use crate::events::PeerEvent;
 use crate::protocol::frame::encode;
 use crate::protocol::handshake::SNAPSHOT;
 use crate::protocol::rejection::{REJECTION, RequestError};
-use crate::snapshot::progress::Meter;
+use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -33,13 +33,13 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
 /// Starts to send the snapshot that `message` names.
 ///
-/// The node receives one [`Event::SnapshotSent`], however the transfer ends. Snapshots are not
+/// The node receives one [`PeerEvent::SnapshotSent`], however the transfer ends. Snapshots are not
 /// queued: without a free slot, the transfer fails immediately.
 pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Message, snapshot: OutgoingSnapshot) {
     assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "only a MsgSnapshot comes with a file");
     assert!(message.get_snapshot().data.is_empty(), "the snapshot is in the file, not in the message");
 
-    let slot = Slot::acquire(shared, peer.clone());
+    let slot = SendPermits::acquire(shared, peer.clone());
     let owned = shared.clone();
     shared.tasks.spawn(async move {
         let shared = owned;
@@ -60,25 +60,25 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
                 }
             }
         }
-        shared.events.send(Event::SnapshotSent { peer: to, delivered: result.is_ok() }).await;
+        shared.events.send(PeerEvent::SnapshotSent { peer: to, delivered: result.is_ok() }).await;
     });
 }
 
 /// The permits needed to send a snapshot to a peer.
-struct Slot {
+struct SendPermits {
     peer: Arc<Peer>,
     _peer_permit: OwnedSemaphorePermit,
     _total_permit: OwnedSemaphorePermit,
 }
 
-impl Slot {
-    fn acquire(shared: &Shared, peer: Option<Arc<Peer>>) -> Result<Slot, &'static str> {
+impl SendPermits {
+    fn acquire(shared: &Shared, peer: Option<Arc<Peer>>) -> Result<SendPermits, &'static str> {
         let peer = peer.ok_or("the member has no known address")?;
         let permit = peer.snapshots.send_slot.clone().try_acquire_owned();
         let _peer_permit = permit.map_err(|_| "this member is sending another snapshot to the peer")?;
         let permit = shared.snapshots_sending.clone().try_acquire_owned();
         let _total_permit = permit.map_err(|_| "this member is sending too many snapshots to other peers")?;
-        Ok(Slot { peer, _peer_permit, _total_permit })
+        Ok(SendPermits { peer, _peer_permit, _total_permit })
     }
 
     async fn send(self, shared: &Shared, message: &Message, snapshot: OutgoingSnapshot) -> Result<(), String> {
@@ -128,7 +128,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let verified = verify_response(shared, peer, &response).await;
     verified.map_err(|error| format!("the response is not from the expected peer: {error}"))?;
     if response.headers().get(REJECTION).is_some_and(|code| code == RequestError::SnapshotCorrupt.code()) {
-        shared.events.send(Event::SnapshotRejected).await;
+        shared.events.send(PeerEvent::SnapshotRejected).await;
     }
     match response.status() {
         StatusCode::NO_CONTENT => Ok(()),
@@ -152,7 +152,10 @@ fn write_blocks(write: WriteSnapshot, blocks: mpsc::Sender<io::Result<Bytes>>) {
 }
 
 /// Returns the blocks of the file, and records their progress.
-fn metered(mut blocks: mpsc::Receiver<io::Result<Bytes>>, meter: Arc<Meter>) -> impl Stream<Item = io::Result<Bytes>> {
+fn metered(
+    mut blocks: mpsc::Receiver<io::Result<Bytes>>,
+    meter: Arc<TransferMeter>,
+) -> impl Stream<Item = io::Result<Bytes>> {
     stream::poll_fn(move |context| {
         let block = ready!(blocks.poll_recv(context)).transpose()?;
         match &block {

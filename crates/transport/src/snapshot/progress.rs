@@ -22,13 +22,13 @@ pub struct Transfers {
     pub send_slot: Arc<Semaphore>,
     sent_bytes: Counter,
     received_bytes: Counter,
-    sending: Mutex<Weak<Meter>>,
-    receiving: Mutex<Weak<Meter>>,
+    sending: Mutex<Weak<TransferMeter>>,
+    receiving: Mutex<Weak<TransferMeter>>,
 }
 
 impl Transfers {
     pub fn new(peer: u64, metrics: &Metrics) -> Self {
-        let label = metrics::Peer { peer };
+        let label = metrics::PeerLabel { peer };
         Transfers {
             peer,
             send_slot: Arc::new(Semaphore::new(1)),
@@ -40,15 +40,16 @@ impl Transfers {
     }
 
     /// Starts to measure a snapshot that is sent to the peer.
-    pub fn start_sending(&self, estimated_bytes: u64) -> Arc<Meter> {
-        let meter = Meter::start(self.peer, "sending a snapshot", estimated_bytes, self.sent_bytes.clone());
+    pub fn start_sending(&self, estimated_bytes: u64) -> Arc<TransferMeter> {
+        let meter = TransferMeter::start(self.peer, "sending a snapshot", estimated_bytes, self.sent_bytes.clone());
         *self.sending.lock() = Arc::downgrade(&meter);
         meter
     }
 
     /// Starts to measure a snapshot that the peer sends.
-    pub fn start_receiving(&self, estimated_bytes: u64) -> Arc<Meter> {
-        let meter = Meter::start(self.peer, "receiving a snapshot", estimated_bytes, self.received_bytes.clone());
+    pub fn start_receiving(&self, estimated_bytes: u64) -> Arc<TransferMeter> {
+        let meter =
+            TransferMeter::start(self.peer, "receiving a snapshot", estimated_bytes, self.received_bytes.clone());
         *self.receiving.lock() = Arc::downgrade(&meter);
         meter
     }
@@ -66,7 +67,7 @@ impl Transfers {
 
 /// Counts the bytes of one transfer. The transfer owns its meter, and [`Transfers`] has only a weak
 /// reference, so a finished transfer disappears from the status.
-pub struct Meter {
+pub struct TransferMeter {
     peer: u64,
     action: &'static str,
     /// The estimated size of the snapshot.
@@ -82,12 +83,12 @@ struct MeterState {
     last_logged: Instant,
 }
 
-impl Meter {
-    fn start(peer: u64, action: &'static str, estimated_bytes: u64, counter: Counter) -> Arc<Meter> {
+impl TransferMeter {
+    fn start(peer: u64, action: &'static str, estimated_bytes: u64, counter: Counter) -> Arc<TransferMeter> {
         tracing::info!(peer, estimated_bytes, "{action}");
         let now = Instant::now();
         let state = Mutex::new(MeterState { done_bytes: 0, is_complete: false, last_progress: now, last_logged: now });
-        Arc::new(Meter { peer, action, estimated_bytes, counter, state })
+        Arc::new(TransferMeter { peer, action, estimated_bytes, counter, state })
     }
 
     /// Records more transferred bytes.
@@ -99,7 +100,7 @@ impl Meter {
         state.last_progress = now;
         if now - state.last_logged >= LOG_INTERVAL {
             state.last_logged = now;
-            let Meter { peer, action, estimated_bytes, .. } = self;
+            let TransferMeter { peer, action, estimated_bytes, .. } = self;
             tracing::info!(peer, done_bytes = state.done_bytes, estimated_bytes, "still {action}");
         }
     }
@@ -138,7 +139,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_is_longer_after_the_last_byte() {
-        let meter = Meter::start(2, "sending a snapshot", 100, Counter::default());
+        let meter = TransferMeter::start(2, "sending a snapshot", 100, Counter::default());
         let start = Instant::now();
         meter.stalled().await;
         assert_eq!(start.elapsed().as_secs(), STALL_TIMEOUT.as_secs());

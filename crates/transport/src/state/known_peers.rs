@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::events::{Event, EventSender};
+use crate::events::{EventSender, PeerEvent};
 use crate::protocol::handshake::{Incarnation, Sender};
 use crate::protocol::rejection::RequestError;
 
@@ -44,7 +44,7 @@ impl KnownPeers {
 
         let process = sender.process()?;
         let forget_count = self.known.lock().forget_count;
-        let check = events.ask(|reply| Event::CheckPeer { peer, process, log: sender.log, reply }).await;
+        let check = events.ask(|reply| PeerEvent::CheckPeer { peer, process, log: sender.log, reply }).await;
         match check {
             Some(Ok(())) => {}
             Some(Err(rejection)) => return Err(rejection.into()),

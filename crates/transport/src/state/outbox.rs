@@ -30,11 +30,11 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The queue of outgoing messages for one peer.
 #[derive(Default)]
 pub struct Outbox {
-    queues: Mutex<Queues>,
+    queues: Mutex<OutboxQueues>,
 }
 
 #[derive(Default)]
-struct Queues {
+struct OutboxQueues {
     /// Heartbeats, votes, acknowledgements and all other small messages.
     urgent: VecDeque<Packet>,
     /// Messages with entries or a snapshot. They wait until no urgent one is left.
@@ -44,11 +44,11 @@ struct Queues {
     sequence: u64,
     /// The number of the newest stream. Older streams get no messages.
     generation: u64,
-    stream: Option<Stream>,
+    stream: Option<AttachedStream>,
     is_closed: bool,
 }
 
-struct Stream {
+struct AttachedStream {
     /// Set while the stream waits for a message.
     waker: Option<Waker>,
     /// Closes the stream's connection when cancelled.
@@ -58,7 +58,7 @@ struct Stream {
 }
 
 /// The result of [`Outbox::take`].
-pub enum Taken {
+pub enum TakenMessages {
     /// The first message has this sequence number. The others follow without gaps.
     Messages { sequence: u64, messages: Vec<Packet> },
     /// The queue is empty. The next message wakes the stream.
@@ -110,7 +110,7 @@ impl Outbox {
     pub fn attach(&self, connection: CancellationToken) -> u64 {
         let mut queues = self.queues.lock();
         queues.generation += 1;
-        let stream = Stream { waker: None, connection, last_progress: Instant::now() };
+        let stream = AttachedStream { waker: None, connection, last_progress: Instant::now() };
         if queues.is_closed {
             stream.connection.cancel();
         } else if let Some(old) = queues.stream.replace(stream) {
@@ -133,17 +133,17 @@ impl Outbox {
     }
 
     /// Dequeues a batch for the stream of `generation`. Registers the waker if the queue is empty.
-    pub fn take(&self, generation: u64, waker: &Waker) -> Taken {
+    pub fn take(&self, generation: u64, waker: &Waker) -> TakenMessages {
         let mut queues = self.queues.lock();
         if queues.generation != generation {
-            return Taken::Detached;
+            return TakenMessages::Detached;
         }
         let is_empty = queues.is_empty();
-        let Some(stream) = &mut queues.stream else { return Taken::Detached };
+        let Some(stream) = &mut queues.stream else { return TakenMessages::Detached };
         stream.last_progress = Instant::now();
         if is_empty {
             stream.waker = Some(waker.clone());
-            return Taken::Nothing;
+            return TakenMessages::Nothing;
         }
 
         // This is the first message's number. Each `pop` advances the counter.
@@ -156,7 +156,7 @@ impl Outbox {
             bytes += size;
             messages.push(message);
         }
-        Taken::Messages { sequence, messages }
+        TakenMessages::Messages { sequence, messages }
     }
 
     /// Records that the stream of `generation` is making progress on its last batch.
@@ -216,7 +216,7 @@ impl Outbox {
     }
 }
 
-impl Queues {
+impl OutboxQueues {
     fn len(&self) -> usize {
         self.urgent.len() + self.bulk.len()
     }
@@ -270,11 +270,11 @@ mod tests {
         message(MessageType::MsgAppend, bytes)
     }
 
-    fn types(taken: Taken) -> Vec<MessageType> {
+    fn types(taken: TakenMessages) -> Vec<MessageType> {
         match taken {
-            Taken::Messages { messages, .. } => messages.iter().map(|packet| packet.message.msg_type).collect(),
-            Taken::Nothing => Vec::new(),
-            Taken::Detached => panic!("detached"),
+            TakenMessages::Messages { messages, .. } => messages.iter().map(|packet| packet.message.msg_type).collect(),
+            TakenMessages::Nothing => Vec::new(),
+            TakenMessages::Detached => panic!("detached"),
         }
     }
 
@@ -314,7 +314,7 @@ mod tests {
         let stream = outbox.attach(CancellationToken::new());
         let empty = Message { msg_type: MessageType::MsgAppend, ..Message::default() };
         outbox.push([append(1), empty.into()].into_iter());
-        let Taken::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
+        let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
         assert_eq!(messages.iter().map(|packet| packet.message.entries.len()).collect::<Vec<_>>(), [1, 0]);
     }
 
@@ -359,7 +359,7 @@ mod tests {
         outbox.push([append(1)].into_iter());
         let new = outbox.attach(CancellationToken::new());
         assert!(connection.is_cancelled());
-        assert!(matches!(outbox.take(old, Waker::noop()), Taken::Detached));
+        assert!(matches!(outbox.take(old, Waker::noop()), TakenMessages::Detached));
         assert!(!outbox.record_progress(old));
         assert_eq!(outbox.detach(old), None);
         assert_eq!(types(outbox.take(new, Waker::noop())).len(), 1);

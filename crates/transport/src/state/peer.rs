@@ -70,7 +70,7 @@ pub struct Peer {
     restarted: Mutex<CancellationToken>,
     /// The cluster ID that the peer last reported.
     cluster_id: Mutex<Option<ClusterId>>,
-    health: Mutex<Health>,
+    health: Mutex<ConnectionHealth>,
     /// 1 while the stream is open.
     up: Gauge,
 }
@@ -85,14 +85,14 @@ struct Address {
     /// After a failed connection attempt, requests open no connection until this time.
     no_connect_before: Option<Instant>,
     /// The route of the peer's stream, while it is open.
-    route: Option<Route>,
+    route: Option<PeerRoute>,
     /// Cancelled when the URLs change. Closes the connections to the old ones.
     connections: CancellationToken,
 }
 
 /// How connections reach the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Route {
+pub enum PeerRoute {
     /// This member dials the address.
     Direct(SocketAddr),
     /// The peer dials this member.
@@ -121,7 +121,7 @@ impl ReceivedFrames {
 
 /// What the status and the log messages report about the connection.
 #[derive(Default)]
-struct Health {
+struct ConnectionHealth {
     stream: Option<StreamState>,
     /// The last state that was logged.
     logged: Option<StreamState>,
@@ -147,7 +147,7 @@ pub enum StreamState {
 
 impl Peer {
     pub fn new(id: u64, urls: Vec<PeerUrl>, is_listed: bool, metrics: &Metrics, stop: CancellationToken) -> Self {
-        let label = metrics::Peer { peer: id };
+        let label = metrics::PeerLabel { peer: id };
         Peer {
             id,
             outbox: Outbox::default(),
@@ -273,12 +273,12 @@ impl Peer {
     }
 
     /// Returns the route of the peer's stream, if it is open.
-    pub fn route(&self) -> Option<Route> {
+    pub fn route(&self) -> Option<PeerRoute> {
         self.address.lock().route
     }
 
     /// Records that the peer's stream has opened on `route`, or that it has ended.
-    pub fn set_route(&self, route: Option<Route>) {
+    pub fn set_route(&self, route: Option<PeerRoute>) {
         let mut address = self.address.lock();
         address.route = route;
         address.no_connect_before = None;

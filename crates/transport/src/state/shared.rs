@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_base::LogThrottle;
-use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_net::{Connection, Port, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -18,8 +18,8 @@ use super::known_peers::KnownPeers;
 use super::peer::Peer;
 use super::tasks::Tasks;
 use crate::Settings;
-use crate::events::{Event, EventSender};
-use crate::protocol::frame::{Frame, FrameError};
+use crate::events::{EventSender, PeerEvent};
+use crate::protocol::frame::{FrameError, PeerFrame};
 use crate::protocol::handshake::LocalIdentity;
 use crate::protocol::header::Packet;
 use crate::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
@@ -57,7 +57,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
+    pub fn new(settings: Settings, events: mpsc::Sender<PeerEvent>, stop: CancellationToken) -> Arc<Shared> {
         let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, .. } = settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         if let Some(cluster_id) = cluster_id {
@@ -101,9 +101,9 @@ impl Shared {
     /// Sends the message in a peer's frame to the node, unless it is a duplicate.
     ///
     /// Waits while the node's channel is full.
-    pub async fn deliver(&self, peer: &Peer, frame: Frame) -> Result<(), FrameError> {
+    pub async fn deliver(&self, peer: &Peer, frame: PeerFrame) -> Result<(), FrameError> {
         if let Some(packet) = self.check_frame(peer, frame)? {
-            self.events.send(Event::Message(packet)).await;
+            self.events.send(PeerEvent::Message(packet)).await;
         }
         Ok(())
     }
@@ -111,8 +111,8 @@ impl Shared {
     /// Checks sender, receiver and sequence number of a peer's frame.
     ///
     /// Returns its message, or `None` for a duplicate.
-    pub fn check_frame(&self, peer: &Peer, frame: Frame) -> Result<Option<Packet>, FrameError> {
-        let Frame { boot, sequence, packet } = frame;
+    pub fn check_frame(&self, peer: &Peer, frame: PeerFrame) -> Result<Option<Packet>, FrameError> {
+        let PeerFrame { boot, sequence, packet } = frame;
         let message = &packet.message;
         if message.from != peer.id {
             return Err(FrameError::WrongSender(message.from));
@@ -138,6 +138,6 @@ impl Shared {
 
     /// Counts a rejected request, response or frame.
     pub fn count_rejected(&self, reason: &'static str) {
-        self.metrics.transport_rejected.get_or_create(&Reason { reason }).inc();
+        self.metrics.transport_rejected.get_or_create(&ReasonLabel { reason }).inc();
     }
 }

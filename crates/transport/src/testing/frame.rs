@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::protocol::frame::{Frame, FrameError, LENGTH_BYTES, PREFIX_BYTES, decode_body, read_length};
+use crate::protocol::frame::{FrameError, LENGTH_BYTES, PREFIX_BYTES, PeerFrame, decode_body, read_length};
 
 /// Bytes of a frame ahead of its packet.
 pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + PREFIX_BYTES;
 
 /// Decodes exactly one frame.
-pub fn decode_one(bytes: &[u8]) -> Result<Frame, FrameError> {
+pub fn decode_one(bytes: &[u8]) -> Result<PeerFrame, FrameError> {
     match read_length(bytes)? {
         Some(0) => Err(FrameError::TooShort(0)),
         Some(length) if bytes.len() == LENGTH_BYTES + length => {

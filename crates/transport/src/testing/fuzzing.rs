@@ -10,7 +10,7 @@ use raftkv_cluster::Process;
 
 use super::{FRAME_OVERHEAD_BYTES, decode_one};
 use crate::protocol::frame;
-use crate::protocol::frame::{Decoder, Frame, FrameError, KEEP_ALIVE};
+use crate::protocol::frame::{FrameDecoder, FrameError, KEEP_ALIVE, PeerFrame};
 use crate::protocol::handshake::{CALL, LocalIdentity, Requester};
 use crate::protocol::rejection::{PeerRejection, REJECTION};
 
@@ -38,13 +38,13 @@ fn check_round_trip(bytes: &[u8]) {
     frame::encode(&mut again, found.boot, found.sequence, &found.packet);
     // The debug output leaves out unknown fields. Protobuf can store those in two ways, and
     // equality would compare them.
-    let debug = |frame: &Result<Frame, FrameError>| format!("{frame:?}");
+    let debug = |frame: &Result<PeerFrame, FrameError>| format!("{frame:?}");
     assert_eq!(debug(&decode_one(&again)), debug(&Ok(found)), "a decoded frame is encoded again");
 }
 
 /// Decodes a stream in chunks, cycling through `chunk_lengths`.
-fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<Frame>, Option<FrameError>) {
-    let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
+fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<PeerFrame>, Option<FrameError>) {
+    let (mut decoder, mut frames) = (FrameDecoder::default(), Vec::new());
     let chunk_lengths = if chunk_lengths.is_empty() { &[0] } else { chunk_lengths };
     for length in chunk_lengths.iter().cycle() {
         let (chunk, rest) = bytes.split_at(bytes.len().min(1 + usize::from(*length)));

@@ -18,7 +18,7 @@ async fn call_from_a_rejected_member_is_not_sent() {
 async fn call_without_a_response_is_unknown() {
     let (one, mut two) = pair().await;
     let asked = tokio::spawn(one.transport.call(2, Bytes::new()));
-    let wanted = |event| if let Event::Call { reply, .. } = event { Some(reply) } else { None };
+    let wanted = |event| if let PeerEvent::Call { reply, .. } = event { Some(reply) } else { None };
     let _reply = two.event("a call", wanted).await;
     two.transport.close().await;
     assert!(matches!(asked.await.unwrap(), Err(ForwardError::Unknown(_))));
@@ -30,7 +30,7 @@ async fn membership_change_returns_the_leaders_response() {
     let change = Bytes::from_static(b"{\"remove\":3}");
     let asked = tokio::spawn(one.transport.call(2, change.clone()));
     let wanted = |event| match event {
-        Event::Call { body, reply } => Some((body, reply)),
+        PeerEvent::Call { body, reply } => Some((body, reply)),
         _ => None,
     };
     let (body, reply) = two.event("a membership change", wanted).await;
@@ -75,7 +75,7 @@ async fn call_behind_too_many_others_is_not_sent() {
 async fn restart_of_the_peer_ends_call_and_stream() {
     let (mut one, mut two) = pair().await;
     let asked = tokio::spawn(one.transport.call(2, Bytes::new()));
-    let wanted = |event| if let Event::Call { reply, .. } = event { Some(reply) } else { None };
+    let wanted = |event| if let PeerEvent::Call { reply, .. } = event { Some(reply) } else { None };
     let _reply = two.event("a call", wanted).await;
     announce_restart(2, &one);
     assert_eq!(asked.await.unwrap(), Err(ForwardError::Unknown("the peer has restarted".to_owned())));

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use raftkv_channels::{Change, ChangeFailure, Conflict, Directory, JoinRequest};
+use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 
 use super::*;
@@ -10,7 +10,7 @@ use super::*;
 impl Node {
     /// Responds to the next request for the node's view. `None` drops the request.
     async fn describe(&mut self, view: Option<ClusterView>) {
-        let wanted = |event| if let Event::Describe { reply } = event { Some(reply) } else { None };
+        let wanted = |event| if let PeerEvent::Describe { reply } = event { Some(reply) } else { None };
         let reply = self.event("a request for its view", wanted).await;
         if let Some(view) = view {
             reply.send(view).unwrap();
@@ -32,7 +32,7 @@ fn startup_port(report: Report, inbound_peers: InboundPeers) -> (StartupPort, Pe
 }
 
 fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
-    JoinRequest { urls, directory: Some(Directory { directory_id, command_format: 1 }), ..JoinRequest::default() }
+    JoinRequest { urls, directory: Some(JoinerDirectory { directory_id, command_format: 1 }), ..JoinRequest::default() }
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn joiner_that_responds_gets_an_id() {
     let (response, ()) = tokio::join!(join(&PLAIN, &url, &request), async {
         one.describe(Some(ClusterView::default())).await;
         let wanted = |event| match event {
-            Event::Join { change: Change::Join(found), reply } if found == request => Some(reply),
+            PeerEvent::Join { change: ClusterChange::Join(found), reply } if found == request => Some(reply),
             _ => None,
         };
         one.event("the join request", wanted).await.send(Ok(4)).unwrap();

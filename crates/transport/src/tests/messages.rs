@@ -41,10 +41,10 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
     let mut one = Node::alone(1);
     let two = identity(2, &dead_url());
     let mut body = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await.into_body();
-    one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
+    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: 2 }).then_some(())).await;
     one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.send(vec![heartbeat(1, 2, 0)]);
-    let (mut decoder, mut types) = (Decoder::default(), Vec::new());
+    let (mut decoder, mut types) = (FrameDecoder::default(), Vec::new());
     while types.len() < 26 {
         let chunk = timeout(DEADLINE, body.frame()).await.unwrap().unwrap().unwrap();
         decoder.push(chunk.into_data().unwrap());
@@ -88,10 +88,11 @@ async fn full_outbox_reports_the_peer_as_unreachable() {
     let mut one = Node::alone(1);
     let two = identity(2, &dead_url());
     let _stalled = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await;
-    one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
+    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: 2 }).then_some(())).await;
     one.send((0..80).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.unreachable(2).await;
-    let dropped = one.metrics.peer_dropped_messages.get_or_create(&raftkv_cluster::metrics::Peer { peer: 2 }).get();
+    let dropped =
+        one.metrics.peer_dropped_messages.get_or_create(&raftkv_cluster::metrics::PeerLabel { peer: 2 }).get();
     assert!((40..=49).contains(&dropped), "{dropped} of 80 appends of 1 MiB were dropped, with a limit of 32 MiB");
     let status = one.transport.status();
     assert!(status[0].queued_bytes <= 32 << 20, "{status:?}");
@@ -108,7 +109,7 @@ async fn second_stream_ends_the_first() {
     ended.await.expect("the first stream ends");
     one.send(vec![heartbeat(1, 2, 3)]);
     let chunk = timeout(DEADLINE, second.frame()).await.unwrap().unwrap().unwrap();
-    let mut decoder = Decoder::default();
+    let mut decoder = FrameDecoder::default();
     decoder.push(chunk.into_data().unwrap());
     assert_eq!(decoder.next().unwrap().unwrap().packet.message.index, 3);
     assert!(one.events.try_recv().is_ok());
@@ -139,12 +140,12 @@ async fn slow_node_receives_all_messages() {
     let all = timeout(DEADLINE, async {
         while next < 1000 {
             match events.recv().await.unwrap() {
-                Event::CheckPeer { reply, .. } => reply.send(Ok(())).unwrap(),
-                Event::StreamOpened { .. } => {}
-                Event::Accepted { .. } => {
+                PeerEvent::CheckPeer { reply, .. } => reply.send(Ok(())).unwrap(),
+                PeerEvent::StreamOpened { .. } => {}
+                PeerEvent::Accepted { .. } => {
                     two.send((0..1000).map(|index| append(2, 1, index, 2000)).collect());
                 }
-                Event::Message(Packet { message, .. }) => {
+                PeerEvent::Message(Packet { message, .. }) => {
                     assert_eq!(message.index, next);
                     next += 1;
                 }
@@ -194,7 +195,7 @@ async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
     let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), connection.clone());
     peer.outbox.push(std::iter::once(append(1, 2, 7, 1 << 20).into()));
-    let (mut decoder, start) = (Decoder::default(), tokio::time::Instant::now());
+    let (mut decoder, start) = (FrameDecoder::default(), tokio::time::Instant::now());
     while decoder.next().unwrap().is_none() {
         decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
         tokio::time::advance(Duration::from_secs(2)).await;
@@ -221,7 +222,11 @@ async fn slowly_arriving_message_is_reported() {
         (quiet_peer(1), std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>())));
     tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
-    assert_eq!(reports.filter(|event| matches!(event, Event::PartialMessage { peer: 1 })).count(), 10, "one per 50 ms");
+    assert_eq!(
+        reports.filter(|event| matches!(event, PeerEvent::PartialMessage { peer: 1 })).count(),
+        10,
+        "one per 50 ms"
+    );
 }
 
 /// Two followers exchange no messages.

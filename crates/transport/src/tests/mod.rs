@@ -18,14 +18,14 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raft::eraftpb::{Entry, MessageType};
-use raftkv_cluster::metrics::Reason;
+use raftkv_cluster::metrics::ReasonLabel;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::protocol::frame::{Decoder, encode};
+use crate::protocol::frame::{FrameDecoder, encode};
 use crate::protocol::handshake::{CALL, DISCOVERY, Incarnation, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM};
 use crate::requests::call::CALL_BYTES_MAX;
 
@@ -47,12 +47,12 @@ struct Node {
     url: PeerUrl,
     transport: Transport,
     metrics: Arc<Metrics>,
-    events: mpsc::UnboundedReceiver<Event>,
-    /// The response to [`Event::CheckPeer`] for each peer, `Ok` by default.
+    events: mpsc::UnboundedReceiver<PeerEvent>,
+    /// The response to [`PeerEvent::CheckPeer`] for each peer, `Ok` by default.
     peer_checks: Arc<Mutex<BTreeMap<u64, PeerCheck>>>,
-    /// The peer ID and process of each [`Event::CheckPeer`].
+    /// The peer ID and process of each [`PeerEvent::CheckPeer`].
     checked_peers: Arc<Mutex<Vec<(u64, Process)>>>,
-    /// Handles [`Event::CheckPeer`] and passes the other events on.
+    /// Handles [`PeerEvent::CheckPeer`] and passes the other events on.
     event_loop: JoinHandle<()>,
 }
 
@@ -115,7 +115,7 @@ impl Node {
         let (checks, checked) = (peer_checks.clone(), checked_peers.clone());
         let event_loop = tokio::spawn(async move {
             while let Some(event) = receiver.recv().await {
-                if let Event::CheckPeer { peer, process, reply, .. } = event {
+                if let PeerEvent::CheckPeer { peer, process, reply, .. } = event {
                     checked.lock().unwrap().push((peer, process));
                     reply.send(checks.lock().unwrap().get(&peer).copied().unwrap_or(Ok(()))).ok();
                 } else if passed.send(event).is_err() {
@@ -138,7 +138,7 @@ impl Node {
     }
 
     /// Waits for an event that `wanted` accepts. Returns the result of `wanted`.
-    async fn event<T>(&mut self, what: &str, mut wanted: impl FnMut(Event) -> Option<T>) -> T {
+    async fn event<T>(&mut self, what: &str, mut wanted: impl FnMut(PeerEvent) -> Option<T>) -> T {
         let found = timeout(DEADLINE, async {
             loop {
                 if let Some(found) = wanted(self.events.recv().await.expect("the transport runs")) {
@@ -164,7 +164,7 @@ impl Node {
     }
 
     async fn message(&mut self) -> Message {
-        let wanted = |event| if let Event::Message(packet) = event { Some(packet.message) } else { None };
+        let wanted = |event| if let PeerEvent::Message(packet) = event { Some(packet.message) } else { None };
         self.event("a message", wanted).await
     }
 
@@ -172,32 +172,33 @@ impl Node {
     async fn connected(&mut self, with: u64) {
         let (mut accepted, mut attached) = (false, false);
         self.event(&format!("the streams from and to {with}"), |event| {
-            accepted |= matches!(event, Event::Accepted { peer, .. } if peer == with);
-            attached |= matches!(event, Event::StreamOpened { peer } if peer == with);
+            accepted |= matches!(event, PeerEvent::Accepted { peer, .. } if peer == with);
+            attached |= matches!(event, PeerEvent::StreamOpened { peer } if peer == with);
             (accepted && attached).then_some(())
         })
         .await
     }
 
     async fn unreachable(&mut self, peer: u64) {
-        let wanted = |event| matches!(event, Event::Unreachable { peer: found } if found == peer).then_some(());
+        let wanted = |event| matches!(event, PeerEvent::Unreachable { peer: found } if found == peer).then_some(());
         self.event("an unreachable peer", wanted).await
     }
 
     async fn rejected(&mut self) -> (u64, PeerRejection) {
         let wanted =
-            |event| if let Event::Rejected { peer, rejection } = event { Some((peer, rejection)) } else { None };
+            |event| if let PeerEvent::Rejected { peer, rejection } = event { Some((peer, rejection)) } else { None };
         self.event("a rejection", wanted).await
     }
 
-    /// Returns whether the node has received no event but [`Event::ConnectionRefused`].
+    /// Returns whether the node has received no event but [`PeerEvent::ConnectionRefused`].
     fn has_no_event(&mut self) -> bool {
-        std::iter::from_fn(|| self.events.try_recv().ok()).all(|event| matches!(event, Event::ConnectionRefused { .. }))
+        std::iter::from_fn(|| self.events.try_recv().ok())
+            .all(|event| matches!(event, PeerEvent::ConnectionRefused { .. }))
     }
 
     /// Returns how many requests, responses and frames the transport has rejected for this reason.
     fn rejected_total(&self, reason: &'static str) -> u64 {
-        self.metrics.transport_rejected.get_or_create(&Reason { reason }).get()
+        self.metrics.transport_rejected.get_or_create(&ReasonLabel { reason }).get()
     }
 
     /// Waits until the transport has rejected a request or response for this reason.

@@ -18,8 +18,8 @@ async fn last_member_to_start_connects_to_all_peers() {
     let mut late = Node::start(3, 1, listener, &late_url, members);
     let (mut accepted, mut attached) = (0, 0);
     late.event("the streams from and to both others", |event| {
-        accepted += usize::from(matches!(event, Event::Accepted { .. }));
-        attached += usize::from(matches!(event, Event::StreamOpened { .. }));
+        accepted += usize::from(matches!(event, PeerEvent::Accepted { .. }));
+        attached += usize::from(matches!(event, PeerEvent::StreamOpened { .. }));
         (accepted == 2 && attached == 2).then_some(())
     })
     .await;
@@ -103,7 +103,7 @@ async fn accepted_peer_learns_the_leader() {
     two.transport.set_leader(7);
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &two.url)]);
-    let wanted = |event| if let Event::Accepted { peer: 2, leader } = event { Some(leader) } else { None };
+    let wanted = |event| if let PeerEvent::Accepted { peer: 2, leader } = event { Some(leader) } else { None };
     assert_eq!(one.event("acceptance", wanted).await, 7);
 }
 
@@ -174,7 +174,7 @@ async fn removed_peer_is_disconnected_and_rejected() {
     assert!(matches!(&change, Err(ForwardError::NotSent(text)) if text.contains("410")), "{change:?}");
     assert!(one.transport.status().is_empty());
     while let Ok(event) = one.events.try_recv() {
-        assert!(!matches!(event, Event::Call { .. }), "{event:?}");
+        assert!(!matches!(event, PeerEvent::Call { .. }), "{event:?}");
     }
 }
 
@@ -202,7 +202,7 @@ async fn peer_check_from_before_a_removal_is_ignored() {
     let one = Transport::start(settings, vec![listener], vec![], sender, CancellationToken::new());
     let request = identity(2, &dead_url()).request(Method::GET, STREAM, 1, Bytes::new());
     let called = tokio::spawn(async move { call(&url, request).await.status() });
-    let Some(Event::CheckPeer { reply, .. }) = events.recv().await else {
+    let Some(PeerEvent::CheckPeer { reply, .. }) = events.recv().await else {
         panic!("the transport does not ask for the peer")
     };
     one.drop_peer(2);
@@ -226,7 +226,7 @@ async fn connections_to_a_peers_old_url_are_closed() {
         stream.write_all(head.as_bytes()).await.unwrap();
         connections.push(stream);
     }
-    one.event("the old stream", |event| matches!(event, Event::Accepted { peer: 2, .. }).then_some(())).await;
+    one.event("the old stream", |event| matches!(event, PeerEvent::Accepted { peer: 2, .. }).then_some(())).await;
     let two = Node::alone(2);
     one.set_peers(vec![member(2, &two.url)]);
     for mut stream in connections {
@@ -235,7 +235,7 @@ async fn connections_to_a_peers_old_url_are_closed() {
         // An error means that the connection was reset, which ends it too.
         drop(ended.expect("the old connection ends"));
     }
-    one.event("the new stream", |event| matches!(event, Event::Accepted { peer: 2, .. }).then_some(())).await;
+    one.event("the new stream", |event| matches!(event, PeerEvent::Accepted { peer: 2, .. }).then_some(())).await;
     two.send(vec![heartbeat(2, 1, 1)]);
     assert_eq!(one.message().await.index, 1);
 }
@@ -259,7 +259,7 @@ async fn new_url_skips_the_backoff() {
 async fn peer_is_down_only_if_no_address_listens() {
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url())]);
-    let wanted = |event| matches!(event, Event::ConnectionRefused { peer: 2 }).then_some(());
+    let wanted = |event| matches!(event, PeerEvent::ConnectionRefused { peer: 2 }).then_some(());
     one.event("a refused connection", wanted).await;
 
     // TCP cannot connect to a multicast address. The attempt fails locally, with a different error.

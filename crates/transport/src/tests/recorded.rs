@@ -33,10 +33,10 @@ fn hex_dump(title: &str, bytes: &[u8]) -> String {
 /// The tests in `protocol::frame` cover the empty header and the order of the health flags.
 fn frame_with_full_header() -> Bytes {
     let disk_latency = Some(DiskLatency { median_millis: 0x15, slowest_millis: 0x16 });
-    let header = Header {
+    let header = MessageHeader {
         term: 0x11,
         time: Some(Timestamp { clock_millis: 0x12, unix_millis: 0x13 }),
-        health: Health { connected_voters: 0x14, disk_latency, ..Health::default() },
+        health: ReportedHealth { connected_voters: 0x14, disk_latency, ..ReportedHealth::default() },
         hashes: Some(Hashes { index: 0x17, log: 0x18, state: 0x19, term: 0x1a }),
         previous_log_hash: Some(0x1b),
     };

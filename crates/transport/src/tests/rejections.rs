@@ -119,13 +119,13 @@ async fn peer_with_wiped_directory_is_not_used() {
     one.set_peers(vec![member(2, &wiped.url)]);
     one.until_rejected("other-directory").await;
     while let Ok(event) = one.events.try_recv() {
-        assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
+        assert!(!matches!(event, PeerEvent::Accepted { .. }), "{event:?}");
     }
 }
 
 /// Returns the second frame of boot 1, with a valid checksum and any bytes as its message.
 fn raw_frame(message: &[u8]) -> Bytes {
-    let packet = [&bincode::serialize(&Header::default()).unwrap(), message].concat();
+    let packet = [&bincode::serialize(&MessageHeader::default()).unwrap(), message].concat();
     let prefix = [1u64.to_be_bytes(), 2u64.to_be_bytes()].concat();
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&prefix), &packet).to_be_bytes();
     let body = [&prefix[..], &checksum[..], &packet[..]].concat();
@@ -206,7 +206,7 @@ async fn response_of_an_older_boot_is_not_used() {
     one.set_peers(vec![member(2, &url)]);
     one.until_rejected("superseded").await;
     while let Ok(event) = one.events.try_recv() {
-        assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
+        assert!(!matches!(event, PeerEvent::Accepted { .. }), "{event:?}");
     }
 }
 

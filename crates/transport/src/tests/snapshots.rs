@@ -232,7 +232,7 @@ fn snapshot(from: u64, to: u64) -> Message {
 
 async fn sent(node: &mut Node) -> (u64, bool) {
     let wanted = |event| match event {
-        Event::SnapshotSent { peer, delivered } => Some((peer, delivered)),
+        PeerEvent::SnapshotSent { peer, delivered } => Some((peer, delivered)),
         _ => None,
     };
     node.event("the end of a snapshot transfer", wanted).await
@@ -254,7 +254,7 @@ async fn buffers_are_full(files: &Files) {
 }
 
 async fn received(node: &mut Node) -> Message {
-    let wanted = |event| if let Event::Snapshot { message } = event { Some(message) } else { None };
+    let wanted = |event| if let PeerEvent::Snapshot { message } = event { Some(message) } else { None };
     node.event("a snapshot", wanted).await
 }
 
@@ -289,11 +289,11 @@ async fn large_snapshot_uses_bounded_memory() {
     one.until("the end of the transfer", |one| one.transport.status()[0].snapshot.is_none()).await;
     two.until("the end of the transfer", |two| two.transport.status()[0].snapshot.is_none()).await;
     assert_eq!(
-        one.metrics.peer_snapshot_sent_bytes.get_or_create(&raftkv_cluster::metrics::Peer { peer: 2 }).get(),
+        one.metrics.peer_snapshot_sent_bytes.get_or_create(&raftkv_cluster::metrics::PeerLabel { peer: 2 }).get(),
         SIZE_BYTES
     );
     assert_eq!(
-        two.metrics.peer_snapshot_received_bytes.get_or_create(&raftkv_cluster::metrics::Peer { peer: 1 }).get(),
+        two.metrics.peer_snapshot_received_bytes.get_or_create(&raftkv_cluster::metrics::PeerLabel { peer: 1 }).get(),
         SIZE_BYTES
     );
     one.close().await;
@@ -340,7 +340,7 @@ async fn peer_that_cannot_be_dialed_gets_everything() {
     let forwards = [(); 4].map(|()| tokio::spawn(one.transport.call(2, Bytes::new())));
     let mut replies = Vec::new();
     while replies.len() < forwards.len() {
-        let wanted = |event| if let Event::Call { reply, .. } = event { Some(reply) } else { None };
+        let wanted = |event| if let PeerEvent::Call { reply, .. } = event { Some(reply) } else { None };
         replies.push(two.event("a forwarded request", wanted).await);
     }
     replies.into_iter().for_each(|reply| reply.send("done".into()).unwrap());
@@ -355,12 +355,12 @@ async fn snapshot_corrupt_in_transit_is_rejected() {
     let (mut one, mut two, fault) = pair(&files).await;
     *fault.lock().unwrap() = Fault::FlipBit;
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
-    one.event("the rejection", |event| matches!(event, Event::SnapshotRejected).then_some(())).await;
+    one.event("the rejection", |event| matches!(event, PeerEvent::SnapshotRejected).then_some(())).await;
     assert_eq!(sent(&mut one).await, (2, false));
     assert_eq!(two.rejected_total("snapshot-corrupt"), 1);
     assert!(files.has_no_received_file());
     while let Ok(event) = two.events.try_recv() {
-        assert!(!matches!(event, Event::Snapshot { .. }), "{event:?}");
+        assert!(!matches!(event, PeerEvent::Snapshot { .. }), "{event:?}");
     }
     let error = one.transport.status().remove(0).last_error.unwrap();
     assert!(error.contains("400") && error.contains("corrupt"), "{error}");
@@ -377,7 +377,7 @@ async fn file_with_another_snapshot_is_rejected() {
     }
     assert_eq!(two.rejected_total("snapshot-mismatch"), 2);
     while let Ok(event) = two.events.try_recv() {
-        assert!(!matches!(event, Event::Snapshot { .. }), "{event:?}");
+        assert!(!matches!(event, PeerEvent::Snapshot { .. }), "{event:?}");
     }
 }
 

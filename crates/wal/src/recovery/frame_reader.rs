@@ -6,7 +6,7 @@
 use raftkv_base::rare_paths::Threshold;
 
 use crate::disk::{DiskError, DiskFile};
-use crate::record::{FRAME_HEADER_BYTES, Frame, read_frame, read_frame_header};
+use crate::record::{FRAME_HEADER_BYTES, WalFrame, read_frame, read_frame_header};
 use crate::sector;
 
 /// The number of bytes to read at a time. A longer frame is still read as a whole. Tests use a
@@ -34,7 +34,7 @@ impl FrameReader {
 
     /// Returns the next frame, or `None` if the bytes at the tail are not a complete frame with a
     /// valid checksum. After `None`, every call returns `None`.
-    pub fn next(&mut self) -> Result<Option<Frame<'_>>, DiskError> {
+    pub fn next(&mut self) -> Result<Option<WalFrame<'_>>, DiskError> {
         let salt = self.salt;
         let Some(header) = read_frame_header(self.fill(FRAME_HEADER_BYTES)?, salt) else { return Ok(None) };
         self.fill(header.frame_bytes())?;

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use raftkv_base::blocking::Throttle;
 
 use self::frame_reader::{FrameReader, READ_BYTES};
-use self::replay::Replay;
+use self::replay::RecordReplay;
 use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
@@ -35,7 +35,7 @@ use crate::{record, sector, segment};
 
 /// A log as recovery found it.
 pub struct RecoveredLog {
-    pub replay: Replay,
+    pub replay: RecordReplay,
     /// The segments before the last one, oldest first.
     pub closed: VecDeque<ClosedSegment>,
     pub active: Segment,
@@ -57,7 +57,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         return Err(corrupt(&segment::path(dir, pair[0] + 1), 0, "this segment in the middle of the log is missing"));
     }
 
-    let mut scanner = Scanner { replay: Replay::new(first == FIRST_ID), closed: VecDeque::new(), previous: None };
+    let mut scanner = Scanner { replay: RecordReplay::new(first == FIRST_ID), closed: VecDeque::new(), previous: None };
     for id in first..last {
         let path = segment::path(dir, id);
         let (segment, scan) = scanner.scan_segment(disk, &path, id)?;
@@ -111,8 +111,8 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
 }
 
 /// Replays the segments up to the first corruption. The oldest segments may be missing.
-pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay {
-    let replay = Replay::new(ids.first() == Some(&FIRST_ID));
+pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> RecordReplay {
+    let replay = RecordReplay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
     // Stop at the first gap: of the IDs 3, 4 and 6, read 3 and 4.
     let consecutive = ids.chunk_by(|id, next| id + 1 == *next).next().unwrap_or_default();
@@ -187,15 +187,15 @@ fn find_later_frame(
 
 /// Reads segments in order and checks that each one continues the log.
 struct Scanner {
-    replay: Replay,
+    replay: RecordReplay,
     closed: VecDeque<ClosedSegment>,
     /// The segment that was read last, which the next one must continue.
-    previous: Option<(PathBuf, Scan)>,
+    previous: Option<(PathBuf, SegmentScan)>,
 }
 
 /// The result of reading one segment.
 #[derive(Default)]
-struct Scan {
+struct SegmentScan {
     /// The position after the last valid frame.
     tail: u64,
     /// The position of the last valid frame.
@@ -208,7 +208,7 @@ struct Scan {
 }
 
 impl Scanner {
-    fn scan_segment(&mut self, disk: &dyn Disk, path: &Path, id: u64) -> Result<(OpenedSegment, Scan), Error> {
+    fn scan_segment(&mut self, disk: &dyn Disk, path: &Path, id: u64) -> Result<(OpenedSegment, SegmentScan), Error> {
         let mut segment = open_segment(disk, path, id)?;
         let header = &segment.header;
         if let Some((path, scan)) = &self.previous
@@ -232,9 +232,10 @@ impl Scanner {
     }
 
     /// Applies the valid frames from the start of a segment.
-    fn scan_frames(&mut self, path: &Path, segment: &mut OpenedSegment) -> Result<Scan, Error> {
+    fn scan_frames(&mut self, path: &Path, segment: &mut OpenedSegment) -> Result<SegmentScan, Error> {
         let frames = &mut segment.frames;
-        let mut scan = Scan { tail: frames.tail(), next_sequence: segment.header.first_sequence, ..Scan::default() };
+        let mut scan =
+            SegmentScan { tail: frames.tail(), next_sequence: segment.header.first_sequence, ..SegmentScan::default() };
         while let Some(frame) = frames.next()? {
             let offset = sector::offset(scan.tail);
             if frame.sequence != scan.next_sequence {
@@ -246,7 +247,7 @@ impl Scanner {
                 if let Record::Entry(entry) = &record {
                     scan.last_index = scan.last_index.max(entry.index);
                 }
-                if Replay::is_reset(&record) {
+                if RecordReplay::is_reset(&record) {
                     scan.last_index = 0;
                     scan.is_reset = true;
                 }

@@ -1,8 +1,8 @@
 //! Applies the records of a log in order and builds the recovered state. It does no I/O.
 //!
 //! The log is append-only, so later records override earlier ones. For example, after the entries
-//! 5, 6 and 7, another entry 6 replaces both 6 and 7. `recovery` feeds the records to [`Replay`],
-//! which keeps only the index and the term of each entry.
+//! 5, 6 and 7, another entry 6 replaces both 6 and 7. `recovery` feeds the records to
+//! [`RecordReplay`], which keeps only the index and the term of each entry.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::record::Record;
 
 /// The state built from the records applied so far.
 #[derive(Debug, Default)]
-pub struct Replay {
+pub struct RecordReplay {
     /// `None` until the bootstrap record was applied.
     pub initial_members: Option<Vec<Member>>,
     pub boot: u64,
@@ -28,10 +28,10 @@ pub struct Replay {
     pub base: Option<LogPosition>,
 }
 
-impl Replay {
+impl RecordReplay {
     /// Creates an empty state. `from_start` is true if the log still has its first segment.
     pub fn new(from_start: bool) -> Self {
-        Replay { base: from_start.then_some(BOOTSTRAP), ..Replay::default() }
+        RecordReplay { base: from_start.then_some(BOOTSTRAP), ..RecordReplay::default() }
     }
 
     /// Applies a record. An error says why the record cannot follow the earlier ones.
@@ -152,7 +152,7 @@ mod tests {
     }
 
     fn replay(from_start: bool, records: Vec<Record>) -> Result<Vec<Record>, String> {
-        let mut replay = Replay::new(from_start);
+        let mut replay = RecordReplay::new(from_start);
         replay.initial_members = Some(Vec::new());
         records.into_iter().try_for_each(|record| replay.apply(record))?;
         replay.check()?;

@@ -200,7 +200,7 @@ fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
 type ReadAt = Box<dyn FnMut(u64, &mut [u8]) -> Result<(), Error> + Send>;
 
 /// The start of a file. Its checksum is verified, but its version is not.
-struct Header {
+struct SnapshotHeader {
     version: u32,
     /// The metadata, as JSON.
     meta: Vec<u8>,
@@ -265,7 +265,7 @@ impl SnapshotReader {
         Ok((reader.backup_meta(&header)?, SnapshotReader { trailer, ..reader }))
     }
 
-    fn backup_meta(&self, header: &Header) -> Result<BackupMeta, Error> {
+    fn backup_meta(&self, header: &SnapshotHeader) -> Result<BackupMeta, Error> {
         let is_from_0_2 = VERSIONS_OF_0_2.contains(&header.version);
         if header.version != VERSION && !is_from_0_2 {
             return Err(Error::OtherFormat { file: self.path.clone(), version: header.version });
@@ -275,17 +275,17 @@ impl SnapshotReader {
         Ok(meta)
     }
 
-    fn parse_meta<M: DeserializeOwned>(&self, header: &Header) -> Result<M, Error> {
+    fn parse_meta<M: DeserializeOwned>(&self, header: &SnapshotHeader) -> Result<M, Error> {
         serde_json::from_slice(&header.meta)
             .map_err(|error| self.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))
     }
 
-    fn begin_file(file: Box<dyn DiskFile>, path: &Path) -> Result<(Header, SnapshotReader), Error> {
+    fn begin_file(file: Box<dyn DiskFile>, path: &Path) -> Result<(SnapshotHeader, SnapshotReader), Error> {
         let file_bytes = file.size()?;
         SnapshotReader::begin(Box::new(move |offset, buffer| Ok(file.read_at(offset, buffer)?)), file_bytes, path)
     }
 
-    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(Header, SnapshotReader), Error> {
+    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(SnapshotHeader, SnapshotReader), Error> {
         let mut reader = SnapshotReader {
             read_at,
             path: path.to_owned(),
@@ -318,7 +318,7 @@ impl SnapshotReader {
             return Err(reader.corrupt(0, "the header checksum does not match"));
         }
         reader.salt = salt;
-        Ok((Header { version, meta }, reader))
+        Ok((SnapshotHeader { version, meta }, reader))
     }
 
     /// Verifies the rest of the file.

@@ -14,7 +14,7 @@ use raft::eraftpb::{Entry, HardState};
 use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
 
 use crate::disk::Disk;
-use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, Malformed, Record, read_frame};
+use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, Malformed, Record, WalFrame, read_frame};
 use crate::sector::SectorWriter;
 use crate::segment::{HEADER_BYTES, SegmentHeader};
 use crate::snapshot::{Meta, SnapshotReader, Snapshots};
@@ -45,7 +45,7 @@ pub fn frame(bytes: &[u8]) {
 fn payload(bytes: &[u8]) {
     if !bytes.is_empty() {
         let frame = seal(bytes, 3, 9);
-        let expected = Frame { sequence: 9, payload: bytes };
+        let expected = WalFrame { sequence: 9, payload: bytes };
         assert_eq!(read_frame(&frame, 3), Some(expected), "a sealed frame is valid");
         assert_eq!(read_frame(&frame[..FRAME_HEADER_BYTES - 1 + bytes.len()], 3), None, "a truncated frame is invalid");
     }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::spare::Spare;
 use crate::writer::Writer;
-use crate::writer::log_thread::{Event, LogThread, Work};
+use crate::writer::log_thread::{LogThread, WalEvent, Work};
 use crate::writer::spare_thread::SparePreparer;
 use crate::{Error, Wal};
 
@@ -26,7 +26,7 @@ pub struct ManualWriter {
 
 impl ManualWriter {
     /// Returns a writer, and the value that does its work.
-    pub fn new(wal: Wal, events: impl Fn(Event) + Send + 'static) -> (Writer, ManualWriter) {
+    pub fn new(wal: Wal, events: impl Fn(WalEvent) + Send + 'static) -> (Writer, ManualWriter) {
         let (request_sender, spare_requests) = mpsc::channel();
         let (writer, log_thread) = Writer::new(wal, request_sender, Box::new(events));
         let (spare, work) = (log_thread.wal.spare.clone(), writer.work.downgrade());
@@ -36,7 +36,7 @@ impl ManualWriter {
 
     /// Returns a `start_wal` function for `wire`, which leaves the
     /// manual writer in `slot`.
-    pub fn start_into(slot: &mut Option<Self>) -> impl FnOnce(Wal, UnboundedSender<Event>) -> Result<Writer, Error> {
+    pub fn start_into(slot: &mut Option<Self>) -> impl FnOnce(Wal, UnboundedSender<WalEvent>) -> Result<Writer, Error> {
         |wal, events| {
             // Sending fails after the node has ended. The events are not needed then.
             let (writer, manual) = ManualWriter::new(wal, move |event| drop(events.send(event)));

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use crate::identity::Identity;
+use crate::identity::DirectoryIdentity;
 use crate::snapshot::{Meta, Snapshots};
 
 const DATA: &str = "/data";
@@ -65,7 +65,7 @@ struct Frame {
 /// An intact data directory and its expected content.
 struct Directory {
     disk: MemoryDisk,
-    identity: Identity,
+    identity: DirectoryIdentity,
     frames: Vec<Frame>,
     model: Model,
     /// Contents that can replace a file.
@@ -113,7 +113,7 @@ fn snapshots(disk: &MemoryDisk) -> Result<Snapshots, Error> {
 /// in the same and in an earlier segment, a restart, and a compaction that keeps all segments.
 fn directory() -> Directory {
     let disk = MemoryDisk::new();
-    let identity = Identity::create(&disk, Path::new(DATA), 0xc1, 1, None).unwrap();
+    let identity = DirectoryIdentity::create(&disk, Path::new(DATA), 0xc1, 1, None).unwrap();
     let mut replacements =
         vec![Replacement::new(identity_path(), "before the log was created", &disk, &identity_path())];
     let mut wal = create(&disk).unwrap();
@@ -316,7 +316,7 @@ impl Directory {
 
 /// The data read at startup.
 struct Started {
-    identity: Identity,
+    identity: DirectoryIdentity,
     log: Model,
     initial_members: Vec<Member>,
     compacted: Option<LogPosition>,
@@ -327,7 +327,7 @@ struct Started {
 
 /// Reads a data directory in the same order as the server.
 fn start(disk: &MemoryDisk) -> Result<(Wal, Started), Error> {
-    let identity = Identity::load(disk, Path::new(DATA))?;
+    let identity = DirectoryIdentity::load(disk, Path::new(DATA))?;
     if !Wal::exists(disk, &options().dir)? {
         return Err(Error::LogMissing { log: options().dir });
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use raftkv_cluster::BOOTSTRAP;
 
 use super::*;
-use crate::identity::Identity;
+use crate::identity::DirectoryIdentity;
 use crate::snapshot::{Meta, Snapshots};
 use crate::{ScrubError, Scrubber};
 
@@ -24,7 +24,7 @@ struct Running {
 
 fn running() -> Running {
     let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
-    let identity = Identity::create(&disk, data_dir, 7, 1, None).unwrap();
+    let identity = DirectoryIdentity::create(&disk, data_dir, 7, 1, None).unwrap();
     let mut wal = create(&disk).unwrap();
     identity.save(&disk, &options().dir).unwrap();
     let (mut model, mut index) = (Model::default(), 2);
@@ -144,10 +144,10 @@ fn copy_needs_no_room_for_zeros() {
 fn scrubber_leaves_a_foreign_identity_alone() {
     for dir in [Path::new("/data"), &options().dir] {
         let Running { disk, scrubber, .. } = running();
-        let foreign = Identity { directory_id: 99, ..Identity::default() };
+        let foreign = DirectoryIdentity { directory_id: 99, ..DirectoryIdentity::default() };
         foreign.save(&disk, dir).unwrap();
         assert!(matches!(scrubber.verify(SNAPSHOT), Err(ScrubError::Inconclusive(Error::ForeignFiles { .. }))));
-        assert_eq!(Identity::load(&disk, dir).unwrap(), Some(foreign));
+        assert_eq!(DirectoryIdentity::load(&disk, dir).unwrap(), Some(foreign));
     }
 }
 

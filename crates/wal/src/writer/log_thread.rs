@@ -1,6 +1,6 @@
 //! The log thread. It writes queued appends in batches and reports the results.
 //!
-//! The node queues [`Work`] through a `Writer`, and receives [`Event`]s. All appends that have
+//! The node queues [`Work`] through a `Writer`, and receives [`WalEvent`]s. All appends that have
 //! queued up during one sync share the next one.
 //!
 //! Another thread prepares the [spare](crate::spare) on request.
@@ -22,7 +22,7 @@ const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 2 << 
 pub struct LogThread {
     pub wal: Wal,
     pub queue: UnboundedReceiver<Work>,
-    pub events: Events,
+    pub events: EventHandler,
     /// The appends of the current batch. The buffer is reused.
     pub batch: Vec<Append>,
     pub queued_bytes: Arc<AtomicU64>,
@@ -68,12 +68,12 @@ impl LogThread {
         let written = self.write_batch(batch_bytes).and_then(|()| self.release_segments(next.as_ref()));
         if let Err(error) = written {
             tracing::error!(%error, "cannot write the WAL; stopping this member");
-            (self.events)(Event::Failed(error));
+            (self.events)(WalEvent::Failed(error));
             return false;
         }
         if self.free_space != self.wal.free_space() {
             self.free_space = self.wal.free_space();
-            (self.events)(Event::FreeSpace(self.free_space));
+            (self.events)(WalEvent::FreeSpace(self.free_space));
         }
         !matches!(next, Some(Work::Close))
     }
@@ -111,7 +111,7 @@ impl LogThread {
         self.wal.append(&self.batch)?;
         let queued = self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed) - batch_bytes;
         self.wal.metrics.wal_queued_bytes.set(queued.cast_signed());
-        (self.events)(Event::Persisted { number });
+        (self.events)(WalEvent::Persisted { number });
         // A new log requests its spare at once. Later segments wait, because a compaction may turn
         // an old segment into the spare first.
         if self.wal.active.header.id == FIRST_ID || self.is_quarter_full() {
@@ -146,7 +146,7 @@ impl LogThread {
 
 /// What the log reports to the node. `Failed` is the last event.
 #[derive(Debug)]
-pub enum Event {
+pub enum WalEvent {
     /// Every append up to this number is durable.
     Persisted {
         number: u64,
@@ -156,7 +156,7 @@ pub enum Event {
 }
 
 /// A function that receives the events. It runs on the log thread and must not block.
-pub type Events = Box<dyn Fn(Event) + Send>;
+pub type EventHandler = Box<dyn Fn(WalEvent) + Send>;
 
 /// A command in the queue of the log thread.
 pub enum Work {

@@ -25,9 +25,9 @@ use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::WalStatus;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-pub use self::log_thread::Event;
-use self::log_thread::{Events, LogThread, Work};
-use crate::log::Stats;
+pub use self::log_thread::WalEvent;
+use self::log_thread::{EventHandler, LogThread, Work};
+use crate::log::WalStats;
 use crate::record::FRAME_BYTES_MAX;
 use crate::spare::Spare;
 use crate::{Append, Error, FreeSpace, Wal};
@@ -41,14 +41,14 @@ pub struct Writer {
     queued_bytes: Arc<AtomicU64>,
     current_write: Arc<AtomicU64>,
     directory: PathBuf,
-    stats: Arc<Stats>,
+    stats: Arc<WalStats>,
     spare: Arc<Spare>,
     metrics: Arc<Metrics>,
 }
 
 impl Writer {
     /// Starts the threads. `events` runs on the log thread and must not block.
-    pub fn spawn(wal: Wal, events: impl Fn(Event) + Send + 'static) -> Result<Writer, Error> {
+    pub fn spawn(wal: Wal, events: impl Fn(WalEvent) + Send + 'static) -> Result<Writer, Error> {
         let (request_sender, spare_requests) = mpsc::channel();
         let (mut writer, log_thread) = Writer::new(wal, request_sender, Box::new(events));
         let spare_thread = spare_thread::spawn(writer.spare.clone(), writer.work.clone(), spare_requests)?;
@@ -60,7 +60,7 @@ impl Writer {
         Ok(writer)
     }
 
-    pub(crate) fn new(wal: Wal, spare_requests: Sender<()>, events: Events) -> (Writer, LogThread) {
+    pub(crate) fn new(wal: Wal, spare_requests: Sender<()>, events: EventHandler) -> (Writer, LogThread) {
         let (work, queue) = unbounded_channel();
         let stats = wal.stats.clone();
         let spare = wal.spare.clone();
@@ -218,7 +218,7 @@ mod tests {
 
     const SEGMENT_BYTES: u64 = HEADER_BYTES + 4096;
 
-    fn spawn(disk: &MemoryDisk) -> (Writer, Receiver<Event>) {
+    fn spawn(disk: &MemoryDisk) -> (Writer, Receiver<WalEvent>) {
         let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES };
         let (wal, _) = Wal::create(Arc::new(disk.clone()), &options, &[], 1, Arc::default()).unwrap();
         let (sender, events) = mpsc::channel();
@@ -234,7 +234,7 @@ mod tests {
         Append { number: index, entries: vec![entry], ..Append::default() }
     }
 
-    fn wait(events: &Receiver<Event>) -> Event {
+    fn wait(events: &Receiver<WalEvent>) -> WalEvent {
         events.recv_timeout(Duration::from_secs(20)).expect("an event within 20 s")
     }
 
@@ -261,7 +261,7 @@ mod tests {
         assert!(stats.syncs.load(Ordering::Relaxed) <= 100, "waiting appends share a sync");
 
         let mut last = 0;
-        while let Ok(Event::Persisted { number }) = events.recv() {
+        while let Ok(WalEvent::Persisted { number }) = events.recv() {
             assert!(last < number);
             last = number;
         }
@@ -279,7 +279,7 @@ mod tests {
         (2..90).for_each(|index| writer.append(append(index)));
         writer.compact(80, 1);
         writer.append(append(90));
-        while !matches!(wait(&events), Event::Persisted { number: 90 }) {}
+        while !matches!(wait(&events), WalEvent::Persisted { number: 90 }) {}
         let status = writer.status();
         assert!(status.segments <= 3, "{} segments", status.segments);
         assert!((status.segments..=status.segments + 1).contains(&(status.disk_bytes / SEGMENT_BYTES)), "{status:?}");
@@ -296,7 +296,7 @@ mod tests {
         let (writer, events) = spawn(&disk);
         disk.stop_at(disk.operations());
         writer.compact(2, 1);
-        assert!(matches!(wait(&events), Event::Failed(Error::Disk(_))));
+        assert!(matches!(wait(&events), WalEvent::Failed(Error::Disk(_))));
         writer.close();
         assert!(events.recv().is_err(), "the failure is the last event");
     }
@@ -308,7 +308,7 @@ mod tests {
         // The write succeeds, and the sync fails.
         disk.fail_at(disk.operations() + 1);
         writer.append(append(2));
-        assert!(matches!(wait(&events), Event::Failed(Error::Disk(error)) if error.operation == "sync"));
+        assert!(matches!(wait(&events), WalEvent::Failed(Error::Disk(error)) if error.operation == "sync"));
         writer.append(append(3));
         writer.close();
         assert!(events.recv().is_err(), "the failure is the last event");
@@ -320,11 +320,11 @@ mod tests {
         let (writer, events) = spawn(&disk);
         disk.set_capacity(Some(SEGMENT_BYTES));
         writer.append(append(2));
-        assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
-        assert!(matches!(wait(&events), Event::FreeSpace(FreeSpace::Full)));
+        assert!(matches!(wait(&events), WalEvent::Persisted { number: 2 }));
+        assert!(matches!(wait(&events), WalEvent::FreeSpace(FreeSpace::Full)));
         assert!(writer.status().full);
         disk.set_capacity(None);
-        assert!(matches!(wait(&events), Event::FreeSpace(FreeSpace::Ok)));
+        assert!(matches!(wait(&events), WalEvent::FreeSpace(FreeSpace::Ok)));
         let status = writer.status();
         assert!(!status.full && status.available_bytes > SEGMENT_BYTES - HEADER_BYTES);
         writer.close();
@@ -339,7 +339,7 @@ mod tests {
         // The disk has no space for a spare during the first run.
         disk.set_capacity(Some(SEGMENT_BYTES));
         (2..9).for_each(|index| writer.append(append(index)));
-        while !matches!(wait(&events), Event::Persisted { number: 8 }) {}
+        while !matches!(wait(&events), WalEvent::Persisted { number: 8 }) {}
         writer.close();
         disk.set_capacity(None);
         let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES };
@@ -359,7 +359,7 @@ mod tests {
         // These appends fill the first segment. The second one uses the spare.
         for index in 3..10 {
             writer.append(append(index));
-            while !matches!(wait(&events), Event::Persisted { number } if number == index) {}
+            while !matches!(wait(&events), WalEvent::Persisted { number } if number == index) {}
         }
         assert_eq!((writer.spare.available_bytes(), writer.status().segments), (0, 2));
         assert!(writer.stats.active_available_bytes.load(Ordering::Relaxed) > (SEGMENT_BYTES - HEADER_BYTES) / 4 * 3);
@@ -374,7 +374,7 @@ mod tests {
         let spare = Path::new("/data/wal/spare");
         assert_eq!(disk.size(spare).unwrap(), None);
         writer.append(append(2));
-        assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
+        assert!(matches!(wait(&events), WalEvent::Persisted { number: 2 }));
         until("a spare", || disk.size(spare).unwrap().is_some());
         drop(writer);
     }
@@ -386,7 +386,7 @@ mod tests {
         // The append is written and synced. Then the spare is created, and its allocation fails.
         disk.fail_at(disk.operations() + 3);
         writer.append(append(2));
-        assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
+        assert!(matches!(wait(&events), WalEvent::Persisted { number: 2 }));
         until("a spare", || writer.spare.available_bytes() > 0);
         assert!(!disk.has_pending_fault());
         writer.close();
@@ -490,7 +490,7 @@ mod tests {
     fn dropped_writer_ends_its_idle_thread() {
         let (writer, events) = spawn(&MemoryDisk::new());
         writer.append(append(2));
-        assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
+        assert!(matches!(wait(&events), WalEvent::Persisted { number: 2 }));
         until("an idle log", || writer.current_write() == 0);
         drop(writer);
         let ended = events.recv_timeout(Duration::from_secs(20)).unwrap_err();

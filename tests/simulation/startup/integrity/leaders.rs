@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftkv_log::{Change, ChangeFailure, Conflict, LeaderPriority};
+use raftkv_log::{ChangeFailure, ClusterChange, Conflict, LeaderPriority};
 use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
@@ -219,7 +219,7 @@ impl Scenario {
         let through = pick(&mut self.rng, &connected);
         let handle = lock(&self.world).process_mut(through).handle.clone();
         let member = lock(&self.world).process_mut(host).member;
-        handle.reconfigure(Change::Lead(member)).await
+        handle.reconfigure(ClusterChange::Lead(member)).await
     }
 
     /// Restarts all hosts as last resorts. Returns the leader and the followers.

@@ -24,7 +24,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-pub use self::writer::{Writer, write};
+pub use self::writer::{BoltWriter, write};
 
 pub const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 pub const HEADER_BYTES: usize = 16;
@@ -40,12 +40,12 @@ const META_BYTES: usize = 56;
 const DEPTH_MAX: usize = 64;
 
 /// The fields of a meta page, followed by their checksum.
-type Meta = [u8; META_BYTES + 8];
+type MetaPage = [u8; META_BYTES + 8];
 
 /// Receives a key and its value.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>;
 
-pub struct Database {
+pub struct BoltDatabase {
     file: File,
     page_bytes: u64,
     root: u64,
@@ -54,18 +54,18 @@ pub struct Database {
     pages_left: Cell<u64>,
 }
 
-impl Database {
+impl BoltDatabase {
     /// Opens the last complete transaction, which the newer of the two valid meta pages describes.
     pub fn open(file: File) -> io::Result<Self> {
         let first = read_meta(&file, 0)?;
         let page_bytes = number(&first, 8, 4)?;
         let second = read_meta(&file, page_bytes)?;
-        let transaction_id = |meta: &Meta| number(meta, 48, 8).ok();
+        let transaction_id = |meta: &MetaPage| number(meta, 48, 8).ok();
         let root = match [first, second].into_iter().filter(is_valid).max_by_key(transaction_id) {
             Some(newest) if page_bytes >= 512 => number(&newest, 16, 8)?,
             _ => return Err(corrupt("it has no valid bbolt meta page")),
         };
-        Ok(Database { file, page_bytes, root, pages_left: Cell::new(0) })
+        Ok(BoltDatabase { file, page_bytes, root, pages_left: Cell::new(0) })
     }
 
     /// Visits the keys and values of a top-level bucket in order. Fails if the bucket is missing.
@@ -77,7 +77,7 @@ impl Database {
         Ok(())
     }
 
-    /// Like [`Database::visit`], but returns whether the bucket exists.
+    /// Like [`BoltDatabase::visit`], but returns whether the bucket exists.
     pub fn visit_if_exists(&self, name: &[u8], visit: Visit<'_>) -> io::Result<bool> {
         self.pages_left.set(self.file.metadata()?.len() / self.page_bytes);
         let mut bucket = None;
@@ -158,13 +158,13 @@ fn has_count(page: &[u8], kind: u64, count: usize, depth: usize) -> io::Result<b
     Ok(number(page, offset_at, 4)? as usize == count * ELEMENT_BYTES)
 }
 
-fn read_meta(file: &File, page_offset: u64) -> io::Result<Meta> {
+fn read_meta(file: &File, page_offset: u64) -> io::Result<MetaPage> {
     let mut meta = [0; _];
     file.read_exact_at(&mut meta, page_offset + HEADER_BYTES as u64)?;
     Ok(meta)
 }
 
-fn is_valid(meta: &Meta) -> bool {
+fn is_valid(meta: &MetaPage) -> bool {
     let (content, checksum) = meta.split_at(META_BYTES);
     content.starts_with(&MAGIC) && checksum == fnv1a(content)
 }

@@ -35,9 +35,9 @@ struct Child {
 
 /// Writes the database that `fill` produces, and returns its size in bytes. `fill` runs twice, and
 /// must produce the same each time.
-pub fn write(out: &mut dyn Write, fill: impl Fn(&mut Writer<'_>) -> io::Result<()>) -> io::Result<u64> {
-    let layout = Writer::new(&mut io::sink()).write_buckets(&fill)?;
-    let mut writer = Writer::new(out);
+pub fn write(out: &mut dyn Write, fill: impl Fn(&mut BoltWriter<'_>) -> io::Result<()>) -> io::Result<u64> {
+    let layout = BoltWriter::new(&mut io::sink()).write_buckets(&fill)?;
+    let mut writer = BoltWriter::new(out);
     writer.write_start(layout)?;
     assert_eq!(writer.write_buckets(&fill)?, layout, "the data changed while the etcd snapshot was being written");
     Ok(layout.pages * PAGE_BYTES as u64)
@@ -45,13 +45,13 @@ pub fn write(out: &mut dyn Write, fill: impl Fn(&mut Writer<'_>) -> io::Result<(
 
 /// What the meta pages say about the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Layout {
+struct PageLayout {
     root: u64,
     pages: u64,
 }
 
 /// Receives the buckets of a database, one after the other.
-pub struct Writer<'a> {
+pub struct BoltWriter<'a> {
     out: &'a mut dyn Write,
     next_page: u64,
     /// The name and the header of each finished bucket.
@@ -63,10 +63,10 @@ pub struct Writer<'a> {
     pair_bytes: usize,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> BoltWriter<'a> {
     fn new(out: &'a mut dyn Write) -> Self {
         let next_page = FREE_LIST_PAGE + 1;
-        Writer { out, next_page, buckets: Vec::new(), leaves: Vec::new(), pairs: Vec::new(), pair_bytes: 0 }
+        BoltWriter { out, next_page, buckets: Vec::new(), leaves: Vec::new(), pairs: Vec::new(), pair_bytes: 0 }
     }
 
     /// Adds a key to the current bucket. Keys must ascend.
@@ -102,15 +102,15 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes all pages after the free list.
-    fn write_buckets(mut self, fill: impl Fn(&mut Writer<'_>) -> io::Result<()>) -> io::Result<Layout> {
+    fn write_buckets(mut self, fill: impl Fn(&mut BoltWriter<'_>) -> io::Result<()>) -> io::Result<PageLayout> {
         fill(&mut self)?;
         let mut buckets = mem::take(&mut self.buckets);
         buckets.sort();
         let root = self.write_leaf(&buckets, IS_BUCKET)?.page_id;
-        Ok(Layout { root, pages: self.next_page })
+        Ok(PageLayout { root, pages: self.next_page })
     }
 
-    fn write_start(&mut self, Layout { root, pages }: Layout) -> io::Result<()> {
+    fn write_start(&mut self, PageLayout { root, pages }: PageLayout) -> io::Result<()> {
         // Write both meta pages. Each uses its page ID as the transaction ID. The two zeros in
         // `meta` are the flags and the root bucket's sequence.
         for id in 0..FREE_LIST_PAGE {

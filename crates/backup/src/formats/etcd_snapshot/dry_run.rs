@@ -20,7 +20,7 @@ use super::bounds;
 
 /// The fields of etcd's `InternalRaftRequest` that concern keys.
 #[derive(Message)]
-pub struct Request {
+pub struct EtcdRequest {
     #[prost(message, optional, tag = "4")]
     pub put: Option<PutRequest>,
     #[prost(message, optional, tag = "5")]
@@ -36,12 +36,12 @@ pub struct Request {
     #[prost(message, optional, tag = "10")]
     pub alarm: Option<AlarmRequest>,
     #[prost(message, optional, tag = "100")]
-    pub header: Option<Header>,
+    pub header: Option<EtcdRequestHeader>,
     #[prost(message, optional, tag = "1011")]
     pub disable_auth: Option<()>,
 }
 
-impl Request {
+impl EtcdRequest {
     /// Whether this request affects only keys, so that skipping it loses nothing unless it changes
     /// a key.
     pub fn concerns_only_keys(&self) -> bool {
@@ -50,7 +50,7 @@ impl Request {
 }
 
 #[derive(Message)]
-pub struct Header {
+pub struct EtcdRequestHeader {
     #[prost(string, tag = "2")]
     pub user: String,
     #[prost(uint64, tag = "3")]
@@ -59,7 +59,7 @@ pub struct Header {
 
 /// Returns whether one of the requests changes a key of `state`. `is_full` stands for the `NOSPACE`
 /// alarm.
-pub fn changes_keys(state: &State, is_full: bool, requests: Vec<Request>) -> bool {
+pub fn changes_keys(state: &State, is_full: bool, requests: Vec<EtcdRequest>) -> bool {
     let mut run = DryRun { state, is_full, has_auth: state.auth().is_enabled(), leases: BTreeMap::new() };
     requests.into_iter().any(|request| run.changes_keys(request))
 }
@@ -73,24 +73,24 @@ struct DryRun<'a> {
 }
 
 impl DryRun<'_> {
-    fn changes_keys(&mut self, request: Request) -> bool {
+    fn changes_keys(&mut self, request: EtcdRequest) -> bool {
         let op = match request {
-            Request { put: Some(put), .. } => Op::RequestPut(put),
-            Request { delete: Some(delete), .. } => Op::RequestDeleteRange(delete),
-            Request { txn: Some(txn), .. } => Op::RequestTxn(txn),
-            Request { grant: Some(grant), .. } => {
+            EtcdRequest { put: Some(put), .. } => Op::RequestPut(put),
+            EtcdRequest { delete: Some(delete), .. } => Op::RequestDeleteRange(delete),
+            EtcdRequest { txn: Some(txn), .. } => Op::RequestTxn(txn),
+            EtcdRequest { grant: Some(grant), .. } => {
                 self.leases.insert(grant.id, true);
                 return false;
             }
-            Request { revoke: Some(revoke), .. } => {
+            EtcdRequest { revoke: Some(revoke), .. } => {
                 self.leases.insert(revoke.id, false);
                 return self.state.leases().keys(revoke.id.cast_unsigned()).next().is_some();
             }
-            Request { alarm: Some(alarm), .. } if alarm.action() == AlarmAction::Deactivate => {
+            EtcdRequest { alarm: Some(alarm), .. } if alarm.action() == AlarmAction::Deactivate => {
                 self.is_full = false;
                 return false;
             }
-            Request { disable_auth: Some(()), .. } => {
+            EtcdRequest { disable_auth: Some(()), .. } => {
                 self.has_auth = false;
                 return false;
             }
@@ -137,7 +137,7 @@ impl DryRun<'_> {
     }
 
     /// As in etcd, a transaction needs the permissions for both of its branches.
-    fn is_permitted(&self, header: &Header, op: &Op) -> bool {
+    fn is_permitted(&self, header: &EtcdRequestHeader, op: &Op) -> bool {
         let auth = self.state.auth();
         // The database lacks the user's permissions if they have changed since.
         if !self.has_auth || header.auth_revision > auth.version() {

@@ -17,8 +17,8 @@ use raftkv_store::backup::{
 };
 
 use super::{
-    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS, bounds, dry_run, leading_number,
-    wal, warn_of_large_values,
+    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, EtcdSnapshot, LEASES, Lease, ROLES, USERS, bounds, dry_run,
+    leading_number, wal, warn_of_large_values,
 };
 use crate::formats::bolt::corrupt;
 
@@ -29,7 +29,7 @@ const QUOTED_BYTES_MAX: usize = 100;
 const QUICK_COST_MAX: u32 = 14;
 
 /// The contents of a snapshot.
-pub struct Loaded {
+pub struct LoadedSnapshot {
     pub state: State,
     /// The members of etcd's cluster.
     pub members: Vec<Member>,
@@ -38,8 +38,8 @@ pub struct Loaded {
 }
 
 /// Reads a whole snapshot. Fails with a list if raftkv cannot hold all of it.
-pub fn load(path: &Path) -> io::Result<Loaded> {
-    let snapshot = Snapshot::open(path)?;
+pub fn load(path: &Path) -> io::Result<LoadedSnapshot> {
+    let snapshot = EtcdSnapshot::open(path)?;
     // etcd records no times, so all changes get the time of the file.
     let saved = path.metadata()?.modified()?.min(SystemTime::now());
     let saved_millis = saved.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
@@ -71,11 +71,11 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
             state.revision()
         ));
     }
-    Ok(Loaded { state, members: snapshot.members()?, warnings })
+    Ok(LoadedSnapshot { state, members: snapshot.members()?, warnings })
 }
 
 /// Fails if `member/snap/db` lacks committed writes. Returns a warning if that cannot be ruled out.
-fn check_wal(path: &Path, snapshot: &Snapshot, state: &State, is_full: bool) -> io::Result<Option<String>> {
+fn check_wal(path: &Path, snapshot: &EtcdSnapshot, state: &State, is_full: bool) -> io::Result<Option<String>> {
     const ADVICE: &str = "start etcd again, and use `etcdctl snapshot save`";
     let path = path.canonicalize()?;
     let dir = path.with_file_name("../wal");
@@ -111,7 +111,7 @@ struct Loader {
 
 impl Loader {
     /// Passes the changes to the builder, grouped by revision.
-    fn add_keys(&mut self, snapshot: &Snapshot) -> io::Result<()> {
+    fn add_keys(&mut self, snapshot: &EtcdSnapshot) -> io::Result<()> {
         let mut current = 0;
         let mut changes = Vec::new();
         // Revision 1 is the empty store.
@@ -135,7 +135,7 @@ impl Loader {
         Ok(())
     }
 
-    fn add_auth_status(&mut self, snapshot: &Snapshot) -> io::Result<()> {
+    fn add_auth_status(&mut self, snapshot: &EtcdSnapshot) -> io::Result<()> {
         let mut is_enabled = false;
         let mut version = 0;
         snapshot.database.visit(AUTH, &mut |name, value| {

@@ -7,14 +7,14 @@ use raftkv_log::status::MemberStatus;
 use raftkv_log::{Member, PeerUrl};
 use serde::{Deserialize, Serialize};
 
-use super::Snapshot;
-use crate::formats::bolt::{Writer, corrupt};
+use super::EtcdSnapshot;
+use crate::formats::bolt::{BoltWriter, corrupt};
 
 const MEMBERS: &[u8] = b"members";
 
 /// A member as etcd stores it.
 #[derive(Serialize, Deserialize)]
-pub struct StoredMember {
+pub struct EtcdMember {
     id: u64,
     /// Empty for a member that has never started.
     #[serde(default)]
@@ -24,21 +24,21 @@ pub struct StoredMember {
 }
 
 /// Returns the members that a snapshot, or the database of a stopped etcd, lists.
-pub fn read_members(path: &Path) -> io::Result<Vec<StoredMember>> {
-    Snapshot::open(path)?.stored_members()
+pub fn read_members(path: &Path) -> io::Result<Vec<EtcdMember>> {
+    EtcdSnapshot::open(path)?.stored_members()
 }
 
-impl Snapshot {
+impl EtcdSnapshot {
     /// Returns the members, without the URLs that raftkv does not support, such as Unix sockets.
     pub(super) fn members(&self) -> io::Result<Vec<Member>> {
-        let convert = |StoredMember { id, peer_urls, .. }| Member {
+        let convert = |EtcdMember { id, peer_urls, .. }| Member {
             id,
             urls: peer_urls.iter().filter_map(|url| PeerUrl::parse(url).ok()).collect(),
         };
         Ok(self.stored_members()?.into_iter().map(convert).collect())
     }
 
-    fn stored_members(&self) -> io::Result<Vec<StoredMember>> {
+    fn stored_members(&self) -> io::Result<Vec<EtcdMember>> {
         let mut members = Vec::new();
         self.database.visit_if_exists(MEMBERS, &mut |_, json| {
             members.push(serde_json::from_slice(json).map_err(|_| corrupt("it is corrupt: a member is invalid"))?);
@@ -49,12 +49,12 @@ impl Snapshot {
 }
 
 /// Writes the `members` bucket, sorted by key. The key is the member ID in hexadecimal.
-pub(super) fn write_members(members: &[MemberStatus], out: &mut Writer<'_>) -> io::Result<()> {
+pub(super) fn write_members(members: &[MemberStatus], out: &mut BoltWriter<'_>) -> io::Result<()> {
     let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.id), member)));
     by_key.sort_by(|(key, _), (other, _)| key.cmp(other));
     for (key, MemberStatus { id, urls, profile, .. }) in by_key {
         let peer_urls = urls.iter().map(ToString::to_string).collect();
-        out.put(key, serde_json::to_vec(&StoredMember { id: *id, name: profile.name.clone(), peer_urls })?)?;
+        out.put(key, serde_json::to_vec(&EtcdMember { id: *id, name: profile.name.clone(), peer_urls })?)?;
     }
     out.end_bucket(MEMBERS)
 }

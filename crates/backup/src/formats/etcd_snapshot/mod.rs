@@ -36,10 +36,10 @@ use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_store::backup::{Bounds, State};
 use sha2::{Digest, Sha256};
 
-pub use self::load::{Loaded, load};
-pub use self::members::{StoredMember, read_members};
+pub use self::load::{LoadedSnapshot, load};
+pub use self::members::{EtcdMember, read_members};
 pub use self::write::{hash_password, needs_root_password, save, write};
-use super::bolt::{self, Database, corrupt};
+use super::bolt::{self, BoltDatabase, corrupt};
 use crate::read_chunks;
 
 const KEYS: &[u8] = b"key";
@@ -86,7 +86,7 @@ pub fn is_snapshot(path: &Path) -> bool {
 }
 
 /// What [`read`] has found in a snapshot.
-pub struct Keys {
+pub struct SnapshotKeys {
     /// The revision of the snapshot.
     pub revision: u64,
     /// The current keys, in order.
@@ -96,8 +96,8 @@ pub struct Keys {
 }
 
 /// Returns the revision of a snapshot, and its current keys that `is_wanted`.
-pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Keys> {
-    let snapshot = Snapshot::open(path)?;
+pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<SnapshotKeys> {
+    let snapshot = EtcdSnapshot::open(path)?;
     let mut newest = 1;
     let mut keys = BTreeMap::<Bytes, KeyValue>::new();
     snapshot.visit_changes(|revision, key, after| {
@@ -109,16 +109,16 @@ pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Keys> 
     })?;
     // A compaction may have removed the newest change, if that was a deletion.
     let revision = newest.max(snapshot.compacted()?);
-    Ok(Keys { revision, keys: keys.into_values().collect(), has_checksum: snapshot.has_checksum })
+    Ok(SnapshotKeys { revision, keys: keys.into_values().collect(), has_checksum: snapshot.has_checksum })
 }
 
 /// A snapshot, or `member/snap/db` of a stopped etcd, which has no SHA-256.
-struct Snapshot {
-    database: Database,
+struct EtcdSnapshot {
+    database: BoltDatabase,
     has_checksum: bool,
 }
 
-impl Snapshot {
+impl EtcdSnapshot {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let size = file.metadata()?.len();
@@ -129,7 +129,7 @@ impl Snapshot {
             SHA256_BYTES => verify(&file, size - SHA256_BYTES)?,
             _ => return Err(corrupt("it is truncated, or has extra bytes at its end")),
         }
-        Ok(Snapshot { database: Database::open(file)?, has_checksum: size % 512 == SHA256_BYTES })
+        Ok(EtcdSnapshot { database: BoltDatabase::open(file)?, has_checksum: size % 512 == SHA256_BYTES })
     }
 
     /// Returns the revision of the last compaction, finished or not, or 0.

@@ -12,7 +12,7 @@ use raftkv_store::state::{Cost, WorkLimit, write_snapshot};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::dry_run::{Header, Request};
+use super::dry_run::{EtcdRequest, EtcdRequestHeader};
 use super::write::change_name;
 use super::*;
 
@@ -60,7 +60,7 @@ impl Etcd {
             self.0.entry(bucket).or_default();
         }
         let file = NamedTempFile::new().unwrap();
-        let fill = |out: &mut bolt::Writer<'_>| {
+        let fill = |out: &mut bolt::BoltWriter<'_>| {
             self.0.iter().try_for_each(|(name, bucket)| {
                 bucket.iter().try_for_each(|(key, value)| out.put(&key[..], &value[..]))?;
                 out.end_bucket(name)
@@ -85,7 +85,7 @@ impl Etcd {
     fn export(state: &State, root_password: Option<&PasswordHash>) -> (Self, Vec<String>) {
         let file = NamedTempFile::new().unwrap();
         let warnings = write(state, root_password, file.as_file()).unwrap();
-        let snapshot = Snapshot::open(file.path()).unwrap();
+        let snapshot = EtcdSnapshot::open(file.path()).unwrap();
         assert!(snapshot.has_checksum);
         let mut etcd = Etcd::default();
         for bucket in [KEYS, META, LEASES, AUTH, USERS, ROLES] {
@@ -248,9 +248,9 @@ fn only_a_request_with_an_effect_is_missing() {
         (json!({"success": [delete("YQ=="), put("Yg==", 8)]}), false),
         (json!({"success": [put("YQ==", 0)], "failure": [put("Yw==", 0)]}), false),
     ] {
-        let grant = Request { grant: Some(LeaseGrantRequest { id: 7, ttl: 60 }), ..Request::default() };
-        let header = Some(Header { user: "app".into(), auth_revision: 0 });
-        let write = Request { txn: serde_json::from_value(txn.clone()).unwrap(), header, ..Request::default() };
+        let grant = EtcdRequest { grant: Some(LeaseGrantRequest { id: 7, ttl: 60 }), ..EtcdRequest::default() };
+        let header = Some(EtcdRequestHeader { user: "app".into(), auth_revision: 0 });
+        let write = EtcdRequest { txn: serde_json::from_value(txn.clone()).unwrap(), header, ..EtcdRequest::default() };
         assert_eq!(dry_run::changes_keys(&state, false, vec![grant, write]), expected, "{txn}");
     }
 }
@@ -261,10 +261,12 @@ fn requests_besides_writes_have_effects_too() {
     etcd.change(2, 0, &KeyValue { lease: 7, ..created(2, "lock", 1) });
     etcd.set(LEASES, 7_u64.to_be_bytes(), Lease { id: 7, ttl_seconds: 60 }.encode_to_vec());
     etcd.set(AUTH, AUTH_ENABLED, [1]);
-    let revoke = |id| Request { revoke: Some(LeaseRevokeRequest { id }), ..Request::default() };
-    let put = || Request { put: Some(PutRequest { key: "k".into(), ..Default::default() }), ..Request::default() };
-    let disable = || Request { disable_auth: Some(()), ..Request::default() };
-    let disarm = || Request { alarm: Some(AlarmRequest { action: 2, ..Default::default() }), ..Request::default() };
+    let revoke = |id| EtcdRequest { revoke: Some(LeaseRevokeRequest { id }), ..EtcdRequest::default() };
+    let put =
+        || EtcdRequest { put: Some(PutRequest { key: "k".into(), ..Default::default() }), ..EtcdRequest::default() };
+    let disable = || EtcdRequest { disable_auth: Some(()), ..EtcdRequest::default() };
+    let disarm =
+        || EtcdRequest { alarm: Some(AlarmRequest { action: 2, ..Default::default() }), ..EtcdRequest::default() };
     for (requests, expected) in [
         (vec![revoke(8)], false),
         (vec![revoke(7)], true),
@@ -316,7 +318,7 @@ fn bump_by_etcdutl_adds_no_key() {
     etcd.set_compacted(1 << 40);
     let state = etcd.state();
     assert_eq!((state.revision(), state.len(), state.changes(0, 0).count()), (1 << 40, 1, 0));
-    let Keys { revision, keys, .. } = read(etcd.file().path(), |_| true).unwrap();
+    let SnapshotKeys { revision, keys, .. } = read(etcd.file().path(), |_| true).unwrap();
     assert_eq!((revision, keys), (1 << 40, vec![created(2, "k", 1)]));
 }
 
@@ -437,7 +439,7 @@ fn flipped_bit_gives_an_error_or_a_valid_state() {
     for (at, byte) in (0..).zip(fs::read(file.path()).unwrap()).filter(|(at, _)| at % 4096 < 160) {
         for flipped in [byte ^ 1, byte ^ 2, byte ^ 128] {
             file.as_file().write_all_at(&[flipped], at).unwrap();
-            if let Ok(Loaded { state, .. }) = load(file.path()) {
+            if let Ok(LoadedSnapshot { state, .. }) = load(file.path()) {
                 let mut data = Vec::new();
                 write_snapshot(&state, &mut data).unwrap();
                 read_snapshot(&data[..]).unwrap();

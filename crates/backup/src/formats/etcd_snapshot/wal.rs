@@ -4,8 +4,9 @@
 //! etcd acknowledges a write once it is in the WAL, and saves the database up to 100 ms later. So
 //! the database of a killed member can lack acknowledged writes.
 //!
-//! A WAL file is a sequence of frames: a little-endian u64, a [`Record`], and padding to 8 bytes.
-//! The lower 56 bits of the number are the length of the record. Zeros follow the last frame.
+//! A WAL file is a sequence of frames: a little-endian u64, an [`EtcdRecord`], and padding to 8
+//! bytes. The lower 56 bits of the number are the length of the record. Zeros follow the last
+//! frame.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +14,7 @@ use std::{fs, io};
 
 use prost::Message;
 
-use super::dry_run::Request;
+use super::dry_run::EtcdRequest;
 
 const LENGTH_MASK: u64 = (1 << 56) - 1;
 const ENTRY_RECORD: u64 = 2;
@@ -23,7 +24,7 @@ const STATE_RECORD: u64 = 3;
 const FILES_READ: usize = 2;
 
 #[derive(Message)]
-struct Record {
+struct EtcdRecord {
     #[prost(uint64, tag = "1")]
     kind: u64,
     #[prost(bytes, tag = "3")]
@@ -37,7 +38,7 @@ struct HardState {
 }
 
 #[derive(Message)]
-struct Entry {
+struct EtcdEntry {
     #[prost(uint64, tag = "3")]
     index: u64,
     #[prost(bytes, tag = "4")]
@@ -47,7 +48,7 @@ struct Entry {
 /// The requests that only the WAL has.
 pub struct Unapplied {
     /// The committed ones, in order.
-    pub committed: Vec<Request>,
+    pub committed: Vec<EtcdRequest>,
     /// The number of requests, including those after the saved commit index. etcd saves that index
     /// lazily, so they may be committed, too.
     pub count: usize,
@@ -68,11 +69,11 @@ pub fn unapplied_requests(dir: &Path, applied: u64) -> io::Result<Unapplied> {
             if record.kind == STATE_RECORD {
                 commit = HardState::decode(&record.data[..])?.commit;
             } else if record.kind == ENTRY_RECORD {
-                let entry = Entry::decode(&record.data[..])?;
+                let entry = EtcdEntry::decode(&record.data[..])?;
                 // A new leader overwrites the entries from this index on.
                 writes.split_off(&entry.index);
                 if entry.index > applied
-                    && let Ok(request) = Request::decode(&entry.data[..])
+                    && let Ok(request) = EtcdRequest::decode(&entry.data[..])
                     && request.header.is_some()
                 {
                     writes.insert(entry.index, request);
@@ -87,12 +88,12 @@ pub fn unapplied_requests(dir: &Path, applied: u64) -> io::Result<Unapplied> {
 }
 
 /// Returns `None` at the end of the frames, or at a torn one.
-fn next_record(rest: &mut &[u8]) -> Option<Record> {
+fn next_record(rest: &mut &[u8]) -> Option<EtcdRecord> {
     let (length, frame) = rest.split_first_chunk()?;
     let length = (u64::from_le_bytes(*length) & LENGTH_MASK) as usize;
     if length == 0 {
         return None;
     }
     *rest = frame.get(length.next_multiple_of(8)..)?;
-    Record::decode(&frame[..length]).ok()
+    EtcdRecord::decode(&frame[..length]).ok()
 }

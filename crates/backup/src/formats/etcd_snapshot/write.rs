@@ -19,7 +19,7 @@ use super::{
     ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, COMPACTIONS, KEYS, LEASES, Lease, META, ROLES, TOMBSTONE, USERS, sha256,
     warn_of_large_values,
 };
-use crate::formats::bolt::{self, Writer};
+use crate::formats::bolt::{self, BoltWriter};
 
 /// etcd's defaults and limits.
 const HASHER: Hasher = Hasher::Bcrypt { cost: 10 };
@@ -96,7 +96,7 @@ fn write_database(
     Ok(database_bytes)
 }
 
-fn write_keys(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
+fn write_keys(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
     let mut last = 1;
     let mut position = 0;
     copy.visit_versions(|revision, key, after| {
@@ -132,7 +132,7 @@ pub(super) fn change_name(revision: u64, position: u64, is_deletion: bool) -> Ve
     name
 }
 
-fn write_meta(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
+fn write_meta(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
     // etcd recognizes the format of 3.5 by `confState` and `term`. A restore has its own raft
     // state.
     out.put("confState", r#"{"voters":[1]}"#)?;
@@ -149,7 +149,7 @@ fn write_meta(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
     out.end_bucket(META)
 }
 
-fn write_leases(copy: &SnapshotCopy, out: &mut Writer<'_>) -> io::Result<()> {
+fn write_leases(copy: &SnapshotCopy, out: &mut BoltWriter<'_>) -> io::Result<()> {
     let now_millis = copy.with(|state| state.time().clock_millis)?;
     for position in 0.. {
         let Some((id, lease)) = copy.with(|state| state.leases().iter_from(position).next())? else { break };
@@ -194,7 +194,7 @@ fn warn_of_leases(state: &State) -> Vec<String> {
     warnings
 }
 
-fn write_users(auth: &Auth, root_password: Option<&PasswordHash>, out: &mut Writer<'_>) -> io::Result<()> {
+fn write_users(auth: &Auth, root_password: Option<&PasswordHash>, out: &mut BoltWriter<'_>) -> io::Result<()> {
     for (name, user) in auth.users() {
         let hash = match root_password {
             Some(hash) if name == ROOT => Some(hash),
@@ -212,7 +212,7 @@ fn write_users(auth: &Auth, root_password: Option<&PasswordHash>, out: &mut Writ
     out.end_bucket(USERS)
 }
 
-fn write_roles(auth: &Auth, out: &mut Writer<'_>) -> io::Result<()> {
+fn write_roles(auth: &Auth, out: &mut BoltWriter<'_>) -> io::Result<()> {
     for (name, role) in auth.roles() {
         let key_permission = role.permissions().iter().map(|(keys, access)| permission(keys, *access)).collect();
         out.put(name.clone(), Role { name: name.into(), key_permission }.encode_to_vec())?;

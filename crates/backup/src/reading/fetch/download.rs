@@ -13,9 +13,9 @@ use tempfile::NamedTempFile;
 use super::Fetch;
 use crate::reading::local::{LocalFile, TemporaryCopy};
 use crate::reading::verify;
-use crate::storage::content::Content;
+use crate::storage::content::FileContent;
 use crate::storage::partial_file::unnamed_file;
-use crate::{Bucket, Damage, Error, ListedFile, Name, Target};
+use crate::{Bucket, Damage, Error, FileName, ListedFile, Target};
 
 /// Concurrent downloads of archive files. An hour of changes has up to 720 small ones.
 pub const DOWNLOADS_MAX: usize = 16;
@@ -33,7 +33,7 @@ impl Fetch<'_> {
         &self,
         target: &Target,
         files: &[ListedFile],
-    ) -> Result<Vec<(Name, LocalFile)>, Error> {
+    ) -> Result<Vec<(FileName, LocalFile)>, Error> {
         self.download_batch(target, files, &reading_progress(files)).await
     }
 
@@ -43,7 +43,7 @@ impl Fetch<'_> {
         &self,
         target: &Target,
         mut files: &[ListedFile],
-    ) -> impl Stream<Item = Result<(Name, LocalFile), Error>> + Unpin {
+    ) -> impl Stream<Item = Result<(FileName, LocalFile), Error>> + Unpin {
         Box::pin(async_stream::try_stream! {
             let progress = reading_progress(files);
             while !files.is_empty() {
@@ -61,7 +61,7 @@ impl Fetch<'_> {
         target: &Target,
         files: &[ListedFile],
         progress: &ProgressBar,
-    ) -> Result<Vec<(Name, LocalFile)>, Error> {
+    ) -> Result<Vec<(FileName, LocalFile)>, Error> {
         let shared = &if matches!(target, Target::Bucket(_)) { Some(self.temporary_file()?) } else { None };
         let download = |file: ListedFile| async move {
             match self.download_file(target, file, shared.as_ref(), progress).await {
@@ -126,7 +126,7 @@ impl Fetch<'_> {
     }
 
     /// Returns the same content, and writes it to `copy` as it is read.
-    fn tee<'a>(&'a self, content: Content<'a>, copy: &'a NamedTempFile, mut offset: u64) -> Content<'a> {
+    fn tee<'a>(&'a self, content: FileContent<'a>, copy: &'a NamedTempFile, mut offset: u64) -> FileContent<'a> {
         Box::pin(content.map(move |part| {
             let part = part?;
             copy.as_file().write_all_at(&part, offset).map_err(|error| self.write_error(error))?;

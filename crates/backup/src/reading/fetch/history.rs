@@ -12,8 +12,8 @@ use futures_util::{Stream, TryStreamExt};
 use raftkv_store::backup::{Journal, PastChange};
 use raftkv_store::moment::Moment;
 
-use super::{Catalog, Fetch, Plan, take_through};
-use crate::files::name::{Kind, Name};
+use super::{Catalog, Fetch, RestorePlan, take_through};
+use crate::files::name::{FileKind, FileName};
 use crate::formats::archive;
 use crate::listing::file_run::FileRun;
 use crate::reading::timelines;
@@ -32,9 +32,9 @@ pub enum Archived {
 }
 
 /// Where a replay to a time stops.
-struct Stop {
+struct ReplayEnd {
     run: FileRun,
-    file: Name,
+    file: FileName,
     /// The last revision that is not later than the time.
     revision: u64,
 }
@@ -63,7 +63,7 @@ impl Fetch<'_> {
 
             let mut bases = Vec::from_iter(listing.backup_names());
             while limit > 0 && let Some(base) = bases.pop() {
-                if base.kind == Kind::Manual {
+                if base.kind == FileKind::Manual {
                     // A manual backup has no archive, but proves that its revision has existed.
                     if replayed.is_empty() {
                         next = next.max(base.revision);
@@ -73,7 +73,7 @@ impl Fetch<'_> {
                 let chain = catalog.listing.chain(&base).take_while(|run| !replayed.contains(&run.previous()));
                 let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
                 let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
-                let plan = Plan { base, archives };
+                let plan = RestorePlan { base, archives };
                 let changes = match self.last_changes(&catalog, plan, after, limit, is_wanted).await {
                     Ok(changes) => changes,
                     Err(error) => {
@@ -107,7 +107,7 @@ impl Fetch<'_> {
     async fn last_changes(
         &self,
         catalog: &Catalog<'_>,
-        plan: Plan,
+        plan: RestorePlan,
         after: u64,
         limit: usize,
         is_wanted: &dyn Fn(&[u8]) -> bool,
@@ -199,13 +199,13 @@ impl Fetch<'_> {
     }
 
     /// Plans the restore of a time. Returns `None` if no files cover it.
-    pub(super) async fn plan_to_time(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Plan>, Error> {
+    pub(super) async fn plan_to_time(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<RestorePlan>, Error> {
         let listing = &catalog.listing;
         // There are two candidates: a backup that covers the time by itself, and a replay through
         // the archive file `last`. The replay is preferred if `last` is later in the log.
-        let needs_no_archive = |base: &Name| base.time.0 == millis || listing.chain(base).next().is_none();
+        let needs_no_archive = |base: &FileName| base.time.0 == millis || listing.chain(base).next().is_none();
         let backup = listing.base(Some(Moment::UnixMillis(millis))).filter(needs_no_archive);
-        if let Some(Stop { run, file: last, .. }) = self.locate(catalog, millis).await?
+        if let Some(ReplayEnd { run, file: last, .. }) = self.locate(catalog, millis).await?
             && backup.is_none_or(|backup| backup.index < last.index)
         {
             let reaches_time = last.time.max(listing.end(&run.last.name).time).0 >= millis;
@@ -220,10 +220,10 @@ impl Fetch<'_> {
             }
             if let Some((base, runs)) = chain {
                 let archives = take_through(catalog.scan.files_of(&runs).await?, |file| file.name == last);
-                return Ok(Some(Plan { base, archives }));
+                return Ok(Some(RestorePlan { base, archives }));
             }
         }
-        Ok(backup.map(|base| Plan { base, archives: Vec::new() }))
+        Ok(backup.map(|base| RestorePlan { base, archives: Vec::new() }))
     }
 
     /// Finds the last revision that is not later than a time.
@@ -231,12 +231,12 @@ impl Fetch<'_> {
     /// The search runs from new to old. Each file's header records the log entry at which Unix time
     /// last stepped back. After that entry, the times in the file names ascend, so the search can
     /// skip most files without downloading them.
-    async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Stop>, Error> {
+    async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<ReplayEnd>, Error> {
         let mut runs = catalog.listing.archives_in_order();
         // The log index from which the times are known to ascend.
         let mut ordered_from = u64::MAX;
         // Whether the name of a file's predecessor proves that the file starts after the time.
-        let starts_later = |name: Name, before: Option<Name>, ordered_from: u64| {
+        let starts_later = |name: FileName, before: Option<FileName>, ordered_from: u64| {
             let Some(before) = before else { return false };
             before.hash() == name.previous() && before.index >= ordered_from && before.time.0 > millis
         };
@@ -257,11 +257,11 @@ impl Fetch<'_> {
                 let content = file.read(&self.identities)?;
                 let (header, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
                 if let Some(revision) = Journal::revision_at(records, millis) {
-                    return Ok(Some(Stop { run, file: name, revision }));
+                    return Ok(Some(ReplayEnd { run, file: name, revision }));
                 }
                 let start = header.start;
                 if start.unix_millis.max(start.revision_millis) <= millis {
-                    return Ok(Some(Stop { run, file: name, revision: start.revision }));
+                    return Ok(Some(ReplayEnd { run, file: name, revision: start.revision }));
                 }
 
                 // If the clock stepped back to before the time in a missing file, that file may

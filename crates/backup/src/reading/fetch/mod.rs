@@ -1,7 +1,7 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
 //!
-//! A [`Fetch`] lists the target in a [`Catalog`], and makes a `Plan`: a full backup, called the
-//! *base*, and the chain of archive files that leads from there to the wanted moment. If a file
+//! A [`Fetch`] lists the target in a [`Catalog`], and makes a `RestorePlan`: a full backup, called
+//! the *base*, and the chain of archive files that leads from there to the wanted moment. If a file
 //! turns out to be damaged, it plans again without that file.
 //!
 //! `raftkv restore` can use the disk of the data directory, so it downloads the whole chain with
@@ -20,11 +20,11 @@ use raftkv_store::moment::{self, Moment};
 
 pub use self::download::progress;
 pub use self::history::Archived;
-pub use self::verification::Verification;
+pub use self::verification::BackupVerification;
 use super::catalog::Catalog;
 use super::local::{LocalBackup, LocalChain, LocalFile};
 use super::timelines;
-use crate::files::name::{Kind, Name};
+use crate::files::name::{FileKind, FileName};
 use crate::formats::archive;
 use crate::formats::encryption::Identities;
 use crate::listing::compare;
@@ -56,29 +56,29 @@ pub enum Fetched {
 }
 
 /// What a location names.
-enum Source<'a> {
+enum RestoreSource<'a> {
     Target(Target),
     File(&'a Path),
     Object(Bucket, String),
 }
 
-impl<'a> Source<'a> {
+impl<'a> RestoreSource<'a> {
     async fn resolve(location: &'a Location, notify: fn(String)) -> Result<Self, Error> {
         let retries = Retries::Long(notify);
         Ok(match location {
-            Location::Path(path) if path.is_dir() => Source::Target(Target::open(location, retries).await?),
-            Location::Path(path) => Source::File(path),
+            Location::Path(path) if path.is_dir() => RestoreSource::Target(Target::open(location, retries).await?),
+            Location::Path(path) => RestoreSource::File(path),
             Location::S3(url) => match Bucket::resolve(url, retries).await? {
-                (bucket, Some(key)) => Source::Object(bucket, key),
-                (bucket, None) => Source::Target(Target::Bucket(bucket)),
+                (bucket, Some(key)) => RestoreSource::Object(bucket, key),
+                (bucket, None) => RestoreSource::Target(Target::Bucket(bucket)),
             },
         })
     }
 }
 
 /// A backup, and the archive files that lead from it to a moment.
-struct Plan {
-    base: Name,
+struct RestorePlan {
+    base: FileName,
     archives: Vec<ListedFile>,
 }
 
@@ -86,13 +86,13 @@ impl Fetch<'_> {
     /// Returns the file at `location`. For a directory or a prefix, returns what is needed to
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalChain, Error> {
-        self.download_all(Source::resolve(location, self.notify).await?).await
+        self.download_all(RestoreSource::resolve(location, self.notify).await?).await
     }
 
     /// Returns the file at `location`. For a directory or a prefix, returns the state at the moment.
     pub async fn load(self, location: &Location) -> Result<Fetched, Error> {
-        let source = Source::resolve(location, self.notify).await?;
-        let Source::Target(target) = &source else {
+        let source = RestoreSource::resolve(location, self.notify).await?;
+        let RestoreSource::Target(target) = &source else {
             return Ok(Fetched::File(Box::new(self.download_all(source).await?)));
         };
         let load = async |backup: LocalBackup| {
@@ -122,17 +122,17 @@ impl Fetch<'_> {
         Ok(())
     }
 
-    async fn download_all(&self, source: Source<'_>) -> Result<LocalChain, Error> {
+    async fn download_all(&self, source: RestoreSource<'_>) -> Result<LocalChain, Error> {
         match source {
-            Source::Target(target) => {
+            RestoreSource::Target(target) => {
                 let download = async |backup: LocalBackup| {
                     let archives = self.download(&target, &backup.archives).await?;
                     Ok(LocalChain { backup, archives })
                 };
                 self.read_chain(&mut timelines::choose(&target, self.timeline).await?, download).await
             }
-            Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
-            Source::Object(bucket, key) => {
+            RestoreSource::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
+            RestoreSource::Object(bucket, key) => {
                 let file = self.download_object(&bucket, &key).await?;
                 self.single_file(file)
             }
@@ -141,7 +141,9 @@ impl Fetch<'_> {
 
     /// Tells the operator if a target has other timelines besides the selected one.
     pub async fn mention_other_timelines(&self, location: &Location) -> Result<(), Error> {
-        let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(()) };
+        let RestoreSource::Target(target) = &RestoreSource::resolve(location, self.notify).await? else {
+            return Ok(());
+        };
         let is_selected = |timeline: &Catalog<'_>| self.timeline.is_some_and(|id| id.includes(timeline.id()));
         let (selected, others): (Vec<_>, Vec<_>) =
             timelines::find(target, None).await?.into_iter().partition(is_selected);
@@ -213,7 +215,7 @@ impl Fetch<'_> {
     }
 
     /// Tells the operator which backup was chosen, and which other files may have later writes.
-    fn report_base(&self, catalog: &Catalog<'_>, base: Name) {
+    fn report_base(&self, catalog: &Catalog<'_>, base: FileName) {
         let Catalog { scan, listing, .. } = catalog;
         let end = listing.end(&base);
         (self.notify)(format!("starting from {}; the latest restore point is {end}", scan.target.url_of(base)));
@@ -224,7 +226,7 @@ impl Fetch<'_> {
             let url = scan.target.url_of(later);
             (self.notify)(format!("warning: {url} had later writes, but is missing or was never completed"));
         }
-        let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
+        let is_abandoned = |old: &FileName| old.index < base.index && old.revision > base.revision;
         if let Some(abandoned) = listing.backup_names().rfind(is_abandoned) {
             let url = scan.target.url_of(abandoned);
             (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
@@ -239,22 +241,27 @@ impl Fetch<'_> {
     }
 
     /// Plans the restore of a revision, or of the newest state.
-    async fn plan_to_revision(&self, catalog: &Catalog<'_>) -> Result<Option<Plan>, Error> {
+    async fn plan_to_revision(&self, catalog: &Catalog<'_>) -> Result<Option<RestorePlan>, Error> {
         let Some(base) = catalog.listing.base(self.until) else { return Ok(None) };
-        let reaches = |name: Name| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
+        let reaches =
+            |name: FileName| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
         if reaches(base) {
             // An earlier backup with its archive is more exact, because this backup may have later
             // changes to users, which do not raise the revision. So use this backup alone only if
             // no older files are left to list.
-            return Ok(catalog.is_complete().then_some(Plan { base, archives: Vec::new() }));
+            return Ok(catalog.is_complete().then_some(RestorePlan { base, archives: Vec::new() }));
         }
         // A file is named after its last change, so the one that passes the moment is needed, too.
         let runs = take_through(catalog.listing.chain(&base), |run| reaches(run.last.name));
         let archives = take_through(catalog.scan.files_of(&runs).await?, |file| reaches(file.name));
-        Ok(Some(Plan { base, archives }))
+        Ok(Some(RestorePlan { base, archives }))
     }
 
-    async fn download_base(&self, catalog: &Catalog<'_>, Plan { base, archives }: Plan) -> Result<LocalBackup, Error> {
+    async fn download_base(
+        &self,
+        catalog: &Catalog<'_>,
+        RestorePlan { base, archives }: RestorePlan,
+    ) -> Result<LocalBackup, Error> {
         let target = catalog.scan.target;
         let stored = self.download_one(target, catalog.listing.backup(base)).await?;
         let file = self.decrypt(stored)?;
@@ -292,7 +299,7 @@ impl Fetch<'_> {
     }
 
     /// Fails if a file after the chain of `base` is damaged, or lacks its predecessor.
-    async fn check_nothing_missing(&self, catalog: &Catalog<'_>, base: Name) -> Result<(), Error> {
+    async fn check_nothing_missing(&self, catalog: &Catalog<'_>, base: FileName) -> Result<(), Error> {
         let Catalog { scan, listing, .. } = catalog;
         let Some(&next) = listing.next_unusable(base) else { return Ok(()) };
         let url = scan.target.url_of(next.first);
@@ -311,7 +318,7 @@ impl Fetch<'_> {
     async fn explain(&self, catalog: &Catalog<'_>) -> Result<String, Error> {
         let listing = &catalog.listing;
         let starts_before =
-            |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
+            |name: &FileName| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
         let (earlier, later): (Vec<_>, Vec<_>) = listing.backup_names().partition(starts_before);
         let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
             // No usable backup starts early enough. Name a damaged one that does, if there is one.
@@ -329,7 +336,7 @@ impl Fetch<'_> {
             });
         };
         self.check_nothing_missing(catalog, base).await?;
-        let why = match later.iter().find(|name| name.kind != Kind::Manual) {
+        let why = match later.iter().find(|name| name.kind != FileKind::Manual) {
             _ if listing.is_flat() => explain_flat_target(),
             Some(&next) => self.explain_gap(catalog, next).await?,
             None if !later.is_empty() => "a manual backup restores only the time at which it was taken".to_owned(),
@@ -339,7 +346,7 @@ impl Fetch<'_> {
     }
 
     /// Explains why no archive file leads to a backup.
-    async fn explain_gap(&self, catalog: &Catalog<'_>, backup: Name) -> Result<String, Error> {
+    async fn explain_gap(&self, catalog: &Catalog<'_>, backup: FileName) -> Result<String, Error> {
         if let Some(next) = catalog.listing.chain(&backup).next()
             && let Some(missing) = self.find_predecessor(catalog, next).await?
         {
@@ -361,7 +368,7 @@ impl Fetch<'_> {
 
 /// Fails if an earlier backup has a higher revision than the newest state. A cluster that takes
 /// only manual backups cannot notice a rollback, so they stay in one timeline.
-fn check_no_rollback(Catalog { scan, listing, .. }: &Catalog<'_>, base: Name) -> Result<(), Error> {
+fn check_no_rollback(Catalog { scan, listing, .. }: &Catalog<'_>, base: FileName) -> Result<(), Error> {
     let revision = listing.end(&base).revision;
     match listing.backup_names().rfind(|old| old.index < base.index && old.revision > revision) {
         Some(old) => Err(Error::RolledBack { earlier: scan.target.url_of(old), later: scan.target.url_of(base) }),

@@ -6,19 +6,21 @@ use raftkv_base::counted;
 use raftkv_store::backup::State;
 
 use super::download::DOWNLOADS_MAX;
-use super::{Fetch, Source, progress};
-use crate::files::file::Condition;
-use crate::reading::inspect::{Findings, inspect};
+use super::{Fetch, RestoreSource, progress};
+use crate::files::file::FileCondition;
+use crate::reading::inspect::{InspectionReport, inspect};
 use crate::reading::restore::summarize;
 use crate::reading::{timelines, verify};
-use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, LocalChain, Location, Name, Scan, Span, Target};
+use crate::{
+    Coverage, Damage, Error, FileName, ListedFile, LocalBackup, LocalChain, Location, Span, Target, TargetScan,
+};
 
 /// The header of an encrypted file takes at most 2 KiB for each recipient.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
 /// The result of reading all files of one cluster and timeline.
 #[derive(Default)]
-pub struct Verification {
+pub struct BackupVerification {
     pub coverage: Coverage,
     pub files: u64,
     pub size_bytes: u64,
@@ -29,27 +31,29 @@ pub struct Verification {
     /// What the files from before the retention can restore. A replica may have many of them.
     pub expired_spans: Vec<Span>,
     /// The retained backups of which only a marker exists.
-    pub absent: Vec<Name>,
+    pub absent: Vec<FileName>,
     /// The result of loading the newest state, or `None` if its files are encrypted and there is no
     /// private key.
-    pub newest: Option<Result<Findings, Error>>,
+    pub newest: Option<Result<InspectionReport, Error>>,
 }
 
 impl Fetch<'_> {
     /// Verifies all files of a directory or a prefix. Returns `None` if `location` is one file.
-    pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
-        let Source::Target(target) = &Source::resolve(location, self.notify).await? else { return Ok(None) };
+    pub async fn verify_all(&self, location: &Location) -> Result<Option<BackupVerification>, Error> {
+        let RestoreSource::Target(target) = &RestoreSource::resolve(location, self.notify).await? else {
+            return Ok(None);
+        };
         let mut catalog = timelines::choose(target, self.timeline).await?;
-        let mut verification = Verification::default();
+        let mut verification = BackupVerification::default();
 
         let progress = progress("verifying", 0);
-        let mut hours = Scan::all(target, catalog.scan.cluster_id).hours();
+        let mut hours = TargetScan::all(target, catalog.scan.cluster_id).hours();
         while let Some(files) = hours.try_next().await? {
             let mut files = Vec::from_iter(files.into_iter().filter_map(|file| catalog.view(file)));
-            files.retain(|file| file.condition == Condition::Usable);
+            files.retain(|file| file.condition == FileCondition::Usable);
             progress.inc_length(files.iter().map(|file| file.size_bytes).sum());
             let mut results = stream::iter(files).map(|file| self.check_file(target, file)).buffered(DOWNLOADS_MAX);
-            while let Some(Outcome { file, damage, lacks_key }) = results.try_next().await? {
+            while let Some(FileOutcome { file, damage, lacks_key }) = results.try_next().await? {
                 if let Some(damage) = damage {
                     catalog.add_damage(file.name, damage);
                 }
@@ -77,12 +81,12 @@ impl Fetch<'_> {
     }
 
     /// Verifies and loads the single file at `location`.
-    pub async fn verify_file(self, location: &Location) -> Result<Findings, Error> {
+    pub async fn verify_file(self, location: &Location) -> Result<InspectionReport, Error> {
         let chain @ LocalChain { backup, .. } = &self.run(location).await?;
         inspect_backup(backup, async |state| chain.replay(state)).await
     }
 
-    async fn inspect_chain(&self, target: &Target, backup: &LocalBackup) -> Result<Findings, Error> {
+    async fn inspect_chain(&self, target: &Target, backup: &LocalBackup) -> Result<InspectionReport, Error> {
         let replay = async |state: &mut State| {
             self.replay(target, backup, state, &|_| false, drop).await?;
             backup.warn_of_ignored_archive()
@@ -90,11 +94,11 @@ impl Fetch<'_> {
         inspect_backup(backup, replay).await
     }
 
-    async fn check_file(&self, target: &Target, file: ListedFile) -> Result<Outcome, Error> {
+    async fn check_file(&self, target: &Target, file: ListedFile) -> Result<FileOutcome, Error> {
         let mut start = Vec::new();
         let keep_start = |part: &Bytes| start.extend(part.iter().take(HEADER_BYTES_MAX - start.len()));
         let damage = verify::find_damage_and_visit(target, file, &self.identities, keep_start).await?;
-        Ok(Outcome { file, damage, lacks_key: damage.is_none() && self.identities.lacks_key_for(&start) })
+        Ok(FileOutcome { file, damage, lacks_key: damage.is_none() && self.identities.lacks_key_for(&start) })
     }
 }
 
@@ -102,7 +106,7 @@ impl Fetch<'_> {
 async fn inspect_backup(
     backup: &LocalBackup,
     replay: impl AsyncFnOnce(&mut State) -> Result<(), Error>,
-) -> Result<Findings, Error> {
+) -> Result<InspectionReport, Error> {
     let mut findings = inspect(backup.path()).map_err(|error| Error::Unreadable(backup.explain(&error)))?;
     if !findings.is_corrupt
         && let Some(state) = &mut findings.state
@@ -127,7 +131,7 @@ async fn inspect_backup(
 }
 
 /// The result of reading one file.
-struct Outcome {
+struct FileOutcome {
     file: ListedFile,
     damage: Option<Damage>,
     lacks_key: bool,

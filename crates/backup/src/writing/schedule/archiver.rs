@@ -20,15 +20,15 @@ use tracing::{debug, warn};
 
 use super::leader::{FILES_MISSING, Leader};
 use super::poller::Poller;
-use super::writer::Writer;
+use super::writer::TimelineWriter;
 use super::{JOURNAL_OFF, Scheduler};
 use crate::files::file::has_right_size;
-use crate::files::name::{Hash, Name};
+use crate::files::name::{FileName, Hash};
 use crate::formats::archive;
 use crate::listing::timeline::Timelines;
-use crate::storage::room::{ARCHIVE_FILES, BACKUP_FILES, Room, Space};
+use crate::storage::room::{ARCHIVE_FILES, BACKUP_FILES, DiskAmount, Room};
 use crate::storage::target::Target;
-use crate::writing::status::{Record, Success};
+use crate::writing::status::{StatusRecord, WrittenFile};
 use crate::{Checksum, Error};
 
 /// The time between two files. A write should be archived within 10 s, which leaves 5 s for an
@@ -54,14 +54,14 @@ const TOO_LARGE: &str = "the backup storage was unavailable, and the queued chan
 
 pub struct Archiver<'a> {
     leader: &'a Leader<'a>,
-    writer: &'a Writer<'a>,
+    writer: &'a TimelineWriter<'a>,
     /// Held from reading the journal until its changes are released, so that each file starts where
     /// the previous one ends.
     uploads: Mutex<()>,
 }
 
 impl<'a> Archiver<'a> {
-    pub fn new(leader: &'a Leader<'a>, writer: &'a Writer<'a>) -> Self {
+    pub fn new(leader: &'a Leader<'a>, writer: &'a TimelineWriter<'a>) -> Self {
         Archiver { leader, writer, uploads: Mutex::new(()) }
     }
 
@@ -137,7 +137,7 @@ impl<'a> Archiver<'a> {
             // Only the next full backup can make archive files obsolete, so they must leave room
             // for it.
             let bytes = journal.size_bytes() + scheduler.source.size_bytes();
-            scheduler.check_room(target, Space { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
+            scheduler.check_room(target, DiskAmount { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
         }
         self.upload(&guard, target, copy).await?;
         Ok(has_changes)
@@ -169,7 +169,7 @@ impl<'a> Archiver<'a> {
                 continue;
             }
 
-            let is_disk_short = room.is_ok_and(|room| room.shortage(Space::default()).bytes > 0);
+            let is_disk_short = room.is_ok_and(|room| room.shortage(DiskAmount::default()).bytes > 0);
             let reason = if is_disk_short {
                 DISK_SHORT
             } else if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() {
@@ -224,7 +224,7 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
         if lacks_predecessor(target, &record, journal).await? {
             warn!("cannot back up the last writes before shutdown: {FILES_MISSING}");
         } else if target.size(file.name).await?.is_none() {
-            scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
+            scheduler.check_room(target, DiskAmount { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
             extend_claim_to(target, file.name).await?;
             file.put(scheduler, target).await?;
         }
@@ -242,7 +242,7 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
 
 /// Lowers `newest_since` in the timeline's claim to the time of a new file. A restore starts
 /// listing near that time, and could otherwise miss the file if the clock has just stepped back.
-async fn extend_claim_to(target: &Target, name: Name) -> Result<(), Error> {
+async fn extend_claim_to(target: &Target, name: FileName) -> Result<(), Error> {
     let mut timelines = Timelines::read(target, name.cluster_id).await?;
     let own = timelines.claims.iter_mut().find(|claim| claim.timeline.id == name.timeline);
     let Some(claim) = own else { return Ok(()) };
@@ -255,7 +255,7 @@ async fn extend_claim_to(target: &Target, name: Name) -> Result<(), Error> {
 
 /// A journal that is ready for its upload.
 struct ArchiveFile {
-    name: Name,
+    name: FileName,
     /// These are already encrypted if the name has their checksum.
     parts: Vec<Bytes>,
     estimated_bytes: u64,
@@ -266,16 +266,16 @@ impl ArchiveFile {
         scheduler: &Scheduler,
         target: &Target,
         cluster_id: ClusterId,
-        record: &Record,
+        record: &StatusRecord,
         JournalCopy { journal, keys }: &JournalCopy,
     ) -> Result<Self, Error> {
-        let mut name = Name {
+        let mut name = FileName {
             is_encrypted: scheduler.requires_encryption(),
             timeline: record.timeline.id,
             keys: *keys,
             ..archive::name(cluster_id, journal.start(), journal.end())
         };
-        let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
+        let previous = scheduler.read_record().archive.as_ref().and_then(WrittenFile::name);
         let mut parts = archive::encode(journal, previous);
         if journal.size_bytes() <= ENCRYPTED_BYTES_MAX || !name.is_encrypted {
             let stored = scheduler.encrypt(name, stream::iter(parts).map(Ok))?.try_collect().await;
@@ -296,7 +296,7 @@ impl ArchiveFile {
 }
 
 /// Whether the recorded file that ends at the start of the journal is missing or truncated.
-async fn lacks_predecessor(target: &Target, record: &Record, journal: &Journal) -> Result<bool, Error> {
+async fn lacks_predecessor(target: &Target, record: &StatusRecord, journal: &Journal) -> Result<bool, Error> {
     let mut predecessors = record.newest_files();
     predecessors.retain(|name| name.hash() == Some(Hash::of(journal.start())));
     for name in &predecessors {
@@ -314,14 +314,14 @@ mod tests {
 
     use super::*;
     use crate::listing::timeline::{Timeline, TimelineClaim};
-    use crate::storage::directory::Directory;
+    use crate::storage::directory::BackupDirectory;
     use crate::tests::timelines::claim;
-    use crate::{Kind, TimelineId};
+    use crate::{FileKind, TimelineId};
 
     #[tokio::test]
     async fn earlier_file_moves_only_its_own_claim_back() {
         let directory = TempDir::new().unwrap();
-        let target = Target::Directory(Directory::new(directory.path().to_owned()));
+        let target = Target::Directory(BackupDirectory::new(directory.path().to_owned()));
         let cluster_id = ClusterId::new(1).unwrap();
         let ids = [TimelineId(0), TimelineId(7)];
         let claims = ids.map(|id| TimelineClaim {
@@ -332,7 +332,7 @@ mod tests {
         Timelines { claims: claims.to_vec() }.write(&target, cluster_id).await.unwrap();
 
         for (millis, expected) in [(3000, [2000, 2000]), (1000, [2000, 1000])] {
-            let name = Name { timeline: ids[1], ..Name::new(cluster_id, Time(millis), 1, 1, Kind::Manual) };
+            let name = FileName { timeline: ids[1], ..FileName::new(cluster_id, Time(millis), 1, 1, FileKind::Manual) };
             extend_claim_to(&target, name).await.unwrap();
             let timelines = Timelines::read(&target, cluster_id).await.unwrap();
             assert_eq!(ids.map(|id| timelines.get(id).unwrap().newest_since.0), expected);

@@ -1,8 +1,8 @@
 //! The leader's task that checks the target and deletes expired backups.
 //!
-//! A *check* lists all files without reading them. It compares them with the replicated [`Record`]
-//! of the backups, records the gaps and the damaged files that it finds, and then applies the
-//! retention.
+//! A *check* lists all files without reading them. It compares them with the replicated
+//! [`StatusRecord`] of the backups, records the gaps and the damaged files that it finds, and then
+//! applies the retention.
 //!
 //! A new leader's takeover of the [timeline](crate::listing::timeline) has *settled* once any
 //! previous writer has had time to notice it.
@@ -14,14 +14,14 @@ use raftkv_store::backup::JournalChange;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::writer::Writer;
+use super::writer::TimelineWriter;
 use super::{Leader, Poller};
-use crate::files::file::Condition;
+use crate::files::file::FileCondition;
 use crate::files::name::Hash;
 use crate::listing::file_run::{FileRun, count_files};
 use crate::writing::retention::Retention;
-use crate::writing::status::Record;
-use crate::{Coverage, Damage, Error, Kind, ListedFile, Listing, Name, Policy, Scan, Target};
+use crate::writing::status::StatusRecord;
+use crate::{BackupPolicy, Coverage, Damage, Error, FileKind, FileName, ListedFile, Listing, Target, TargetScan};
 
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ const BATCH_RUNS: usize = 16;
 
 pub struct Checker<'a> {
     pub leader: &'a Leader<'a>,
-    pub writer: &'a Writer<'a>,
+    pub writer: &'a TimelineWriter<'a>,
 }
 
 impl Checker<'_> {
@@ -51,7 +51,8 @@ impl Checker<'_> {
     pub async fn run(&self) {
         let leader = self.leader;
         let scheduler = leader.scheduler;
-        let backup_and_policy = || (leader.record.lock().last.clone(), scheduler.source.read_settings(Policy::agreed));
+        let backup_and_policy =
+            || (leader.record.lock().last.clone(), scheduler.source.read_settings(BackupPolicy::agreed));
         let mut poller = Poller::new();
         poller.until(|| leader.record.lock().last.is_some()).await;
         loop {
@@ -110,17 +111,17 @@ impl Checker<'_> {
         let select = |mut file: ListedFile| {
             *files += 1;
             empty_timelines.remove(&file.name.timeline);
-            if file.name.kind == Kind::Manual {
+            if file.name.kind == FileKind::Manual {
                 return None;
             }
-            if file.condition == Condition::Absent && before.has_receipt(file.name) {
-                file.condition = Condition::Damaged(Damage::Missing);
+            if file.condition == FileCondition::Absent && before.has_receipt(file.name) {
+                file.condition = FileCondition::Damaged(Damage::Missing);
             }
             let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
             if !is_own {
                 deleted.remove(&file.name.timeline);
             }
-            (is_own || file.condition == Condition::Unfinished).then_some(file)
+            (is_own || file.condition == FileCondition::Unfinished).then_some(file)
         };
         let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
         self.writer.forget(empty_timelines).await;
@@ -133,7 +134,7 @@ impl Checker<'_> {
         // Nothing expires until a previous writer of the timeline has had time to notice this
         // leader, and the policies of all voters are known.
         let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
-        let policy = if is_settled { source.read_settings(Policy::agreed) } else { None };
+        let policy = if is_settled { source.read_settings(BackupPolicy::agreed) } else { None };
         let retention = Retention::new(&listing, deleted.into_iter().chain([head.id]).collect());
         let first_kept = policy.and_then(|policy| {
             retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
@@ -148,7 +149,7 @@ impl Checker<'_> {
 
     /// Records what a listing can restore. When the listing began, the record was `before`, and the
     /// archive had to reach the hash `archived`.
-    fn record_coverage(&self, listing: &Listing, before: &Record, archived: Option<Hash>) {
+    fn record_coverage(&self, listing: &Listing, before: &StatusRecord, archived: Option<Hash>) {
         let leader = self.leader;
         let mut record = leader.record.lock();
         record.unverifiable_files = listing.unverifiable_files();
@@ -175,8 +176,8 @@ impl Checker<'_> {
         &self,
         target: &Target,
         retention: &Retention<'_>,
-        first_kept: Name,
-        policy: Option<Policy>,
+        first_kept: FileName,
+        policy: Option<BackupPolicy>,
     ) -> Result<(), Error> {
         let leader = self.leader;
         let mut runs = retention.files_before(first_kept);
@@ -196,7 +197,7 @@ impl Checker<'_> {
         runs.retain(|FileRun { first, .. }| {
             (first.timeline == id || timelines.is_deleted(first.timeline)) && !timelines.is_inherited(first)
         });
-        if runs.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
+        if runs.is_empty() || leader.scheduler.source.read_settings(BackupPolicy::agreed) != policy {
             return Ok(());
         }
         let files = count_files(&runs);
@@ -207,7 +208,7 @@ impl Checker<'_> {
 
 /// Deletes files, from the last to the first. One failure does not stop the deletion of the others.
 /// Returns the first error.
-async fn delete(scan: Scan<'_>, runs: &[FileRun]) -> Result<(), Error> {
+async fn delete(scan: TargetScan<'_>, runs: &[FileRun]) -> Result<(), Error> {
     let mut outcome = Ok(());
     for batch in runs.rchunks(BATCH_RUNS) {
         for file in scan.files_of(batch).await?.into_iter().rev() {

@@ -20,14 +20,14 @@ use super::archiver::Archiver;
 use super::leader::Leader;
 use super::poller::Poller;
 use super::verifier::verify_file;
-use super::writer::Writer;
-use crate::files::name::{Hash, Kind, Name};
+use super::writer::TimelineWriter;
+use crate::files::name::{FileKind, FileName, Hash};
 use crate::listing::Listing;
-use crate::storage::room::{BACKUP_FILES, Space};
+use crate::storage::room::{BACKUP_FILES, DiskAmount};
 use crate::storage::target::Target;
 use crate::writing::retention::Receipt;
-use crate::writing::status::Success;
-use crate::{Error, LeaderError, ListedFile, RestorePoint, Scan};
+use crate::writing::status::WrittenFile;
+use crate::{Error, LeaderError, ListedFile, RestorePoint, TargetScan};
 
 /// The delay after a failure or a gap doubles between these, up to a quarter of the interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -35,12 +35,12 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 pub struct FullBackups<'a> {
     pub leader: &'a Leader<'a>,
-    pub writer: &'a Writer<'a>,
+    pub writer: &'a TimelineWriter<'a>,
     pub archiver: &'a Archiver<'a>,
 }
 
 /// The content of a backup that is not written yet.
-struct Snapshot {
+struct PendingBackup {
     parts: mpsc::Receiver<io::Result<Bytes>>,
     time: Time,
     position: JournalPosition,
@@ -107,7 +107,7 @@ impl FullBackups<'_> {
         let archived = Hash::of(leader.scheduler.source.journal().start);
         let record = leader.record.lock().clone();
         let since = if record.last.is_some() { leader.scheduler.newest_since(&record) } else { Time(0) };
-        let listing = Scan { since, ..leader.scan(target) }.list_split(&[archived], Some).await?;
+        let listing = TargetScan { since, ..leader.scan(target) }.list_split(&[archived], Some).await?;
         // This proves that the listing has nothing from a later leader.
         leader.confirm().await?;
         self.discard_unfinished(target, &listing).await?;
@@ -154,7 +154,7 @@ impl FullBackups<'_> {
     ///
     /// That backup must be encrypted for the current public keys, be verifiable, and have no gap
     /// after it. If the store has changed since, the backup must also be from the current interval.
-    async fn reuse(&self, target: &Target, file: ListedFile) -> Result<Option<Success>, Error> {
+    async fn reuse(&self, target: &Target, file: ListedFile) -> Result<Option<WrittenFile>, Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
         let journal = source.journal();
@@ -174,28 +174,28 @@ impl FullBackups<'_> {
         // The store is unchanged, so this backup also serves for the new interval. It must still be
         // intact.
         let is_intact = verify_file(leader, target, ListedFile { checksum: last.checksum(), ..file }).await?;
-        Ok(is_intact.then_some(Success { time: now, ..last }))
+        Ok(is_intact.then_some(WrittenFile { time: now, ..last }))
     }
 
     /// Writes and verifies a new backup, and records its receipt, which proves to the retention
     /// that this cluster has taken it.
-    async fn take(&self, target: &Target, listing: &Listing) -> Result<Success, Error> {
+    async fn take(&self, target: &Target, listing: &Listing) -> Result<WrittenFile, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
         let estimated_bytes = source.size_bytes();
         let bytes = estimated_bytes + source.journal().size_bytes;
-        leader.scheduler.check_room(target, Space { bytes, files: BACKUP_FILES }).await?;
+        leader.scheduler.check_room(target, DiskAmount { bytes, files: BACKUP_FILES }).await?;
 
         let head = leader.head();
-        let Snapshot { mut parts, time, position, keys, ends_gap } = self.snapshot(target).await?;
+        let PendingBackup { mut parts, time, position, keys, ends_gap } = self.snapshot(target).await?;
         let index = listing.next_index(position.index.max(head.backup_index + 1));
-        let kind = Kind::Scheduled { hash: Hash::of(position) };
+        let kind = FileKind::Scheduled { hash: Hash::of(position) };
         let is_encrypted = leader.scheduler.requires_encryption();
-        let name = Name {
+        let name = FileName {
             is_encrypted,
             timeline: head.id,
             keys,
-            ..Name::new(leader.cluster_id, time, index, position.revision, kind)
+            ..FileName::new(leader.cluster_id, time, index, position.revision, kind)
         };
         let content = async_stream::try_stream! {
             while let Some(part) = parts.recv().await {
@@ -204,7 +204,7 @@ impl FullBackups<'_> {
                     Err(io::Error::other(Error::NoRecipients(source.member())))?;
                 }
                 // The size is an estimate, so each part needs room, too.
-                let space = Space { bytes: part.len() as u64, files: 0 };
+                let space = DiskAmount { bytes: part.len() as u64, files: 0 };
                 leader.scheduler.check_room(target, space).await.map_err(io::Error::other)?;
                 yield part;
             }
@@ -234,7 +234,7 @@ impl FullBackups<'_> {
 
     /// Takes a snapshot of the store, and ends an archive file exactly there. The next archive file
     /// then continues both the backup and that file.
-    async fn snapshot(&self, target: &Target) -> Result<Snapshot, Error> {
+    async fn snapshot(&self, target: &Target) -> Result<PendingBackup, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
         let guard = self.archiver.lock_uploads().await;
@@ -262,7 +262,7 @@ impl FullBackups<'_> {
         } else {
             self.archiver.upload(&guard, target, &copy).await?;
         }
-        Ok(Snapshot { parts, time, position: journal.end(), keys: copy.keys, ends_gap })
+        Ok(PendingBackup { parts, time, position: journal.end(), keys: copy.keys, ends_gap })
     }
 }
 

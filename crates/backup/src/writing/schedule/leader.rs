@@ -1,8 +1,8 @@
 //! What the leader's backup tasks share during one term.
 //!
-//! The tasks update the leader's copy of the [`Record`], which is the status of the backups, and
-//! [`Leader::replicate_record`] writes each change to the log. Before a step that a deposed leader
-//! must not take, a task calls [`Leader::confirm`].
+//! The tasks update the leader's copy of the [`StatusRecord`], which is the status of the backups,
+//! and [`Leader::replicate_record`] writes each change to the log. Before a step that a deposed
+//! leader must not take, a task calls [`Leader::confirm`].
 
 use parking_lot::Mutex;
 use raftkv_log::ClusterId;
@@ -11,12 +11,12 @@ use raftkv_store::moment::Time;
 use tracing::{debug, warn};
 
 use super::Scheduler;
-use super::poller::{Flag, Poller};
-use crate::files::name::Name;
+use super::poller::{PollTrigger, Poller};
+use crate::files::name::FileName;
 use crate::listing::timeline::Head;
 use crate::storage::target::Target;
-use crate::writing::status::{FailedAttempt, Record, Success};
-use crate::{Checksum, Error, LeaderError, RestorePoint, Scan, TimelineId};
+use crate::writing::status::{FailedAttempt, StatusRecord, WrittenFile};
+use crate::{Checksum, Error, LeaderError, RestorePoint, TargetScan, TimelineId};
 
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
@@ -29,11 +29,11 @@ pub struct Leader<'a> {
     term: u64,
     /// The leader's working copy. Its `error` covers only full backups, because the archiver and
     /// the checker have the next two fields.
-    pub record: Mutex<Record>,
+    pub record: Mutex<StatusRecord>,
     pub archive_error: Mutex<Option<FailedAttempt>>,
     pub check_error: Mutex<Option<FailedAttempt>>,
     /// Set if the last full backup may not be usable.
-    pub needs_backup: Flag,
+    pub needs_backup: PollTrigger,
 }
 
 impl<'a> Leader<'a> {
@@ -49,8 +49,10 @@ impl<'a> Leader<'a> {
                 break cluster_id;
             }
         };
-        let record =
-            Mutex::new(Record { requires_encryption: scheduler.has_begun_encryption(), ..scheduler.read_record() });
+        let record = Mutex::new(StatusRecord {
+            requires_encryption: scheduler.has_begun_encryption(),
+            ..scheduler.read_record()
+        });
         Leader {
             scheduler,
             cluster_id,
@@ -58,7 +60,7 @@ impl<'a> Leader<'a> {
             record,
             archive_error: Mutex::default(),
             check_error: Mutex::default(),
-            needs_backup: Flag::default(),
+            needs_backup: PollTrigger::default(),
         }
     }
 
@@ -84,14 +86,14 @@ impl<'a> Leader<'a> {
         let released_index = self.scheduler.source.journal().start.index;
         let record = self.record.lock();
         let index_of =
-            |success: &Option<Success>| success.as_ref().and_then(Success::name).map_or(0, |name| name.index);
+            |success: &Option<WrittenFile>| success.as_ref().and_then(WrittenFile::name).map_or(0, |name| name.index);
         let archive_index = index_of(&record.archive).max(released_index);
         Head { id: record.timeline.id, archive_index, backup_index: index_of(&record.last) }
     }
 
     /// Returns a scan of all files of this cluster.
-    pub fn scan<'t>(&self, target: &'t Target) -> Scan<'t> {
-        Scan { is_background: true, ..Scan::all(target, self.cluster_id) }
+    pub fn scan<'t>(&self, target: &'t Target) -> TargetScan<'t> {
+        TargetScan { is_background: true, ..TargetScan::all(target, self.cluster_id) }
     }
 
     /// Replicates each change of the record.
@@ -113,7 +115,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Returns the record with the first error of the full backups, the archive and the checks.
-    fn public_record(&self) -> Record {
+    fn public_record(&self) -> StatusRecord {
         let mut record = self.record.lock().clone();
         record.error = record.error.or(self.archive_error.lock().clone()).or(self.check_error.lock().clone());
         record
@@ -152,8 +154,8 @@ impl<'a> Leader<'a> {
     }
 
     /// Describes a verified file for the record.
-    pub fn success(&self, target: &Target, name: Name, checksum: Checksum) -> Success {
-        Success {
+    pub fn success(&self, target: &Target, name: FileName, checksum: Checksum) -> WrittenFile {
+        WrittenFile {
             time: name.time,
             member: self.scheduler.source.member(),
             url: target.url_of(name),

@@ -33,7 +33,7 @@ use raftkv_log::DiskUsage;
 use raftkv_store::backup::{BackupSource, JournalChange, ServiceError};
 use raftkv_store::moment::Time;
 use raftkv_store::settings::{BACKUP_RECIPIENTS, BACKUP_TO};
-use raftkv_store::verdict::Problem;
+use raftkv_store::verdict::ClusterProblem;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -43,17 +43,20 @@ use self::archiver::Archiver;
 use self::checker::Checker;
 use self::full_backups::FullBackups;
 use self::leader::Leader;
-use self::poller::{Flag, Poller};
-use self::probe::Probe;
+use self::poller::{PollTrigger, Poller};
+use self::probe::TargetProbe;
 pub(crate) use self::writer::TAKEOVER_DELAY;
-use self::writer::Writer;
-use super::backlog::Backlog;
+use self::writer::TimelineWriter;
+use super::backlog::ArchiveLag;
 use super::policy::find_disagreements;
-use super::status::{BackupStatus, FailedAttempt, Record};
+use super::status::{BackupStatus, FailedAttempt, StatusRecord};
 use crate::listing::scan::start_of_hour;
 use crate::listing::timeline::WriterTokens;
-use crate::storage::room::Space;
-use crate::{ClusterTimeline, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Retries, Target};
+use crate::storage::room::DiskAmount;
+use crate::{
+    BackupParts, BackupPolicy, ClusterTimeline, Error, FileName, LeaderError, Location, Metrics, Recipients, Retries,
+    Target,
+};
 
 /// The limit for archiving at a clean stop. The whole stop may take 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -67,7 +70,8 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Stops the journal, and discards its changes.
 const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
 
-/// Where this member writes backups while it leads. The member must also announce a [`Policy`].
+/// Where this member writes backups while it leads. The member must also announce a
+/// [`BackupPolicy`].
 #[derive(Debug)]
 pub struct Schedule {
     pub location: Location,
@@ -98,7 +102,7 @@ impl Schedule {
         log: DiskUsage,
         metrics: Arc<Metrics>,
     ) -> io::Result<impl Future<Output = ()> + use<>> {
-        metrics.show(self.status(&source, Record::default()));
+        metrics.show(self.status(&source, StatusRecord::default()));
 
         // `stop` asks for a clean stop, `abort` ends the thread at once, and `stopped` reports its
         // end.
@@ -134,8 +138,8 @@ impl Schedule {
             log,
             metrics,
             target: OnceCell::new(),
-            needs_check: Flag::default(),
-            log_lacks_space: Flag::default(),
+            needs_check: PollTrigger::default(),
+            log_lacks_space: PollTrigger::default(),
             target_problem: Mutex::default(),
         };
         stop.run_until_cancelled(scheduler.run()).await;
@@ -150,8 +154,8 @@ impl Schedule {
         }
     }
 
-    fn status(&self, source: &BackupSource, record: Record) -> BackupStatus {
-        let policy = source.read_settings(Policy::in_effect);
+    fn status(&self, source: &BackupSource, record: StatusRecord) -> BackupStatus {
+        let policy = source.read_settings(BackupPolicy::in_effect);
         BackupStatus {
             to: self.location.to_string(),
             timeline: source.known_cluster_id().map(|cluster_id| ClusterTimeline::new(cluster_id, record.timeline.id)),
@@ -162,7 +166,7 @@ impl Schedule {
             log_lacks_space: false,
             spans: record.spans(),
             // The status omits the record's internal fields.
-            record: Record {
+            record: StatusRecord {
                 receipts: Vec::new(),
                 tokens: WriterTokens::default(),
                 round: None,
@@ -217,7 +221,7 @@ async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), S
     }
     let member = source.member();
     let message = format!("member {member} is the leader, but has no --backup-to; set that flag on all voters");
-    let mut record = Record::parse(&source.record());
+    let mut record = StatusRecord::parse(&source.record());
     if record.error.as_ref().is_some_and(|error| error.message == message) {
         return Ok(());
     }
@@ -233,23 +237,23 @@ struct Scheduler {
     metrics: Arc<Metrics>,
     target: OnceCell<Target>,
     /// Set if the target may differ from what the record says about it.
-    needs_check: Flag,
+    needs_check: PollTrigger,
     /// See [`BackupStatus::log_lacks_space`].
-    log_lacks_space: Flag,
-    /// The result of the last [`Probe`].
-    target_problem: Mutex<Option<Problem>>,
+    log_lacks_space: PollTrigger,
+    /// The result of the last [`TargetProbe`].
+    target_problem: Mutex<Option<ClusterProblem>>,
 }
 
 impl Scheduler {
     async fn run(&self) {
         let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), self.observe_disk(), Probe::new(self).run(), lead);
+        tokio::join!(self.observe(), self.observe_disk(), TargetProbe::new(self).run(), lead);
     }
 
     /// Copies the replicated record of the backups to the status and the metrics.
     async fn observe(&self) {
         let mut poller = Poller::new();
-        let mut backlog = Backlog::default();
+        let mut backlog = ArchiveLag::default();
         loop {
             poller.tick().await;
             let mut record = self.read_record();
@@ -271,7 +275,7 @@ impl Scheduler {
                     status.record.last.is_some(),
                 ));
             } else {
-                backlog = Backlog::default();
+                backlog = ArchiveLag::default();
             }
             self.source.report_problems(problems);
             self.metrics.show(status);
@@ -302,7 +306,7 @@ impl Scheduler {
     async fn is_log_short_beside_backups(&self) -> Result<bool, Error> {
         let target = self.target().await?;
         let room = target.room(&self.log, self.snapshot_bytes()).await?;
-        Ok(!room.shortage(Space::default()).is_zero() && !target.clusters().await?.is_empty())
+        Ok(!room.shortage(DiskAmount::default()).is_zero() && !target.clusters().await?.is_empty())
     }
 
     async fn target(&self) -> Result<&Target, Error> {
@@ -311,7 +315,7 @@ impl Scheduler {
 
     /// Returns the hour from which a listing includes the last backup, the newest archive file and
     /// the next archive file.
-    fn newest_since(&self, record: &Record) -> Time {
+    fn newest_since(&self, record: &StatusRecord) -> Time {
         let mut earliest = self.source.now();
         for name in record.newest_files() {
             earliest = earliest.min(name.time);
@@ -323,13 +327,13 @@ impl Scheduler {
         start_of_hour(earliest)
     }
 
-    fn policy(&self) -> Policy {
-        self.source.read_settings(Policy::in_effect)
+    fn policy(&self) -> BackupPolicy {
+        self.source.read_settings(BackupPolicy::in_effect)
     }
 
     /// Returns the replicated record.
-    fn read_record(&self) -> Record {
-        Record::parse(&self.source.record())
+    fn read_record(&self) -> StatusRecord {
+        StatusRecord::parse(&self.source.record())
     }
 
     /// Whether new files must be encrypted.
@@ -341,12 +345,13 @@ impl Scheduler {
     /// Whether this member has public keys, or an earlier leader has encrypted and the voters have
     /// not agreed to allow plaintext.
     fn has_begun_encryption(&self) -> bool {
-        let allows_plaintext = self.source.read_settings(Policy::agreed).is_some_and(|policy| policy.allows_plaintext);
+        let allows_plaintext =
+            self.source.read_settings(BackupPolicy::agreed).is_some_and(|policy| policy.allows_plaintext);
         !self.schedule.recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
     }
 
     /// Returns the content of a file as it is stored. The name says whether it must be encrypted.
-    fn encrypt(&self, name: Name, parts: impl Parts) -> Result<impl Parts, Error> {
+    fn encrypt(&self, name: FileName, parts: impl BackupParts) -> Result<impl BackupParts, Error> {
         if name.is_encrypted && self.schedule.recipients.is_empty() {
             return Err(Error::NoRecipients(self.source.member()));
         }
@@ -355,14 +360,14 @@ impl Scheduler {
 
     /// Fails unless the target has room for `wanted`. If the target shares the log's disk, enough
     /// space must remain for the store to double, because no backup is deleted before it expires.
-    async fn check_room(&self, target: &Target, wanted: Space) -> Result<(), Error> {
+    async fn check_room(&self, target: &Target, wanted: DiskAmount) -> Result<(), Error> {
         let url = target.url("");
         let room = target.room(&self.log, self.snapshot_bytes() + self.source.size_bytes()).await?;
         match room.shortage(wanted) {
-            Space { bytes: 0, files: 0 } => Ok(()),
-            Space { bytes: 0, .. } => Err(Error::NoInodes { url }),
-            Space { bytes, .. } if room.reserved.is_zero() => Err(Error::NoRoom { url, missing: ByteSize(bytes) }),
-            Space { bytes, .. } => Err(Error::NoRoomBesideLog { url, missing: ByteSize(bytes) }),
+            DiskAmount { bytes: 0, files: 0 } => Ok(()),
+            DiskAmount { bytes: 0, .. } => Err(Error::NoInodes { url }),
+            DiskAmount { bytes, .. } if room.reserved.is_zero() => Err(Error::NoRoom { url, missing: ByteSize(bytes) }),
+            DiskAmount { bytes, .. } => Err(Error::NoRoomBesideLog { url, missing: ByteSize(bytes) }),
         }
     }
 
@@ -375,7 +380,7 @@ impl Scheduler {
 
     async fn lead(&self, term: u64) {
         let leader = Leader::begin(self, term).await;
-        let writer = Writer::new(&leader);
+        let writer = TimelineWriter::new(&leader);
         let archiver = Archiver::new(&leader, &writer);
         let full_backups = FullBackups { leader: &leader, writer: &writer, archiver: &archiver };
         let checker = Checker { leader: &leader, writer: &writer };

@@ -39,9 +39,9 @@ impl Poller {
 
 /// Asks a task that polls it to do its work now.
 #[derive(Default)]
-pub struct Flag(AtomicBool);
+pub struct PollTrigger(AtomicBool);
 
-impl Flag {
+impl PollTrigger {
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use raftkv_store::verdict::{Problem, ProblemKind};
+use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use tokio::time::sleep;
 use tracing::warn;
 
 use super::Scheduler;
-use crate::writing::status::Success;
-use crate::{Error, Name};
+use crate::writing::status::WrittenFile;
+use crate::{Error, FileName};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -22,16 +22,16 @@ const PROBES_PER_WRITE_TEST: u64 = 60;
 /// A problem is reported after this many consecutive errors. Fewer may be a short outage.
 const ERRORS_MIN: u32 = 3;
 
-pub struct Probe<'a> {
+pub struct TargetProbe<'a> {
     scheduler: &'a Scheduler,
     /// The successful probes since the last problem.
     successes: u64,
     consecutive_errors: u32,
 }
 
-impl<'a> Probe<'a> {
+impl<'a> TargetProbe<'a> {
     pub fn new(scheduler: &'a Scheduler) -> Self {
-        Probe { scheduler, successes: 0, consecutive_errors: 0 }
+        TargetProbe { scheduler, successes: 0, consecutive_errors: 0 }
     }
 
     pub async fn run(mut self) {
@@ -39,7 +39,7 @@ impl<'a> Probe<'a> {
             sleep(INTERVAL).await;
             let problem = self.find_problem().await;
             let mut known = self.scheduler.target_problem.lock();
-            if let (Some(Problem { cause, action, .. }), None) = (&problem, &*known) {
+            if let (Some(ClusterProblem { cause, action, .. }), None) = (&problem, &*known) {
                 warn!("{cause}; {action}");
                 self.successes = 0;
             }
@@ -47,7 +47,7 @@ impl<'a> Probe<'a> {
         }
     }
 
-    async fn find_problem(&mut self) -> Option<Problem> {
+    async fn find_problem(&mut self) -> Option<ClusterProblem> {
         let Scheduler { source, schedule, needs_check, .. } = self.scheduler;
         let id = source.member();
         let record = self.scheduler.read_record();
@@ -57,7 +57,7 @@ impl<'a> Probe<'a> {
             return None;
         }
 
-        let newest @ Success { member: writer, .. } = record.newest_file()?;
+        let newest @ WrittenFile { member: writer, .. } = record.newest_file()?;
         let outcome = self.look_for(newest.name()?).await;
         self.consecutive_errors = if outcome.is_err() { self.consecutive_errors + 1 } else { 0 };
         if source.is_leader() {
@@ -91,7 +91,7 @@ impl<'a> Probe<'a> {
 
     /// Returns whether this member's target has a file. Fails if this member would be unable to
     /// write the next file.
-    async fn look_for(&mut self, name: Name) -> Result<bool, Error> {
+    async fn look_for(&mut self, name: FileName) -> Result<bool, Error> {
         let target = self.scheduler.target().await?;
         if target.size(name).await?.is_none() {
             return Ok(false);

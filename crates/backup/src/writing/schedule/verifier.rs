@@ -14,11 +14,11 @@ use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Leader, Poller, VerifyInterval};
-use crate::files::file::{Condition, Marker};
+use crate::files::file::{FileCondition, Marker};
 use crate::reading::verify;
-use crate::storage::room::Space;
-use crate::writing::status::Round;
-use crate::{Damage, Error, Identities, Kind, ListedFile, Target};
+use crate::storage::room::DiskAmount;
+use crate::writing::status::VerificationRound;
+use crate::{Damage, Error, FileKind, Identities, ListedFile, Target};
 
 const ROUNDS: u64 = 16;
 
@@ -54,7 +54,8 @@ pub async fn run(leader: &Leader<'_>) {
         let previous = leader.record.lock().round.unwrap_or_default();
         let elapsed = || Duration::from_millis(scheduler.source.clock_millis().saturating_sub(previous.clock_millis));
         poller.until(|| elapsed() >= pause()).await;
-        let round = Round { number: (previous.number + 1) % ROUNDS, clock_millis: scheduler.source.clock_millis() };
+        let round =
+            VerificationRound { number: (previous.number + 1) % ROUNDS, clock_millis: scheduler.source.clock_millis() };
         match verify_round(leader, Some(round.number)).await {
             Ok(()) => {
                 backoff.reset();
@@ -98,7 +99,7 @@ async fn verify_round(leader: &Leader<'_>, round: Option<u64>) -> Result<(), Err
     while let Some(mut files) = hours.try_next().await? {
         files.retain(|file| timeline.includes(&file.name) && is_due(file, round));
         for file in files {
-            let was_intact = file.condition == Condition::Usable;
+            let was_intact = file.condition == FileCondition::Usable;
             let is_intact = verify_file(leader, target, file).await?;
             if is_intact != was_intact {
                 // Request a check at the first change and after the round, so that a bad disk does
@@ -119,11 +120,13 @@ async fn verify_round(leader: &Leader<'_>, round: Option<u64>) -> Result<(), Err
 
 fn is_due(file: &ListedFile, round: Option<u64>) -> bool {
     match file.condition {
-        Condition::Usable => {
-            file.name.kind != Kind::Manual && Some(xxh3_64(file.name.to_string().as_bytes()) % ROUNDS) == round
+        FileCondition::Usable => {
+            file.name.kind != FileKind::Manual && Some(xxh3_64(file.name.to_string().as_bytes()) % ROUNDS) == round
         }
-        Condition::Damaged(Damage::Corrupt) => true,
-        Condition::Damaged(Damage::Missing | Damage::WrongSize) | Condition::Unfinished | Condition::Absent => false,
+        FileCondition::Damaged(Damage::Corrupt) => true,
+        FileCondition::Damaged(Damage::Missing | Damage::WrongSize)
+        | FileCondition::Unfinished
+        | FileCondition::Absent => false,
     }
 }
 
@@ -140,7 +143,7 @@ pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile)
     match (file.damage(), damage) {
         (None, Some(Damage::Corrupt)) => {
             warn!(url, "marking a backup as corrupt; `raftkv inspect` shows what can still be restored");
-            leader.scheduler.check_room(target, Space { bytes: 0, files: 1 }).await?;
+            leader.scheduler.check_room(target, DiskAmount { bytes: 0, files: 1 }).await?;
             target.add_marker(file.name, Marker::Corrupt).await?;
         }
         (Some(_), None) => {

@@ -21,7 +21,7 @@ use super::leader::Leader;
 use crate::files::name::Hash;
 use crate::listing::timeline::{TimelineClaim, Timelines, WriterToken};
 use crate::writing::status::OtherTimeline;
-use crate::{ClusterTimeline, Error, RestorePoint, Scan, Target, TimelineId};
+use crate::{ClusterTimeline, Error, RestorePoint, Target, TargetScan, TimelineId};
 
 /// A leader that archives changes replaces its token this often, because a clone of a running
 /// machine has the current token, too.
@@ -36,14 +36,14 @@ pub const TAKEOVER_DELAY: Duration = Duration::from_secs(12);
 
 const DIVERGED: &str = "the cluster was rolled back or cloned, so its data has diverged from the existing backups";
 
-pub struct Writer<'a> {
+pub struct TimelineWriter<'a> {
     leader: &'a Leader<'a>,
-    state: Mutex<State>,
+    state: Mutex<WriterState>,
 }
 
 #[derive(Default)]
-struct State {
-    compared: Option<Comparison>,
+struct WriterState {
+    compared: Option<LastComparison>,
     /// The current token, once it is replicated.
     token: Option<WriterToken>,
     /// The claims at the last read.
@@ -58,18 +58,18 @@ struct State {
 
 /// When the leader last compared the files in the target with its journal.
 #[derive(Clone, Copy)]
-struct Comparison {
+struct LastComparison {
     time: Instant,
     /// The end of the journal at that time.
     offset: u64,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> TimelineWriter<'a> {
     pub fn new(leader: &'a Leader<'a>) -> Self {
         let others = leader.record.lock().other_timelines.clone();
         let live = others.iter().filter(|other| other.is_live).filter_map(|other| other.id.timeline);
         let claim_changed_at = live.map(|id| (id, Instant::now())).collect();
-        Writer { leader, state: Mutex::new(State { claim_changed_at, ..State::default() }) }
+        TimelineWriter { leader, state: Mutex::new(WriterState { claim_changed_at, ..WriterState::default() }) }
     }
 
     /// Reads the claims, and moves to a new timeline if another cluster has continued this one. It
@@ -78,7 +78,8 @@ impl<'a> Writer<'a> {
         self.examine_locked(&mut *self.state.lock().await, target).await
     }
 
-    /// Like [`Writer::examine`], and updates this cluster's claim. This precedes each upload.
+    /// Like [`TimelineWriter::examine`], and updates this cluster's claim. This precedes each
+    /// upload.
     pub async fn claim(&self, target: &Target) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         let stored = self.examine_locked(&mut state, target).await?;
@@ -129,7 +130,7 @@ impl<'a> Writer<'a> {
         self.state.lock().await.deleted = deleted;
     }
 
-    async fn examine_locked(&self, state: &mut State, target: &Target) -> Result<Timelines, Error> {
+    async fn examine_locked(&self, state: &mut WriterState, target: &Target) -> Result<Timelines, Error> {
         let leader = self.leader;
         let timelines = Timelines::read(target, leader.cluster_id).await?;
         let id = leader.timeline_id();
@@ -144,7 +145,7 @@ impl<'a> Writer<'a> {
                 leader.confirm().await?;
                 self.diverge();
             }
-            state.compared = Some(Comparison { time: Instant::now(), offset });
+            state.compared = Some(LastComparison { time: Instant::now(), offset });
             state.token = None;
         }
 
@@ -170,7 +171,7 @@ impl<'a> Writer<'a> {
         let source = &leader.scheduler.source;
         let start = source.journal().start;
         let head = leader.head();
-        let scan = Scan { since: Time(start.unix_millis), ..leader.scan(target) };
+        let scan = TargetScan { since: Time(start.unix_millis), ..leader.scan(target) };
         let listing =
             scan.list_split(&[Hash::of(start)], |file| file.name.is_scheduled_on(head.id).then_some(file)).await?;
         // After this read barrier, this member has applied every change that any member of its
@@ -202,7 +203,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Records the other timelines, and which of them are still written.
-    fn observe(&self, state: &mut State, timelines: &Timelines) {
+    fn observe(&self, state: &mut WriterState, timelines: &Timelines) {
         let mut record = self.leader.record.lock();
         let mut others = Vec::new();
         for claim in

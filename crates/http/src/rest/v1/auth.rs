@@ -10,9 +10,9 @@ use raftkv_json_types::{AuthSetting, LoginRequest, SetAuthRequest, Token};
 use raftkv_store::{self as store, AuthChange, Revisioned};
 use serde::de::DeserializeOwned;
 
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 
-pub async fn status(mut request: Request<'_>) -> HandlerResult {
+pub async fn status(mut request: ApiRequest<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => {
             let consistency = request.parameters.consistency()?;
@@ -30,7 +30,7 @@ pub async fn status(mut request: Request<'_>) -> HandlerResult {
 }
 
 /// Logs in, or logs out.
-pub async fn tokens(mut request: Request<'_>) -> HandlerResult {
+pub async fn tokens(mut request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     if request.method == Method::DELETE {
         return Ok(Success::done(request.kv.log_out().await.map_err(ApiError::write)?.header));
@@ -43,7 +43,7 @@ pub async fn tokens(mut request: Request<'_>) -> HandlerResult {
     Ok(Success::json(header, &Token { token }))
 }
 
-pub async fn change(request: &Request<'_>, change: AuthChange) -> HandlerResult {
+pub async fn change(request: &ApiRequest<'_>, change: AuthChange) -> HandlerResult {
     Ok(Success::done(request.kv.change_auth(change).await.map_err(ApiError::write)?.header))
 }
 
@@ -56,7 +56,7 @@ pub fn name(segment: &str) -> Result<String, ApiError> {
 
 /// Reads a small JSON body. An error shows the expected `form` and quotes no input, which may be a
 /// password.
-pub async fn read_json<T: DeserializeOwned>(request: &mut Request<'_>, form: &str) -> Result<T, ApiError> {
+pub async fn read_json<T: DeserializeOwned>(request: &mut ApiRequest<'_>, form: &str) -> Result<T, ApiError> {
     let too_large = || ApiError::too_large(&format!("the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"));
     let text = body::read(request.client, request.body, UNAUTHENTICATED_BYTES_MAX, too_large).await?;
     serde_json::from_slice(&text.bytes).map_err(|error| {

@@ -5,10 +5,10 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{BYTES, ResponseBody, StreamAborted};
 use raftkv_store::Revisioned;
 
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 
 /// Streams the file. On failure, the client sees a broken connection.
-pub async fn get(request: Request<'_>) -> HandlerResult {
+pub async fn get(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
     let estimated_bytes = Some(backup.estimated_bytes);

@@ -13,7 +13,7 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{Directory, DirectoryEntry, Group, Preview};
 use raftkv_store::{Consistency, Header, KeyEntry, KeyRange, Query, Session};
 
-use super::{HandlerResult, Request, Success, cursor, fields};
+use super::{ApiRequest, HandlerResult, Success, cursor, fields};
 use crate::rest::parameters::Parameters;
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -27,8 +27,8 @@ const BATCHES_MAX: u64 = LIMIT_MAX + 1;
 
 const PREVIEW_BYTES: usize = 256;
 
-pub async fn get(mut request: Request<'_>) -> HandlerResult {
-    let options = Options::parse(&mut request.parameters)?;
+pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
+    let options = BrowseParameters::parse(&mut request.parameters)?;
     let kv = request.kv;
     let scanned = scan(kv, &options).await?;
 
@@ -61,7 +61,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
 }
 
 /// The parameters of a request.
-struct Options {
+struct BrowseParameters {
     prefix: Vec<u8>,
     /// The first key of the page: the cursor, or the prefix.
     start: Vec<u8>,
@@ -80,7 +80,7 @@ struct Options {
     consistency: Consistency,
 }
 
-impl Options {
+impl BrowseParameters {
     fn parse(parameters: &mut Parameters<'_>) -> Result<Self, ApiError> {
         let prefix = parameters.bytes("prefix").unwrap_or_default().into_owned();
         let limit = parameters.number("limit")?.unwrap_or(LIMIT_DEFAULT);
@@ -110,7 +110,7 @@ impl Options {
         let wants_preview = parameters.flag("preview")?;
         let consistency = parameters.consistency()?;
         parameters.reject_unused()?;
-        Ok(Options {
+        Ok(BrowseParameters {
             prefix,
             start,
             end,
@@ -158,7 +158,7 @@ struct Scanned {
 }
 
 /// Reads keys in batches until the page is full.
-async fn scan(kv: Session<'_>, options: &Options) -> Result<Scanned, ApiError> {
+async fn scan(kv: Session<'_>, options: &BrowseParameters) -> Result<Scanned, ApiError> {
     let mut start = options.start.clone();
     let mut consistency = options.consistency;
     let mut groups = Vec::new();

@@ -24,7 +24,7 @@ const POLL_BYTES_MAX: usize = 4 << 20;
 
 /// The encoding of events. `prev` adds the previous versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub enum EventFormat {
     /// Server-sent events.
     Stream { prev: bool },
     /// One JSON object.
@@ -68,14 +68,14 @@ impl SharedEvents {
     pub async fn next(
         &self,
         watcher: &mut Watcher,
-        format: Format,
+        format: EventFormat,
         cluster_id: ClusterId,
         account: &Account,
     ) -> Result<Option<Encoded>, store::Error> {
         watcher.wait_for_turn().await;
         match format {
-            Format::Stream { prev } => self.next_for_stream(watcher, prev, cluster_id, account).await,
-            Format::LongPoll { prev } => next_for_poll(watcher, prev, cluster_id, account).await,
+            EventFormat::Stream { prev } => self.next_for_stream(watcher, prev, cluster_id, account).await,
+            EventFormat::LongPoll { prev } => next_for_poll(watcher, prev, cluster_id, account).await,
         }
     }
 
@@ -258,7 +258,7 @@ mod tests {
                 .unwrap()
                 .value
         };
-        let stream = Format::Stream { prev: false };
+        let stream = EventFormat::Stream { prev: false };
         let mut watchers = [watch("a").await, watch("a").await];
         let mut texts = Vec::new();
         for watcher in &mut watchers {
@@ -267,7 +267,8 @@ mod tests {
             );
         }
         assert_eq!(texts[0].as_ptr(), texts[1].as_ptr());
-        for (mut watcher, format) in [(watch("b").await, stream), (watch("a").await, Format::LongPoll { prev: false })]
+        for (mut watcher, format) in
+            [(watch("b").await, stream), (watch("a").await, EventFormat::LongPoll { prev: false })]
         {
             let other =
                 events.next(&mut watcher, format, cluster_id, member.session().account()).await.unwrap().unwrap();
@@ -300,7 +301,7 @@ mod tests {
 
         let events = SharedEvents::default();
         let cluster_id = ClusterId::new(7).unwrap();
-        let next = |watcher| events.next(watcher, Format::Stream { prev: false }, cluster_id, &root.account);
+        let next = |watcher| events.next(watcher, EventFormat::Stream { prev: false }, cluster_id, &root.account);
         assert!(next(&mut of_root).await.unwrap().is_some());
         assert_eq!(next(&mut anonymous).await, Err(store::Error::Apply(store::Denial::NoCredentials.into())));
     }

@@ -1,7 +1,7 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
 use raftkv_front_end::http::error::ApiError;
-use raftkv_json_types::{Borrowed, Entry, Field};
+use raftkv_json_types::{Borrowed, Field, ListEntry};
 use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
 
@@ -10,12 +10,12 @@ pub fn borrow(bytes: &[u8]) -> Borrowed<'_> {
     Some(bytes.into())
 }
 
-type JsonEntry<'a> = Entry<Borrowed<'a>>;
+type JsonEntry<'a> = ListEntry<Borrowed<'a>>;
 
 pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEntry<'a> {
     let Revisions { create, modify, version, lease } = found.revisions;
     let value = if with_value { borrow(&found.value) } else { None };
-    Entry { key: borrow(key), value, create_revision: create, mod_revision: modify, version, lease }
+    ListEntry { key: borrow(key), value, create_revision: create, mod_revision: modify, version, lease }
 }
 
 pub fn entries(entries: &[KeyEntry], with_values: bool) -> Vec<JsonEntry<'_>> {

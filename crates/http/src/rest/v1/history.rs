@@ -9,12 +9,12 @@ use raftkv_store::moment::{self, Moment, Time};
 use raftkv_store::{Error, HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
 
 use super::fields::borrow;
-use super::{HandlerResult, Request, Success, cursor};
+use super::{ApiRequest, HandlerResult, Success, cursor};
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 10_000;
 
-pub async fn get(mut request: Request<'_>) -> HandlerResult {
+pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
     let keys = request.parameters.range()?.unwrap_or(KeyRange::ALL);
     let limit = request.parameters.number("limit")?.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
@@ -90,7 +90,7 @@ fn describe<'a>(change: &'a PastChange) -> Change<Borrowed<'a>> {
     }
 }
 
-impl Request<'_> {
+impl ApiRequest<'_> {
     /// Consumes `revision=` or `at=`, and returns the revision at which to read `keys`.
     pub(super) async fn revision(&mut self, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
         let revision = self.parameters.number("revision")?;

@@ -6,14 +6,14 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::DeleteResult;
 use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
-use super::{Content, HandlerResult, Request, Success, list};
+use super::{ApiRequest, HandlerResult, ResponseContent, Success, list};
 use crate::rest::headers::Preconditions;
 use crate::rest::target;
 
 const ALLOW: &str = "GET, HEAD, PUT, POST, DELETE";
 
 /// Responds to a request for the collection, `/v1/kv`.
-pub async fn all(request: Request<'_>) -> HandlerResult {
+pub async fn all(request: ApiRequest<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => list::get(request).await,
         Method::DELETE => delete_range(request).await,
@@ -21,7 +21,7 @@ pub async fn all(request: Request<'_>) -> HandlerResult {
     }
 }
 
-pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
     let key = target::decode_key(path)?;
     match *request.method {
         Method::GET | Method::HEAD => get(request, &key).await,
@@ -32,7 +32,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     }
 }
 
-async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+async fn get(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
     let consistency = request.parameters.consistency()?;
     let revision = request.revision(&KeyRange::One(key.into())).await?;
     request.reject_unused()?;
@@ -40,16 +40,16 @@ async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let found = value.ok_or_else(|| missing(header))?;
     let etag = found.revisions.modify;
     let (status, content) = if request.headers.has_etag(etag) {
-        (StatusCode::NOT_MODIFIED, Content::None)
+        (StatusCode::NOT_MODIFIED, ResponseContent::None)
     } else if request.method == Method::HEAD {
-        (StatusCode::OK, Content::Length(found.value.len()))
+        (StatusCode::OK, ResponseContent::Length(found.value.len()))
     } else {
-        (StatusCode::OK, Content::Value(found.value))
+        (StatusCode::OK, ResponseContent::Value(found.value))
     };
     Ok(Success { etag: Some(etag), ..Success::new(status, header, content) })
 }
 
-async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+async fn put(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
     let ttl_millis = request.parameters.millis("ttl")?;
     let lease = request.parameters.number("lease")?;
     let preconditions = request.headers.preconditions(key)?;
@@ -83,7 +83,7 @@ pub async fn write(
     transact(kv, key, preconditions, put).await.map(|done| done.header)
 }
 
-async fn delete(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+async fn delete(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
     let preconditions = request.headers.preconditions(key)?;
     request.reject_unused()?;
     let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
@@ -98,7 +98,7 @@ fn missing(header: Header) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "the key does not exist").header(header)
 }
 
-async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+async fn add(mut request: ApiRequest<'_>, key: &[u8]) -> HandlerResult {
     let by = request.parameters.signed("add")?;
     let preconditions = request.headers.preconditions(key)?;
     request.reject_unused()?;
@@ -108,7 +108,7 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let Revisioned { header, value } =
         transact(request.kv, key, preconditions, Op::Add { key: key.into(), by }).await?;
     let OpResult::Added { number } = value else { unreachable!("the operation adds") };
-    let content = Content::Value(number.to_string().into());
+    let content = ResponseContent::Value(number.to_string().into());
     Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
 }
 
@@ -116,7 +116,7 @@ const IRREVERSIBLE: &str = "not applied: this deletion could not be undone, beca
                             history limit (--history-bytes), and the cluster has no working scheduled backups";
 
 /// `DELETE /v1/kv?prefix=`
-async fn delete_range(mut request: Request<'_>) -> HandlerResult {
+async fn delete_range(mut request: ApiRequest<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
     // Unlike other flags, `all=` with an empty value is an error, because the value may come from
     // an unset shell variable.

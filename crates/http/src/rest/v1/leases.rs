@@ -6,11 +6,11 @@ use raftkv_json_types::{Lease, LeaseList, LeaseTtl, LeasedKey};
 use raftkv_store::{LeaseStatus, Revisioned};
 
 use super::fields::borrow;
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 use crate::rest::headers::is_read;
 
 /// Responds to a request for the collection, `/v1/leases`.
-pub async fn all(request: Request<'_>) -> HandlerResult {
+pub async fn all(request: ApiRequest<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => list(request).await,
         Method::POST => grant(request).await,
@@ -18,13 +18,13 @@ pub async fn all(request: Request<'_>) -> HandlerResult {
     }
 }
 
-async fn list(request: Request<'_>) -> HandlerResult {
+async fn list(request: ApiRequest<'_>) -> HandlerResult {
     request.parameters.reject_unused()?;
     let leases = request.kv.leases().await.map_err(ApiError::read)?;
     Success::large_json(leases.header, &LeaseList { leases: leases.value }, request.client)
 }
 
-async fn grant(mut request: Request<'_>) -> HandlerResult {
+async fn grant(mut request: ApiRequest<'_>) -> HandlerResult {
     let ttl_millis = request.parameters.millis("ttl")?;
     let id = request.parameters.number("id")?;
     let idempotency_key = request.headers.idempotency_key()?;
@@ -37,7 +37,7 @@ async fn grant(mut request: Request<'_>) -> HandlerResult {
     Ok(Success { status: StatusCode::CREATED, ..Success::json(lease.header, &granted) })
 }
 
-pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
+pub async fn respond(mut request: ApiRequest<'_>, id: &str) -> HandlerResult {
     let has_only_digits = id.bytes().all(|byte| byte.is_ascii_digit());
     let id = match id.parse() {
         Ok(id) if has_only_digits && id != 0 => id,

@@ -7,15 +7,15 @@ use hyper::header::HeaderValue;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
 use raftkv_json_types::Page;
-use raftkv_store::{ClusterId, KeyRange, List, Order, OrderBy, Parts, Query, Revisioned};
+use raftkv_store::{ClusterId, KeyRange, List, ListParts, Order, OrderBy, Query, Revisioned};
 
-use super::{HandlerResult, Request, Success, cursor, fields};
+use super::{ApiRequest, HandlerResult, Success, cursor, fields};
 
 const LIMIT_DEFAULT: u64 = 1000;
 
 const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
-pub async fn get(mut request: Request<'_>) -> HandlerResult {
+pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
     let limit = parameters.number("limit")?;
@@ -84,7 +84,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
 }
 
 /// Returns one key per line.
-fn lines(mut parts: Parts, keys_only: bool) -> impl Stream<Item = Result<Bytes, StreamAborted>> {
+fn lines(mut parts: ListParts, keys_only: bool) -> impl Stream<Item = Result<Bytes, StreamAborted>> {
     try_stream! {
         while let Some(part) = parts.next().await {
             let mut lines = Vec::new();

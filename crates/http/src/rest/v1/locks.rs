@@ -8,10 +8,10 @@ use raftkv_json_types::{Borrowed, Lock};
 use raftkv_store::{LockKey, Rejection, Revisioned};
 
 use super::fields::borrow;
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 use crate::rest::target;
 
-pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
+pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
     let name = target::decode_key(path)?;
     // The lease already makes a retry safe, so the key is accepted but not used. A stored response
     // could tell a client that it holds a lock that it has lost since.
@@ -24,7 +24,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     }
 }
 
-async fn holder(request: Request<'_>, name: &[u8]) -> HandlerResult {
+async fn holder(request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.holder(name).await.map_err(ApiError::read)?;
     let holder = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "the lock is free").header(header))?;
@@ -33,7 +33,7 @@ async fn holder(request: Request<'_>, name: &[u8]) -> HandlerResult {
     Success::large_json(header, &describe(&held, &holder.found.value), request.client)
 }
 
-async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
+async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     let wait = Duration::from_millis(request.parameters.millis("wait")?.unwrap_or(0));
     let description = request.parameters.bytes("value").unwrap_or_default().into_owned();
     let lease = lease(&mut request)?;
@@ -60,13 +60,13 @@ async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
     Ok(Success::json(header, &describe(&held, &description)))
 }
 
-async fn release(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
+async fn release(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     let lease = lease(&mut request)?;
     Ok(Success::done(request.kv.leave_queue(name, lease).await.map_err(ApiError::write)?.header))
 }
 
 /// Consumes `lease=`, and rejects all other parameters.
-fn lease(request: &mut Request<'_>) -> Result<u64, ApiError> {
+fn lease(request: &mut ApiRequest<'_>) -> Result<u64, ApiError> {
     let lease = request.parameters.number("lease")?;
     request.reject_unused()?;
     match lease {

@@ -2,21 +2,21 @@
 
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::body;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_json_types::{self as json, AddedMember, MemberList, PositionList};
 use raftkv_store::{
-    Change, ChangeFailure, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
+    ChangeFailure, ClusterChange, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
 };
 
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
 /// Responds to a request for the collection, `/v1/members`.
-pub async fn all(request: Request<'_>) -> HandlerResult {
+pub async fn all(request: ApiRequest<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => list(request).await,
         Method::POST => add(request).await,
@@ -24,21 +24,21 @@ pub async fn all(request: Request<'_>) -> HandlerResult {
     }
 }
 
-async fn list(mut request: Request<'_>) -> HandlerResult {
+async fn list(mut request: ApiRequest<'_>) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
     let members = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
     Ok(Success::json(header, &MemberList { members }))
 }
 
 /// Reports each member's role and log position.
-pub async fn positions(request: Request<'_>) -> HandlerResult {
+pub async fn positions(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.positions().await.map_err(ApiError::read)?;
     Ok(Success::json(header, &PositionList { positions: value }))
 }
 
 /// Reports the health of the cluster. A problem is part of the body, not an HTTP error.
-pub async fn verdict(request: Request<'_>) -> HandlerResult {
+pub async fn verdict(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.verdict().await.map_err(ApiError::read)?;
     Ok(Success::json(header, &value))
@@ -46,21 +46,21 @@ pub async fn verdict(request: Request<'_>) -> HandlerResult {
 
 /// Responds once all members have checked their memory and files. Corruption is reported in the
 /// body, not as an HTTP error.
-pub async fn verify(request: Request<'_>) -> HandlerResult {
+pub async fn verify(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.verify().await.map_err(ApiError::write)?;
     Ok(Success::json(header, &value))
 }
 
 /// Describes the cluster to a member that was started with `--join` and this client URL.
-pub async fn discover(request: Request<'_>) -> HandlerResult {
+pub async fn discover(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.discovery_report().await.map_err(ApiError::read)?;
     Ok(Success::json(header, &value))
 }
 
 /// Adds a member whose ID the cluster chooses.
-async fn add(mut request: Request<'_>) -> HandlerResult {
+async fn add(mut request: ApiRequest<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
     // The key is ignored. Consuming it keeps `reject_unused` from rejecting the request.
     request.headers.idempotency_key()?;
@@ -69,12 +69,12 @@ async fn add(mut request: Request<'_>) -> HandlerResult {
     let join_request = JoinRequest { urls, stays_learner, ..JoinRequest::default() };
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let Revisioned { header, value: id } =
-        membership.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
+        membership.reconfigure(ClusterChange::Join(join_request)).await.map_err(ApiError::change)?;
     Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &AddedMember { id }) })
 }
 
 /// Responds to a request for `ID`, `ID/promote` or `ID/lead`.
-pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
+pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
     let (id, action) = match path.split_once('/') {
         Some((id, action)) => (id, Some(action)),
         None => (path, None),
@@ -85,10 +85,10 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     let change = match (action, request.method) {
         (None, &Method::GET | &Method::HEAD) => return get(request, id).await,
         (None, &Method::PUT) => return put(request, id).await,
-        (None, &Method::DELETE) => Change::Remove(id),
+        (None, &Method::DELETE) => ClusterChange::Remove(id),
         (None, _) => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
-        (Some("promote"), &Method::POST) => Change::Promote(id),
-        (Some("lead"), &Method::POST) => Change::Lead(id),
+        (Some("promote"), &Method::POST) => ClusterChange::Promote(id),
+        (Some("lead"), &Method::POST) => ClusterChange::Lead(id),
         (Some("promote" | "lead"), _) => return Err(ApiError::method("POST")),
         (Some(_), _) => return Err(ApiError::no_path()),
     };
@@ -98,7 +98,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     Ok(Success::done(changed.header))
 }
 
-async fn get(mut request: Request<'_>, id: u64) -> HandlerResult {
+async fn get(mut request: ApiRequest<'_>, id: u64) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
     let Some(member) = members.iter().find(|member| member.status.id == id) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header));
@@ -107,7 +107,7 @@ async fn get(mut request: Request<'_>, id: u64) -> HandlerResult {
 }
 
 /// Adds a member or changes its URLs. With `If-Match: *`, the member must exist.
-async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
+async fn put(mut request: ApiRequest<'_>, id: u64) -> HandlerResult {
     let must_exist = request.headers.must_exist();
     request.reject_unused()?;
     let member = Member { id, urls: read_urls(request.client, request.body).await? };
@@ -115,7 +115,7 @@ async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     let changed = if must_exist {
         membership.update_member(member).await
     } else {
-        membership.reconfigure(Change::Add(member)).await
+        membership.reconfigure(ClusterChange::Add(member)).await
     };
     match changed {
         Ok(done) => Ok(Success::done(done.header)),
@@ -126,7 +126,7 @@ async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     }
 }
 
-async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {
+async fn members(request: &mut ApiRequest<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {
     let consistency = request.parameters.consistency()?;
     request.reject_unused()?;
     request.kv.members(consistency).await.map_err(ApiError::read)
@@ -169,7 +169,7 @@ pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
 }
 
 /// Reads a body with the peer URLs of a member.
-pub async fn read_urls(client: &Client, body: &mut RequestBody) -> Result<Vec<PeerUrl>, ApiError> {
+pub async fn read_urls(client: &ConnectedClient, body: &mut RequestBody) -> Result<Vec<PeerUrl>, ApiError> {
     let too_large = || ApiError::too_large(&format!("a member's URLs must not exceed {URLS_BYTES_MAX} bytes"));
     addresses(&body::read(client, body, URLS_BYTES_MAX, too_large).await?.bytes)
 }

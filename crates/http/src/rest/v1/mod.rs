@@ -26,7 +26,7 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_front_end::Api;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::json;
 use raftkv_front_end::http::request_body::RequestBody;
@@ -50,9 +50,9 @@ pub const PREFIX: &str = "/v1/";
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// A request under `/v1`.
-struct Request<'a> {
+struct ApiRequest<'a> {
     api: &'a Api,
-    client: &'a Arc<Client>,
+    client: &'a Arc<ConnectedClient>,
     kv: Session<'a>,
     events: &'a Arc<SharedEvents>,
     method: &'a Method,
@@ -70,10 +70,10 @@ struct Success {
     etag: Option<u64>,
     /// The estimated size of a stream, if known.
     estimated_bytes: Option<u64>,
-    content: Content,
+    content: ResponseContent,
 }
 
-enum Content {
+enum ResponseContent {
     None,
     Json(Bytes),
     /// The value of a key.
@@ -85,27 +85,27 @@ enum Content {
 }
 
 impl Success {
-    fn new(status: StatusCode, header: Header, content: Content) -> Self {
+    fn new(status: StatusCode, header: Header, content: ResponseContent) -> Self {
         Success { status, header, etag: None, estimated_bytes: None, content }
     }
 
     fn done(header: Header) -> Self {
-        Success::new(StatusCode::NO_CONTENT, header, Content::None)
+        Success::new(StatusCode::NO_CONTENT, header, ResponseContent::None)
     }
 
     fn json(header: Header, value: &impl Serialize) -> Self {
-        Success::new(StatusCode::OK, header, Content::Json(fields::line(value).into()))
+        Success::new(StatusCode::OK, header, ResponseContent::Json(fields::line(value).into()))
     }
 
     /// Like [`Success::json`], for a value that may be large. The encoding is charged to the memory
     /// budget.
-    fn large_json(header: Header, value: &impl Serialize, client: &Client) -> HandlerResult {
+    fn large_json(header: Header, value: &impl Serialize, client: &ConnectedClient) -> HandlerResult {
         let json = json::encode_json(client.account(), "", value, "\n").ok_or_else(ApiError::evicted)?;
-        Ok(Success::new(StatusCode::OK, header, Content::Json(json)))
+        Ok(Success::new(StatusCode::OK, header, ResponseContent::Json(json)))
     }
 
     fn stream(header: Header, kind: HeaderValue, body: ResponseBody) -> Self {
-        Success::new(StatusCode::OK, header, Content::Stream(kind, body))
+        Success::new(StatusCode::OK, header, ResponseContent::Stream(kind, body))
     }
 }
 
@@ -127,7 +127,7 @@ pub async fn respond(
     let result = match kv {
         Ok(kv) => match Parameters::parse(uri.query()) {
             Ok(parameters) => {
-                let request = Request { api, client, kv, events, method, headers, parameters, body };
+                let request = ApiRequest { api, client, kv, events, method, headers, parameters, body };
                 routes::respond(request, path).await
             }
             Err(rejection) => Err(rejection),
@@ -157,23 +157,23 @@ pub async fn respond(
         builder = builder.estimated_length(bytes);
     }
     match content {
-        Content::None => builder.empty(status),
-        Content::Json(json) => builder.content(status, JSON, json),
-        Content::Value(value) => builder.content(status, BYTES, value),
-        Content::Length(length) => builder.value_length(length),
-        Content::Stream(kind, body) => builder.stream(status, kind, body),
+        ResponseContent::None => builder.empty(status),
+        ResponseContent::Json(json) => builder.content(status, JSON, json),
+        ResponseContent::Value(value) => builder.content(status, BYTES, value),
+        ResponseContent::Length(length) => builder.value_length(length),
+        ResponseContent::Stream(kind, body) => builder.stream(status, kind, body),
     }
 }
 
-async fn openapi(request: Request<'_>) -> HandlerResult {
+async fn openapi(request: ApiRequest<'_>) -> HandlerResult {
     if !is_read(request.method) {
         return Err(ApiError::method("GET, HEAD"));
     }
-    Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
+    Ok(Success::new(StatusCode::OK, request.api.service.position(), ResponseContent::Json(OPENAPI.into())))
 }
 
 /// `POST /v1/compact`: discards the history before a revision.
-async fn compact(mut request: Request<'_>) -> HandlerResult {
+async fn compact(mut request: ApiRequest<'_>) -> HandlerResult {
     let revision = request.parameters.number("revision")?;
     let idempotency_key = request.headers.idempotency_key()?;
     request.reject_unused()?;
@@ -182,7 +182,7 @@ async fn compact(mut request: Request<'_>) -> HandlerResult {
     Ok(Success::done(compacted.map_err(ApiError::write)?.header))
 }
 
-impl Request<'_> {
+impl ApiRequest<'_> {
     /// Rejects the parameters and conditions that the handler did not consume.
     fn reject_unused(&self) -> Result<(), ApiError> {
         self.parameters.reject_unused()?;

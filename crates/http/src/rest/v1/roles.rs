@@ -6,7 +6,7 @@ use raftkv_json_types::{self as json, AddRoleRequest, GrantPermissionRequest, Pe
 use raftkv_store::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 
 use super::auth::{self, change, read_json};
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 
 const GRANT_FORM: &str = concat!(
     r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite; "#,
@@ -14,7 +14,7 @@ const GRANT_FORM: &str = concat!(
 );
 
 /// Responds to a request for the collection, `/v1/roles`.
-pub async fn all(mut request: Request<'_>) -> HandlerResult {
+pub async fn all(mut request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
@@ -31,7 +31,7 @@ pub async fn all(mut request: Request<'_>) -> HandlerResult {
 }
 
 /// Responds to a request for a path under `roles/`.
-pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
     match path.split_once('/') {
         None => one(request, auth::name(path)?).await,
         Some((role, "permissions")) => permissions(request, auth::name(role)?).await,
@@ -39,7 +39,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     }
 }
 
-async fn one(request: Request<'_>, role: String) -> HandlerResult {
+async fn one(request: ApiRequest<'_>, role: String) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
@@ -51,7 +51,7 @@ async fn one(request: Request<'_>, role: String) -> HandlerResult {
     }
 }
 
-async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
+async fn permissions(mut request: ApiRequest<'_>, role: String) -> HandlerResult {
     match *request.method {
         Method::POST => {
             request.reject_unused()?;

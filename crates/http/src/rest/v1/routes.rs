@@ -6,8 +6,8 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::metrics::Operation;
 
 use super::{
-    HandlerResult, Request, auth, backup, browse, compact, history, keys, leases, locks, members, openapi, roles, txn,
-    users, watch,
+    ApiRequest, HandlerResult, auth, backup, browse, compact, history, keys, leases, locks, members, openapi, roles,
+    txn, users, watch,
 };
 use crate::rest::headers::is_read;
 
@@ -16,9 +16,9 @@ use crate::rest::headers::is_read;
 const KEY: &str = "kv/";
 
 /// Serves a request, given the rest of its path.
-type Handler = for<'a> fn(Request<'a>, &'a str) -> BoxFuture<'a, HandlerResult>;
+type Handler = for<'a> fn(ApiRequest<'a>, &'a str) -> BoxFuture<'a, HandlerResult>;
 
-struct Route {
+struct ApiRoute {
     /// The path below `/v1/`. If it ends with a slash, it is a prefix.
     path: &'static str,
     /// `None` if the handler serves several methods, and checks them itself.
@@ -27,11 +27,16 @@ struct Route {
     handler: Handler,
 }
 
-const fn route(path: &'static str, only_method: Option<&'static str>, operation: Operation, handler: Handler) -> Route {
-    Route { path, only_method, operation, handler }
+const fn route(
+    path: &'static str,
+    only_method: Option<&'static str>,
+    operation: Operation,
+    handler: Handler,
+) -> ApiRoute {
+    ApiRoute { path, only_method, operation, handler }
 }
 
-const ROUTES: &[Route] = &[
+const ROUTES: &[ApiRoute] = &[
     route("kv", None, Operation::List, |request, _| Box::pin(keys::all(request))),
     route("txn", Some("POST"), Operation::Txn, |request, _| Box::pin(txn::post(request))),
     route("watch", Some("GET"), Operation::Watch, |request, _| Box::pin(watch::get(request))),
@@ -57,14 +62,14 @@ const ROUTES: &[Route] = &[
     route("openapi.json", None, Operation::Other, |request, _| Box::pin(openapi(request))),
 ];
 
-fn find(path: &str) -> Option<&'static Route> {
+fn find(path: &str) -> Option<&'static ApiRoute> {
     ROUTES
         .iter()
         .find(|route| if route.path.ends_with('/') { path.starts_with(route.path) } else { path == route.path })
 }
 
 /// Calls the handler for a path.
-pub(super) async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+pub(super) async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
     if is_read(request.method) {
         // Only write handlers consume conditions.
         request.headers.reject_unused()?;

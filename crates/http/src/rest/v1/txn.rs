@@ -16,7 +16,7 @@ use raftkv_store::{self as store, Block, KeyRange, LeaseOption, Operand, Query, 
 
 use super::fields::{self, bytes};
 use super::keys::{keys_to_delete, lease_option};
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 use crate::rest::parameters::{parse_millis, range};
 
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
@@ -26,7 +26,7 @@ const TEXT_BYTES_MAX: usize = 8 << 20;
 /// `then` operations, and to all `else` operations.
 const ITEMS_MAX: usize = 128;
 
-pub async fn post(mut request: Request<'_>) -> HandlerResult {
+pub async fn post(mut request: ApiRequest<'_>) -> HandlerResult {
     let idempotency_key = request.headers.idempotency_key()?;
     request.reject_unused()?;
 

@@ -6,10 +6,10 @@ use raftkv_json_types::{self as json, AddUserRequest, SetPasswordRequest, UserLi
 use raftkv_store::{AuthChange, PasswordHash, Revisioned, User};
 
 use super::auth::{self, change, read_json};
-use super::{HandlerResult, Request, Success};
+use super::{ApiRequest, HandlerResult, Success};
 
 /// Responds to a request for the collection, `/v1/users`.
-pub async fn all(mut request: Request<'_>) -> HandlerResult {
+pub async fn all(mut request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
@@ -28,7 +28,7 @@ pub async fn all(mut request: Request<'_>) -> HandlerResult {
 }
 
 /// Responds to a request for a path under `users/`.
-pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
     match path.split('/').collect::<Vec<_>>()[..] {
         [user] => one(request, auth::name(user)?).await,
         [user, "password"] => password(request, auth::name(user)?).await,
@@ -37,7 +37,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     }
 }
 
-async fn one(request: Request<'_>, user: String) -> HandlerResult {
+async fn one(request: ApiRequest<'_>, user: String) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
@@ -49,7 +49,7 @@ async fn one(request: Request<'_>, user: String) -> HandlerResult {
     }
 }
 
-async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
+async fn password(mut request: ApiRequest<'_>, user: String) -> HandlerResult {
     request.reject_unused()?;
     if request.method != Method::PUT {
         return Err(ApiError::method("PUT"));
@@ -59,7 +59,7 @@ async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
     change(&request, AuthChange::SetPassword { user, password }).await
 }
 
-async fn role(request: Request<'_>, user: String, role: String) -> HandlerResult {
+async fn role(request: ApiRequest<'_>, user: String, role: String) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {
         Method::PUT => change(&request, AuthChange::GrantRole { user, role }).await,
@@ -68,7 +68,7 @@ async fn role(request: Request<'_>, user: String, role: String) -> HandlerResult
     }
 }
 
-async fn hash(request: &Request<'_>, password: Option<String>) -> Result<Option<PasswordHash>, ApiError> {
+async fn hash(request: &ApiRequest<'_>, password: Option<String>) -> Result<Option<PasswordHash>, ApiError> {
     let Some(password) = password else { return Ok(None) };
     Ok(Some(request.kv.hash_password(&password).await.map_err(ApiError::write)?.value))
 }

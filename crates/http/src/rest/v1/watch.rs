@@ -18,18 +18,18 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
 use raftkv_front_end::Period;
-use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::response::{EVENTS, RECONNECT, ResponseBody};
 use raftkv_json_types::{WatchError, WatchMark, WatchMessage};
 use raftkv_store::{
-    self as store, ApplyError, ClusterId, Consistency, Header, KeyRange, Parts, Query, Rejection, Revisioned,
+    self as store, ApplyError, ClusterId, Consistency, Header, KeyRange, ListParts, Query, Rejection, Revisioned,
     WatchPosition, Watcher,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-use super::events::{Encoded, Format, SharedEvents, encode_poll, id, put, write_end_of, write_message};
-use super::{Content, HandlerResult, Request, Success};
+use super::events::{Encoded, EventFormat, SharedEvents, encode_poll, id, put, write_end_of, write_message};
+use super::{ApiRequest, HandlerResult, ResponseContent, Success};
 
 /// Interval between progress events. They keep proxies from closing an idle stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// reconnects with only some of the keys starts over.
 const INITIAL_ID: &str = "initial";
 
-pub async fn get(mut request: Request<'_>) -> HandlerResult {
+pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let range = parameters.range()?.unwrap_or(KeyRange::ALL);
     let revision = parameters.number("revision")?;
@@ -68,9 +68,15 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
 
     let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
-    let format = if wait_millis.is_some() { Format::LongPoll { prev } } else { Format::Stream { prev } };
-    let reader =
-        Reader { watcher, client: request.client.clone(), events: request.events.clone(), format, cluster_id, period };
+    let format = if wait_millis.is_some() { EventFormat::LongPoll { prev } } else { EventFormat::Stream { prev } };
+    let reader = EventReader {
+        watcher,
+        client: request.client.clone(),
+        events: request.events.clone(),
+        format,
+        cluster_id,
+        period,
+    };
     if let Some(millis) = wait_millis {
         return long_poll(reader, Duration::from_millis(millis), header).await;
     }
@@ -109,17 +115,17 @@ async fn resume_position(
 }
 
 /// A watcher whose events are encoded.
-struct Reader {
+struct EventReader {
     watcher: Watcher,
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     events: Arc<SharedEvents>,
-    format: Format,
+    format: EventFormat,
     cluster_id: ClusterId,
     /// Ends when the member becomes unavailable.
     period: Period,
 }
 
-impl Reader {
+impl EventReader {
     async fn next(&mut self) -> Result<Option<Encoded>, store::Error> {
         self.events.next(&mut self.watcher, self.format, self.cluster_id, self.client.account()).await
     }
@@ -137,7 +143,7 @@ fn no_leader() -> ApiError {
 }
 
 /// Responds with the first events, or with none after `time` or on shutdown.
-async fn long_poll(mut reader: Reader, time: Duration, header: Header) -> HandlerResult {
+async fn long_poll(mut reader: EventReader, time: Duration, header: Header) -> HandlerResult {
     let deadline = Instant::now() + time;
     let (text, revision) = loop {
         if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
@@ -153,12 +159,12 @@ async fn long_poll(mut reader: Reader, time: Duration, header: Header) -> Handle
             break (encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision);
         }
     };
-    Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
+    Ok(Success::new(StatusCode::OK, Header { revision, ..header }, ResponseContent::Json(text)))
 }
 
 /// A watch that sends server-sent events.
 struct EventStream {
-    reader: Reader,
+    reader: EventReader,
     /// Whether the stream starts over after a compaction, instead of failing.
     initial: bool,
     phase: Phase,
@@ -169,7 +175,7 @@ enum Phase {
     /// Nothing from which the stream can continue.
     Reset,
     /// Some of the keys at this revision.
-    Listing { revision: u64, rest: Box<Parts> },
+    Listing { revision: u64, rest: Box<ListParts> },
     /// Some changes of this revision, but not its end.
     Within(u64),
     /// Only whole revisions.
@@ -210,7 +216,7 @@ impl EventStream {
     /// Starts to list the current keys, restarts the watcher just after the revision of that list,
     /// and returns the `reset` event.
     async fn start_over(&mut self) -> Result<Bytes, store::Error> {
-        let Reader { watcher, client, .. } = &mut self.reader;
+        let EventReader { watcher, client, .. } = &mut self.reader;
         let kv = client.api.session(watcher.caller());
         let keys = watcher.keys().clone();
         // The list is not older than the client's copy: either the watch has just passed a read
@@ -252,7 +258,7 @@ impl EventStream {
     /// only a part of a revision.
     fn progress(&mut self) -> Option<Bytes> {
         let Phase::Between = self.phase else { return None };
-        let Reader { watcher, cluster_id, .. } = &mut self.reader;
+        let EventReader { watcher, cluster_id, .. } = &mut self.reader;
         let id = id(watcher.position(), *cluster_id);
         let mut text = Vec::new();
         write_message(&mut text, Some(&id), &WatchMessage::Progress(WatchMark { revision: watcher.seen() }));

@@ -232,7 +232,7 @@ impl Facts {
         self
     }
 
-    fn decide(self) -> Result<Step, Blocked> {
+    fn decide(self) -> Result<StartupStep, Blocked> {
         self.flags.decide(&self.flags.identify(&named("kv1"))?, &self.directory, 1, &self.survey)
     }
 }
@@ -281,25 +281,30 @@ fn unaware(id: u64, leader: u64) -> ClusterView {
     ClusterView { directories: [(2, 22), (3, 33)].into(), ..view(id, leader) }
 }
 
-fn bootstraps(hosts: &str) -> Expected<Step> {
-    Is(Step::Create { id: 1, cluster_id: None, initial_members: members(hosts), members: members(hosts) })
+fn bootstraps(hosts: &str) -> Expected<StartupStep> {
+    Is(StartupStep::Create { id: 1, cluster_id: None, initial_members: members(hosts), members: members(hosts) })
 }
 
-fn starts_as(id: u64, view: ClusterView) -> Expected<Step> {
-    Is(Step::Create { id, cluster_id: view.cluster_id, initial_members: view.initial_members, members: view.members })
+fn starts_as(id: u64, view: ClusterView) -> Expected<StartupStep> {
+    Is(StartupStep::Create {
+        id,
+        cluster_id: view.cluster_id,
+        initial_members: view.initial_members,
+        members: view.members,
+    })
 }
 
-fn joins(host: &str, preferred_id: u64) -> Expected<Step> {
+fn joins(host: &str, preferred_id: u64) -> Expected<StartupStep> {
     joins_as(host, member(preferred_id, "kv1"))
 }
 
-fn joins_as(host: &str, member: Member) -> Expected<Step> {
-    Is(Step::Join { url: url(host), member, replaces: None })
+fn joins_as(host: &str, member: Member) -> Expected<StartupStep> {
+    Is(StartupStep::Join { url: url(host), member, replaces: None })
 }
 
 /// Expects that the machine replaces member 1, which the log lists at `logged`.
-fn replaces(host: &str, logged: &str) -> Expected<Step> {
-    Is(Step::Join { url: url(host), member: member(0, logged), replaces: Some(1) })
+fn replaces(host: &str, logged: &str) -> Expected<StartupStep> {
+    Is(StartupStep::Join { url: url(host), member: member(0, logged), replaces: Some(1) })
 }
 
 #[test]

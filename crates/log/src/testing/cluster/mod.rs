@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
-use raftkv_channels::{Change, Directory, JoinRequest};
+use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
-use raftkv_node::Policy;
-use raftkv_transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
+use raftkv_node::SnapshotPolicy;
+use raftkv_transport::{ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
 use raftkv_wal::mark::Mark;
 use raftkv_wal::snapshot::Snapshots;
@@ -80,7 +80,7 @@ impl Machine {
             path: "/data".into(),
             segment_bytes: SEGMENT_BYTES_MIN,
             // Even in a short test, members restart and catch up from snapshots.
-            policy: Policy { writes: 10, log_bytes: 4 << 10, ..Policy::default() },
+            policy: SnapshotPolicy { writes: 10, log_bytes: 4 << 10, ..SnapshotPolicy::default() },
             metrics: Arc::default(),
         }
     }
@@ -197,14 +197,15 @@ impl<S: StateMachine> TestCluster<S> {
 
     async fn join(&mut self, machine: Machine, replaces: Option<u64>) -> u64 {
         let identity = machine.data_dir().provisional_identity(None).expect("the disk has no faults");
-        let directory = Some(Directory { directory_id: identity.directory_id, command_format: S::newest_format() });
+        let directory =
+            Some(JoinerDirectory { directory_id: identity.directory_id, command_format: S::newest_format() });
         let request = JoinRequest { urls: vec![machine.url.clone()], directory, replaces, ..JoinRequest::default() };
         let deadline = Instant::now() + JOIN_TIMEOUT;
         // The leader replaces a member only after it has been unreachable for an election timeout.
         let (id, cluster_id) = loop {
             let leader = self.leader().await;
             let leader = self.handle(leader);
-            match leader.reconfigure(Change::Join(request.clone())).await {
+            match leader.reconfigure(ClusterChange::Join(request.clone())).await {
                 Ok(id) => break (id, leader.cluster_id()),
                 Err(failure) => assert!(Instant::now() < deadline, "the member cannot join: {failure}"),
             }
@@ -263,8 +264,8 @@ impl<S: StateMachine> TestCluster<S> {
         network.isolated.remove(&id);
         for &other in self.running.keys().filter(|other| **other != id) {
             for (peer, to) in [(id, other), (other, id)] {
-                network.deliver(peer, to, Event::Accepted { peer, leader: self.handle(peer).leadership().leader });
-                network.deliver(peer, to, Event::StreamOpened { peer });
+                network.deliver(peer, to, PeerEvent::Accepted { peer, leader: self.handle(peer).leadership().leader });
+                network.deliver(peer, to, PeerEvent::StreamOpened { peer });
             }
         }
     }
@@ -323,7 +324,7 @@ struct Network {
 
 /// Where a running member receives messages and snapshots.
 struct Port {
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<PeerEvent>,
     snapshots: Arc<Snapshots>,
 }
 
@@ -333,7 +334,7 @@ impl Network {
     }
 
     /// Returns whether the event has arrived. A full queue drops it, and raft retransmits.
-    fn deliver(&self, from: u64, to: u64, event: Event) -> bool {
+    fn deliver(&self, from: u64, to: u64, event: PeerEvent) -> bool {
         self.port(from, to).is_some_and(|port| port.events.try_send(event).is_ok())
     }
 }
@@ -348,7 +349,7 @@ impl Peers for MemoryPeers {
     fn send(&self, packets: Vec<Packet>) {
         let network = self.network.lock();
         for packet in packets {
-            network.deliver(self.id, packet.message.to, Event::Message(packet));
+            network.deliver(self.id, packet.message.to, PeerEvent::Message(packet));
         }
     }
 
@@ -358,9 +359,9 @@ impl Peers for MemoryPeers {
         let delivered = network.port(self.id, peer).is_some_and(|port| {
             let mut file = port.snapshots.receive().expect("the disk has no faults");
             file.write(&bytes).and_then(|()| file.finish()).expect("the disk has no faults");
-            network.deliver(self.id, peer, Event::Snapshot { message })
+            network.deliver(self.id, peer, PeerEvent::Snapshot { message })
         });
-        network.deliver(self.id, self.id, Event::SnapshotSent { peer, delivered });
+        network.deliver(self.id, self.id, PeerEvent::SnapshotSent { peer, delivered });
     }
 
     fn has_room(&self, peer: u64) -> bool {
@@ -369,7 +370,7 @@ impl Peers for MemoryPeers {
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let (reply, response) = oneshot::channel();
-        let is_sent = self.network.lock().deliver(self.id, peer, Event::Call { body, reply });
+        let is_sent = self.network.lock().deliver(self.id, peer, PeerEvent::Call { body, reply });
         Box::pin(async move {
             let error = if is_sent { ForwardError::Unknown } else { ForwardError::NotSent };
             response.await.map_err(|_| error(format!("member {peer} is unreachable")))

@@ -19,7 +19,7 @@ fn same_seed_gives_same_election_timeout() {
     for _ in 0..20 {
         let mut core = new_core(&[1, 2, 3], &[]);
         let mut ticks = 0;
-        while core.role() == Role::Follower {
+        while core.role() == RaftRole::Follower {
             core.tick();
             ticks += 1;
         }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Message};
 use raftkv_channels::usage::Usage;
-use raftkv_channels::{Change, Conflict, Directory, JoinRequest};
+use raftkv_channels::{ClusterChange, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
 use raftkv_cluster::{ClusterId, LearnerReason, LogPosition, Member, PeerUrl, Process, Profile, ReplacedMember};
@@ -468,27 +468,27 @@ impl Members {
     }
 
     /// Applies a committed change that raft has applied too.
-    pub fn apply(&mut self, change: &Change, conf_state: &ConfState) {
+    pub fn apply(&mut self, change: &ClusterChange, conf_state: &ConfState) {
         let before = self.list();
         match change {
-            Change::Add(member) | Change::Move(member) => {
+            ClusterChange::Add(member) | ClusterChange::Move(member) => {
                 self.members.insert(member.id, member.clone());
             }
-            Change::Join(request) => self.apply_join(request),
-            Change::Promote(id) => {
+            ClusterChange::Join(request) => self.apply_join(request),
+            ClusterChange::Promote(id) => {
                 self.learner_reasons.remove(id);
             }
-            Change::Remove(id) => {
+            ClusterChange::Remove(id) => {
                 // The machine must not rejoin with the directory of an earlier member at its URLs.
                 if let Some(removed) = self.get(*id).or(self.replaced(*id)).cloned() {
                     self.replaced.retain(|replaced| !replaced.member.is_at(&removed.urls));
                 }
             }
-            Change::Lead(_) => {}
+            ClusterChange::Lead(_) => {}
         }
         if let Some(id) = change.removed() {
             // Only a removal by an operator keeps the machine from rejoining.
-            if !matches!(change, Change::Remove(_)) {
+            if !matches!(change, ClusterChange::Remove(_)) {
                 self.allow_rejoin(id);
             }
             self.remove(id);
@@ -537,7 +537,7 @@ impl Members {
             // replacement catches up.
             settings = self.logged.get(&old).map(|process| process.profile.settings.clone()).unwrap_or_default();
         }
-        if let Some(Directory { directory_id, command_format }) = request.directory {
+        if let Some(JoinerDirectory { directory_id, command_format }) = request.directory {
             // The member's first boot replaces this partial profile.
             let profile = Profile { command_format, settings, ..Profile::default() };
             self.learn(id, Process { directory_id, boot: 0, profile });

@@ -99,12 +99,12 @@ fn conf_state(members: &Members) -> ConfState {
     (voters, learners).into()
 }
 
-fn validate(members: &Members, change: Change) -> Result<Decision, ChangeFailure> {
+fn validate(members: &Members, change: ClusterChange) -> Result<Decision, ChangeFailure> {
     let logged = LoggedChange { request: RequestId { node: 1, boot: 1, counter: 1 }, change };
     members.validate(&logged, &conf_state(members))
 }
 
-fn rejection(members: &Members, change: Change) -> String {
+fn rejection(members: &Members, change: ClusterChange) -> String {
     match validate(members, change) {
         Err(ChangeFailure::Conflict(reason)) => reason.to_string(),
         other => panic!("{other:?}"),
@@ -114,14 +114,14 @@ fn rejection(members: &Members, change: Change) -> String {
 #[test]
 fn harmful_change_is_rejected_with_reason() {
     let mut three = members(1, 3, false);
-    assert!(rejection(&three, Change::Add(member(4, 9002))).contains("address of member 2"));
-    assert!(rejection(&three, Change::Remove(4)).contains("no member 4"));
-    assert!(matches!(validate(&three, Change::Remove(3)), Ok(Decision::Propose(_))));
-    assert_eq!(validate(&three, Change::Remove(1)), Ok(Decision::LeadershipTransfer(None)));
-    assert!(rejection(&members(1, 1, false), Change::Remove(1)).contains("last voter"));
-    three.apply(&Change::Remove(3), &(vec![1, 2], vec![]).into());
-    assert!(rejection(&three, Change::Add(member(3, 9003))).contains("cannot be reused"));
-    assert!(matches!(validate(&three, Change::Add(member(4, 9003))), Ok(Decision::Propose(_))), "its successor");
+    assert!(rejection(&three, ClusterChange::Add(member(4, 9002))).contains("address of member 2"));
+    assert!(rejection(&three, ClusterChange::Remove(4)).contains("no member 4"));
+    assert!(matches!(validate(&three, ClusterChange::Remove(3)), Ok(Decision::Propose(_))));
+    assert_eq!(validate(&three, ClusterChange::Remove(1)), Ok(Decision::LeadershipTransfer(None)));
+    assert!(rejection(&members(1, 1, false), ClusterChange::Remove(1)).contains("last voter"));
+    three.apply(&ClusterChange::Remove(3), &(vec![1, 2], vec![]).into());
+    assert!(rejection(&three, ClusterChange::Add(member(3, 9003))).contains("cannot be reused"));
+    assert!(matches!(validate(&three, ClusterChange::Add(member(4, 9003))), Ok(Decision::Propose(_))), "its successor");
     assert_eq!(three.check_process(3, process(1)), DirectoryCheck::Removed);
 }
 
@@ -129,7 +129,7 @@ fn harmful_change_is_rejected_with_reason() {
 #[test]
 fn member_out_of_reach_is_rejected() {
     let mut members = members(1, 1, false);
-    let at = |id, url| Change::Add(Member { id, urls: vec![PeerUrl::parse(url).unwrap()] });
+    let at = |id, url| ClusterChange::Add(Member { id, urls: vec![PeerUrl::parse(url).unwrap()] });
     assert!(rejection(&members, at(2, "http://10.0.0.2:1")).contains("member 1 has the loopback URL"));
     let moved = at(1, "http://10.0.0.1:1");
     assert!(validate(&members, moved.clone()).is_ok());
@@ -148,26 +148,26 @@ fn member_without_id_or_valid_urls_is_rejected() {
     let three = members(1, 3, false);
     let urls = |count: usize| vec![member(4, 9004).urls[0].clone(); count];
     for (id, count) in [(0, 1), (4, 0), (4, URLS_MAX + 1)] {
-        let rejected = validate(&three, Change::Add(Member { id, urls: urls(count) }));
+        let rejected = validate(&three, ClusterChange::Add(Member { id, urls: urls(count) }));
         assert!(matches!(rejected, Err(ChangeFailure::Invalid(_))), "{id}, {count} URLs: {rejected:?}");
     }
-    assert!(validate(&three, Change::Add(Member { id: 4, urls: urls(URLS_MAX) })).is_ok());
+    assert!(validate(&three, ClusterChange::Add(Member { id: 4, urls: urls(URLS_MAX) })).is_ok());
 }
 
 #[test]
 fn new_member_is_learner_and_moved_one_keeps_its_vote() {
     let mut three = members(1, 3, false);
-    assert_eq!(validate(&three, Change::Add(member(2, 9002))), Ok(Decision::AlreadyApplied(2)));
+    assert_eq!(validate(&three, ClusterChange::Add(member(2, 9002))), Ok(Decision::AlreadyApplied(2)));
     let kind = |members: &Members, change| match validate(members, change) {
         Ok(Decision::Propose(change)) => change.changes[0].get_change_type(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(kind(&three, Change::Add(member(4, 9004))), ConfChangeType::AddLearnerNode);
-    assert_eq!(kind(&three, Change::Add(member(2, 9009))), ConfChangeType::AddNode);
+    assert_eq!(kind(&three, ClusterChange::Add(member(4, 9004))), ConfChangeType::AddLearnerNode);
+    assert_eq!(kind(&three, ClusterChange::Add(member(2, 9009))), ConfChangeType::AddNode);
     let urls = vec![member(2, 9002).urls[0].clone(), member(2, 9009).urls[0].clone()];
-    assert_eq!(kind(&three, Change::Add(Member { id: 2, urls })), ConfChangeType::AddNode, "another address");
-    three.apply(&Change::Add(member(4, 9004)), &(vec![1, 2, 3], vec![4]).into());
-    assert_eq!(kind(&three, Change::Add(member(4, 9009))), ConfChangeType::AddLearnerNode);
+    assert_eq!(kind(&three, ClusterChange::Add(Member { id: 2, urls })), ConfChangeType::AddNode, "another address");
+    three.apply(&ClusterChange::Add(member(4, 9004)), &(vec![1, 2, 3], vec![4]).into());
+    assert_eq!(kind(&three, ClusterChange::Add(member(4, 9009))), ConfChangeType::AddLearnerNode);
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn discovered_url_is_used_until_log_has_it() {
     assert_eq!(three.addresses(), three.list());
     three.locate(2, url(8002));
     for port in [8002, 7002] {
-        three.apply(&Change::Move(member(2, port)), &conf_state(&three));
+        three.apply(&ClusterChange::Move(member(2, port)), &conf_state(&three));
         assert_eq!(three.addresses()[1], member(2, port));
     }
 }
@@ -194,23 +194,23 @@ fn own_move_is_pending_until_log_has_it() {
         assert_eq!(members.pending_move().as_ref(), Some(&moved));
     }
     let conf_state = conf_state(&from_log);
-    from_log.apply(&Change::Move(moved), &conf_state);
+    from_log.apply(&ClusterChange::Move(moved), &conf_state);
     from_snapshot.restore(&from_log.meta(9, 2, 0, &conf_state));
     assert_eq!((from_log.pending_move(), from_snapshot.pending_move()), (None, None));
-    from_log.apply(&Change::Add(member(1, 7001)), &conf_state);
+    from_log.apply(&ClusterChange::Add(member(1, 7001)), &conf_state);
     assert_eq!(from_log.pending_move(), None, "the member does not undo an operator's change");
 }
 
 #[test]
 fn only_change_of_voters_needs_a_quorum() {
     let mut three = members(1, 3, false);
-    three.apply(&Change::Add(member(4, 9004)), &(vec![1, 2, 3], vec![4]).into());
+    three.apply(&ClusterChange::Add(member(4, 9004)), &(vec![1, 2, 3], vec![4]).into());
     let after = |change| voters_after(&change, &conf_state(&three));
-    assert_eq!(after(Change::Promote(4)), Some(vec![1, 2, 3, 4]));
-    assert_eq!(after(Change::Remove(2)), Some(vec![1, 3]));
-    assert_eq!((after(Change::Remove(4)), after(Change::Add(member(5, 9005)))), (None, None));
-    assert_eq!(validate(&three, Change::Promote(2)), Ok(Decision::AlreadyApplied(2)));
-    assert!(rejection(&three, Change::Promote(5)).contains("not a learner"));
+    assert_eq!(after(ClusterChange::Promote(4)), Some(vec![1, 2, 3, 4]));
+    assert_eq!(after(ClusterChange::Remove(2)), Some(vec![1, 3]));
+    assert_eq!((after(ClusterChange::Remove(4)), after(ClusterChange::Add(member(5, 9005)))), (None, None));
+    assert_eq!(validate(&three, ClusterChange::Promote(2)), Ok(Decision::AlreadyApplied(2)));
+    assert!(rejection(&three, ClusterChange::Promote(5)).contains("not a learner"));
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn removed_voter_no_longer_counts() {
     let mut members = members(2, 3, true);
     members.vote_guard.accepted(3);
     assert!(!members.is_lowest() && members.may_vote());
-    members.apply(&Change::Remove(1), &(vec![2, 3], vec![]).into());
+    members.apply(&ClusterChange::Remove(1), &(vec![2, 3], vec![]).into());
     assert!(members.is_lowest());
 }
 
@@ -234,8 +234,8 @@ fn view_includes_directories_from_handshakes() {
 fn membership_survives_snapshot() {
     let mut three = members(1, 3, false);
     three.learn(3, process(78));
-    three.apply(&Change::Remove(3), &(vec![1, 2], vec![]).into());
-    three.apply(&Change::Add(member(4, 9004)), &(vec![1, 2], vec![4]).into());
+    three.apply(&ClusterChange::Remove(3), &(vec![1, 2], vec![]).into());
+    three.apply(&ClusterChange::Add(member(4, 9004)), &(vec![1, 2], vec![4]).into());
     three.learn(2, process(77));
     let meta = three.meta(9, 2, 0, &(vec![1, 2], vec![4]).into());
     let mut other = members(2, 3, true);
@@ -305,12 +305,18 @@ fn new_format_is_used_once_all_members_know_it() {
     assert_eq!((three.command_format(), three.too_old_for(5).next()), (5, None));
     three.learn(3, started(3, 3, "", 4));
     assert_eq!(three.command_format(), 5, "the log may contain such commands");
-    let (added, removed) = (Change::Add(member(4, 9004)), Change::Remove(1));
+    let (added, removed) = (ClusterChange::Add(member(4, 9004)), ClusterChange::Remove(1));
     three.apply(&added, &(vec![1, 2, 3], vec![4]).into());
     assert_eq!(three.command_format(), 5, "a new member changes nothing");
     let join = |command_format| {
-        let directory = Some(Directory { directory_id: 14, command_format });
-        Change::Join(JoinRequest { id: 4, urls: member(4, 9004).urls, stays_learner: false, directory, replaces: None })
+        let directory = Some(JoinerDirectory { directory_id: 14, command_format });
+        ClusterChange::Join(JoinRequest {
+            id: 4,
+            urls: member(4, 9004).urls,
+            stays_learner: false,
+            directory,
+            replaces: None,
+        })
     };
     assert!(rejection(&three, join(4)).contains("too old"));
     assert!(validate(&three, join(5)).is_ok());
@@ -338,8 +344,13 @@ fn logged_process_replaces_leftover_member() {
 }
 
 /// Returns the change that replaces member `old` by member `id`.
-fn replacement(old: u64, id: u64) -> Change {
-    Change::Join(JoinRequest { id, urls: member(old, 9000 + old).urls, replaces: Some(old), ..JoinRequest::default() })
+fn replacement(old: u64, id: u64) -> ClusterChange {
+    ClusterChange::Join(JoinRequest {
+        id,
+        urls: member(old, 9000 + old).urls,
+        replaces: Some(old),
+        ..JoinRequest::default()
+    })
 }
 
 #[test]
@@ -348,7 +359,7 @@ fn removal_of_successor_keeps_predecessor_out() {
     three.apply(&replacement(3, 4), &conf_state);
     three.apply(&replacement(2, 5), &conf_state);
     assert!(three.replaced(3).is_some());
-    three.apply(&Change::Remove(4), &conf_state);
+    three.apply(&ClusterChange::Remove(4), &conf_state);
     assert_eq!([2, 3, 4].map(|id| three.replaced(id).is_some()), [true, false, false]);
 }
 
@@ -400,10 +411,10 @@ fn only_the_latest_start_of_each_voter_counts() {
     two.learn(2, with_retention(2, 3, 20));
     assert_eq!(two.settings().agreed("retention"), Some(20), "the log has a later start");
 
-    two.apply(&Change::Add(member(3, 9003)), &(vec![1, 2], vec![3]).into());
+    two.apply(&ClusterChange::Add(member(3, 9003)), &(vec![1, 2], vec![3]).into());
     two.check_process(3, with_retention(3, 1, 90));
     assert_eq!(two.settings().agreed("retention"), Some(20));
-    two.apply(&Change::Promote(3), &(vec![1, 2, 3], vec![]).into());
+    two.apply(&ClusterChange::Promote(3), &(vec![1, 2, 3], vec![]).into());
     assert_eq!(two.settings().agreed("retention"), Some(90));
 }
 
@@ -415,15 +426,15 @@ fn lost_disk_changes_no_setting() {
     log_profiles(&mut two);
     // The second disk is lost before its member votes.
     for id in [3, 4] {
-        let directory = Some(Directory { directory_id: 10 + id, command_format: 1 });
+        let directory = Some(JoinerDirectory { directory_id: 10 + id, command_format: 1 });
         let join = JoinRequest { id, directory, replaces: Some(id - 1), ..JoinRequest::default() };
         let conf_state = (vec![1], vec![id]).into();
-        two.apply(&Change::Join(join), &conf_state);
+        two.apply(&ClusterChange::Join(join), &conf_state);
         two.restore(&two.meta(9, 2, 0, &conf_state));
         assert_eq!(two.settings().agreed("retention"), Some(90));
     }
     two.check_process(4, with_retention(4, 1, 30));
     assert_eq!(two.settings().agreed("retention"), Some(30));
-    two.apply(&Change::Remove(4), &(vec![1], vec![]).into());
+    two.apply(&ClusterChange::Remove(4), &(vec![1], vec![]).into());
     assert_eq!(two.settings().agreed("retention"), Some(3));
 }

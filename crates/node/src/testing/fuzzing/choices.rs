@@ -4,7 +4,7 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
-use raftkv_channels::{Change, RequestId, Writes};
+use raftkv_channels::{ClusterChange, RequestId, Writes};
 use raftkv_cluster::{Member, PeerUrl};
 
 use super::{ID, LoggedChange, Notice, TestNode};
@@ -144,8 +144,8 @@ pub(super) fn any_change(u: &mut Unstructured<'_>) -> Result<ConfChangeV2> {
     let id = change.changes[0].node_id;
     let urls = (0..context % 3).map(|port| PeerUrl::parse(&format!("http://b:{}", port + 1)).expect("a URL")).collect();
     let logged = match change.changes[0].get_change_type() {
-        ConfChangeType::AddNode | ConfChangeType::AddLearnerNode => Change::Add(Member { id, urls }),
-        ConfChangeType::RemoveNode => Change::Remove(id),
+        ConfChangeType::AddNode | ConfChangeType::AddLearnerNode => ClusterChange::Add(Member { id, urls }),
+        ConfChangeType::RemoveNode => ClusterChange::Remove(id),
     };
     let request = RequestId { node: 2, boot: 1, counter: u64::from(context) };
     if context < 200 {

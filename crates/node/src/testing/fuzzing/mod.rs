@@ -11,7 +11,7 @@ use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
-use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId, Writes};
+use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory, Rejection, RequestId, Writes};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
 use raftkv_wal::Append;
@@ -301,7 +301,7 @@ impl TestNode {
                 && let Some(LoggedChange { change, .. }) = LoggedChange::of(&change)
             {
                 self.members.apply(&change, self.core.conf_state());
-                if change == Change::Remove(ID) {
+                if change == ClusterChange::Remove(ID) {
                     self.has_stopped = true;
                     return;
                 }
@@ -452,14 +452,17 @@ pub fn foreign_change(bytes: &[u8]) {
     assert_ne!(proposed.change.member(), 0);
     match (&logged.change, &proposed.change) {
         // The leader has chosen the ID, or knows the directory.
-        (Change::Join(asked), Change::Join(JoinRequest { urls, .. }) | Change::Add(Member { urls, .. })) => {
+        (
+            ClusterChange::Join(asked),
+            ClusterChange::Join(JoinRequest { urls, .. }) | ClusterChange::Add(Member { urls, .. }),
+        ) => {
             assert_eq!(urls, &asked.urls);
         }
         (asked, proposed) => assert_eq!(asked, proposed, "the log contains another change"),
     }
-    if let Change::Add(Member { urls, .. })
-    | Change::Move(Member { urls, .. })
-    | Change::Join(JoinRequest { urls, .. }) = &proposed.change
+    if let ClusterChange::Add(Member { urls, .. })
+    | ClusterChange::Move(Member { urls, .. })
+    | ClusterChange::Join(JoinRequest { urls, .. }) = &proposed.change
     {
         assert!((1..=URLS_MAX).contains(&urls.len()), "a member without a URL, or with too many: {urls:?}");
     }
@@ -492,15 +495,15 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let meta = node.members.meta(7, 2, 0, node.core.conf_state());
     let member = |id| Member { id, urls: vec![PeerUrl::parse("http://b:1").expect("a URL")] };
     let request = RequestId { node: 2, boot: 1, counter: 1 };
-    let directory = Some(Directory { directory_id: 7, command_format: 1 });
+    let directory = Some(JoinerDirectory { directory_id: 7, command_format: 1 });
     let join_request = JoinRequest { id: 0, urls: member(5).urls, stays_learner: false, directory, replaces: None };
     let changes = [
-        Change::Add(member(5)),
-        Change::Move(member(2)),
-        Change::Join(join_request),
-        Change::Remove(2),
-        Change::Promote(4),
-        Change::Lead(2),
+        ClusterChange::Add(member(5)),
+        ClusterChange::Move(member(2)),
+        ClusterChange::Join(join_request),
+        ClusterChange::Remove(2),
+        ClusterChange::Promote(4),
+        ClusterChange::Lead(2),
     ];
     let mut changes: Vec<Vec<u8>> =
         changes.map(|change| serde_json::to_vec(&LoggedChange { request, change }).expect("plain data")).into();

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
+use super::passwords::{LastPassword, PasswordAttempt, Passwords, random_bytes};
 use super::policy::{LoginPolicy, TokenTtl};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::watch::Watchers;
@@ -155,7 +155,8 @@ impl Session<'_> {
                 let user = str::from_utf8(user).ok().filter(|user| is_valid_name(user)).unwrap_or_default();
                 // A longer password is wrong in any case, and must not take memory in the queue.
                 let password = &password[..password.len().min(PASSWORD_BYTES_MAX + 1)];
-                let attempt = Attempt { session: *self, address: self.caller.address.ip(), user, password, last };
+                let attempt =
+                    PasswordAttempt { session: *self, address: self.caller.address.ip(), user, password, last };
                 let proof = self.prove(attempt).await?;
                 Arc::new(Login { user: user.to_owned(), proof, token: None, deadline_millis: None })
             }
@@ -243,7 +244,7 @@ impl Session<'_> {
 
     /// Verifies a password. After a mismatch, the member catches up, and verifies it again if the
     /// stored hash has changed.
-    async fn prove(&self, attempt: Attempt<'_>) -> std::result::Result<Proof, Error> {
+    async fn prove(&self, attempt: PasswordAttempt<'_>) -> std::result::Result<Proof, Error> {
         let look_up =
             || self.service.log.read_stale(|state| (state.auth().version(), state.auth().user(attempt.user).cloned()));
         let (auth_version, user) = look_up();

@@ -55,11 +55,11 @@ const ATTEMPT_BYTES: usize = 2 << 10;
 
 /// The HMAC of a stored hash, which has a unique salt, and a password. Comparing two takes constant
 /// time.
-type Digest = CtOutput<Hmac<Sha256>>;
+type PasswordDigest = CtOutput<Hmac<Sha256>>;
 
 /// The password that a connection has used last, if it was correct.
 #[derive(Default)]
-pub struct LastPassword(Mutex<Option<Digest>>);
+pub struct LastPassword(Mutex<Option<PasswordDigest>>);
 
 impl fmt::Debug for LastPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,7 +72,7 @@ impl LastPassword {
     ///
     /// A mismatch clears the last password. Behind a proxy, other clients share the connection, and
     /// could otherwise guess without a rate limit.
-    fn confirms(&self, digest: &Digest) -> bool {
+    fn confirms(&self, digest: &PasswordDigest) -> bool {
         let mut last = self.0.lock();
         let is_same = last.as_ref() == Some(digest);
         if !is_same {
@@ -84,7 +84,7 @@ impl LastPassword {
 
 /// A password that a client has sent.
 #[derive(Clone, Copy)]
-pub(crate) struct Attempt<'a> {
+pub(crate) struct PasswordAttempt<'a> {
     /// The session in whose name a failure is audited.
     pub session: Session<'a>,
     pub address: IpAddr,
@@ -99,7 +99,7 @@ pub(crate) struct Passwords {
     /// Keyed with random bytes, which never leave the process.
     hmac: Hmac<Sha256>,
     /// The verified password of each user that has logged in.
-    cache: Mutex<BTreeMap<String, Digest>>,
+    cache: Mutex<BTreeMap<String, PasswordDigest>>,
     user_locks: KeyedLocks<(IpAddr, String)>,
     address_locks: KeyedLocks<IpAddr>,
     /// One permit for each hash that waits or runs.
@@ -134,7 +134,11 @@ impl Passwords {
 
     /// Returns whether a password matches `stored`. If there is no stored hash, failing takes as
     /// long as for a wrong password.
-    pub async fn verify(self: &Arc<Self>, attempt: Attempt<'_>, stored: Option<&PasswordHash>) -> Result<bool, Error> {
+    pub async fn verify(
+        self: &Arc<Self>,
+        attempt: PasswordAttempt<'_>,
+        stored: Option<&PasswordHash>,
+    ) -> Result<bool, Error> {
         let hash = stored.map_or("", |stored| &stored.0);
         // The length separates the two inputs. Otherwise an empty hash and a password that starts
         // with another hash would have the same digest as that hash and the rest of the password.
@@ -151,9 +155,9 @@ impl Passwords {
 
     async fn verify_with_lock(
         self: &Arc<Self>,
-        Attempt { session, address, user, password, .. }: Attempt<'_>,
+        PasswordAttempt { session, address, user, password, .. }: PasswordAttempt<'_>,
         stored: Option<&PasswordHash>,
-        digest: Digest,
+        digest: PasswordDigest,
     ) -> Result<bool, Error> {
         let lock = self.user_locks.of((network(address), user.to_owned())).lock_owned();
         let lock = timeout(LOCK_TIMEOUT, lock).await.map_err(|_| Error::TooManyLogins)?;
@@ -266,8 +270,10 @@ mod tests {
         let [logged_in, attacker, other] = Default::default();
         let verify = |address: u8, password: &'static str, last| {
             let address = IpAddr::from([10, 0, 0, address]);
-            passwords
-                .verify(Attempt { session, address, user: "app", password: password.as_bytes(), last }, Some(&stored))
+            passwords.verify(
+                PasswordAttempt { session, address, user: "app", password: password.as_bytes(), last },
+                Some(&stored),
+            )
         };
         assert!(verify(1, "correct", &logged_in).await.unwrap());
         assert_eq!(at_once(verify(1, "wrong", &attacker)), None);
@@ -286,11 +292,12 @@ mod tests {
         let passwords = Passwords::new(Hasher::Argon2id, u64::MAX);
         let stored = Hasher::Argon2id.hash(b"own");
         let last = LastPassword::default();
-        let own = Attempt { session, address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
+        let own =
+            PasswordAttempt { session, address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
         let forged = format!("{}own", stored.0);
         assert_eq!(
-            passwords.verify(Attempt { user: "root", password: forged.as_bytes(), ..own }, None).await,
+            passwords.verify(PasswordAttempt { user: "root", password: forged.as_bytes(), ..own }, None).await,
             Ok(false)
         );
     }
@@ -305,7 +312,7 @@ mod tests {
         let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
         let verify = |address: u8, user| {
             passwords.verify(
-                Attempt { session, address: [10, 0, 0, address].into(), user, password: b"x", last: &last },
+                PasswordAttempt { session, address: [10, 0, 0, address].into(), user, password: b"x", last: &last },
                 None,
             )
         };
@@ -327,12 +334,12 @@ mod tests {
         let stored = Hasher::Argon2id.hash(b"own");
         let last = LastPassword::default();
         let address = [10, 0, 0, 1].into();
-        let own = Attempt { session: member.session(), address, user: "app", password: b"own", last: &last };
+        let own = PasswordAttempt { session: member.session(), address, user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
         let _full = passwords.queued.acquire_many(QUEUED_MAX as u32).await.unwrap();
         for (user, stored, failures) in [("app", Some(&stored), 1), ("unknown", None, 2)] {
             let began = tokio::time::Instant::now();
-            let verified = passwords.verify(Attempt { user, password: b"guess", ..own }, stored).await;
+            let verified = passwords.verify(PasswordAttempt { user, password: b"guess", ..own }, stored).await;
             assert_eq!((verified, began.elapsed()), (Err(Error::TooManyLogins), REJECTED_LOCK_TIME));
             // The metrics need no credentials.
             assert_eq!(member.service.audit_counts().into_values().sum::<u64>(), failures);

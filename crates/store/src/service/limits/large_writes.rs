@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use super::results;
 use crate::service::error::Error;
-use crate::service::retry::Proposed;
+use crate::service::retry::ProposalResult;
 use crate::state_machine::Store;
 
 /// The window may fill a quarter of the log's limit on bytes in flight, and take a quarter of the
@@ -40,24 +40,24 @@ pub struct LargeWrites {
     log: Handle<Store>,
     /// Keeps the waiting writes in arrival order. The clients' memory budget bounds their number.
     turn: tokio::sync::Mutex<()>,
-    window: Mutex<Window>,
+    window: Mutex<WriteWindow>,
     /// Wakes the write whose turn it is.
     finished: Notify,
 }
 
 impl LargeWrites {
     pub fn new(log: Handle<Store>) -> Self {
-        let window = Window {
+        let window = WriteWindow {
             bytes_max: COMMAND_BYTES_MAX.max(Memory(&log).in_flight_bytes_max() as usize / SHARE_DIVISOR as usize),
             drain_time: DRAIN_TIME_MAX.min(request_timeout(&log) / SHARE_DIVISOR),
-            ..Window::default()
+            ..WriteWindow::default()
         };
         LargeWrites { log, turn: Default::default(), window: Mutex::new(window), finished: Notify::new() }
     }
 
     /// Writes an envelope to the log once it fits into the window. Rejects it if that takes longer
     /// than the request timeout, unless it frees space. `reservation` is the memory for its results.
-    pub async fn write(self: Arc<Self>, encoded: Bytes, space: Space, reservation: Option<Charge>) -> Proposed {
+    pub async fn write(self: Arc<Self>, encoded: Bytes, space: Space, reservation: Option<Charge>) -> ProposalResult {
         let bytes = encoded.len();
         let wait_max = if space == Space::Frees { Duration::MAX } else { request_timeout(&self.log) };
         if timeout(wait_max, self.admit(bytes)).await.is_err() {
@@ -87,7 +87,7 @@ impl LargeWrites {
 }
 
 #[derive(Default)]
-struct Window {
+struct WriteWindow {
     bytes_max: usize,
     drain_time: Duration,
     in_flight_bytes: usize,
@@ -97,7 +97,7 @@ struct Window {
     applied_bytes: usize,
 }
 
-impl Window {
+impl WriteWindow {
     /// Counts a write as in flight if it fits. A single write always fits.
     fn try_admit(&mut self, bytes: usize, now: Instant) -> bool {
         while let Some((_, old_bytes)) = self.applied.pop_front_if(|(at, _)| now - *at > self.drain_time) {

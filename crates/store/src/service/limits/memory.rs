@@ -15,7 +15,7 @@ use tokio::sync::RwLockWriteGuard;
 use crate::service::Service;
 use crate::state::{Defragmentation, State};
 use crate::state_machine::{Loading, SnapshotCopies};
-use crate::verdict::{Problem, ProblemKind};
+use crate::verdict::{ClusterProblem, ProblemKind};
 
 /// The *headroom* is a tenth of the memory limit. With less than that free, memory is *nearly
 /// exhausted*.
@@ -45,7 +45,7 @@ impl DataMemory {
     }
 }
 
-fn problem(status: &MemoryStatus, id: u64) -> Option<Problem> {
+fn problem(status: &MemoryStatus, id: u64) -> Option<ClusterProblem> {
     status.is_nearly_exhausted.then(|| {
         let cause = format!("the memory of member {id} is nearly exhausted");
         let action = "run `raftkv status` at that member to see what uses the memory, or add memory";

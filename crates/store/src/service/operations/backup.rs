@@ -24,7 +24,7 @@ const CHUNKS_MAX: usize = 4;
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Writes a copy of the store and the member list in the format of another program.
-pub type Encoder = fn(&SnapshotCopy, &[MemberStatus], &mut dyn Write) -> io::Result<()>;
+pub type BackupEncoder = fn(&SnapshotCopy, &[MemberStatus], &mut dyn Write) -> io::Result<()>;
 
 /// A backup that is ready to be sent. It uses more memory with each concurrent write, and fails if
 /// the member needs that memory.
@@ -54,7 +54,7 @@ impl Session<'_> {
 
     /// Like [`Session::backup`], for this member's own state with its history, in another format.
     /// It needs no quorum, so the copy may lack acknowledged writes.
-    pub async fn export(&self, encode: Encoder) -> Result<Backup> {
+    pub async fn export(&self, encode: BackupEncoder) -> Result<Backup> {
         self.wait_for(Consistency::Stale).await?;
         self.download(self.service.begin_export(encode)).await
     }
@@ -96,7 +96,7 @@ impl Service {
         Ok((Revisioned { header, value: Backup { write, estimated_bytes, download: None } }, journal))
     }
 
-    async fn begin_export(&self, encode: Encoder) -> std::result::Result<Revisioned<Backup>, Error> {
+    async fn begin_export(&self, encode: BackupEncoder) -> std::result::Result<Revisioned<Backup>, Error> {
         let members = self.node_status().await?.members;
         let (header, estimated_bytes, copy) = self.log.read_stale(|store| {
             let state = store.loaded()?;

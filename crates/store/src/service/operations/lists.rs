@@ -20,7 +20,7 @@ const PART_BYTES_MAX: Threshold = Threshold { normal: 256 << 10, tiny: 120 };
 
 impl Session<'_> {
     /// Lists a range in key order. No compaction can interrupt it.
-    pub async fn parts(&self, query: Query<'static>, consistency: Consistency) -> Result<Parts> {
+    pub async fn parts(&self, query: Query<'static>, consistency: Consistency) -> Result<ListParts> {
         self.wait_for(consistency).await?;
         let mut changes = self.service.log.watch_state();
         loop {
@@ -33,13 +33,13 @@ impl Session<'_> {
     }
 
     /// Returns `None` if the list must wait for the entry that is being applied.
-    fn open_list(&self, store: &Store, query: &Query<'static>) -> std::result::Result<Option<Parts>, Error> {
+    fn open_list(&self, store: &Store, query: &Query<'static>) -> std::result::Result<Option<ListParts>, Error> {
         let state = store.loaded()?;
         self.authorize_in(state, Requirement::Read(&query.keys))?;
         let revision = query.revision.unwrap_or(state.revision());
         state.check_revision(revision)?;
         let Some(cursor) = store.lists.open(query, revision, self.account().clone()) else { return Ok(None) };
-        Ok(Some(Parts {
+        Ok(Some(ListParts {
             service: self.service.clone(),
             caller: self.caller.clone(),
             cursor,
@@ -51,16 +51,16 @@ impl Session<'_> {
 
 /// The rest of a list.
 #[derive(Debug)]
-pub struct Parts {
+pub struct ListParts {
     service: Service,
     caller: Caller,
     cursor: Arc<Mutex<ListCursor>>,
-    /// False for a [preview](Parts::preview).
+    /// False for a [preview](ListParts::preview).
     advances_cursor: bool,
     rest: Option<Query<'static>>,
 }
 
-impl Parts {
+impl ListParts {
     /// Returns the next part, or `None` after the last one. Only the first part has the count.
     ///
     /// Fails if the caller has lost its access, if the member has received a snapshot, or if the
@@ -100,8 +100,8 @@ impl Parts {
 
     /// Returns the remaining parts without consuming them, for example to measure them. Drop the
     /// preview before this list continues.
-    pub fn preview(&self) -> Parts {
-        Parts {
+    pub fn preview(&self) -> ListParts {
+        ListParts {
             service: self.service.clone(),
             caller: self.caller.clone(),
             cursor: self.cursor.clone(),

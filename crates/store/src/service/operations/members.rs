@@ -6,7 +6,9 @@
 use raftkv_log::discovery::Report;
 use raftkv_log::health::HealthReports;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
-use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal};
+use raftkv_log::{
+    ChangeFailure, ClusterChange, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal,
+};
 
 use super::shared_call::SharedCall;
 use crate::service::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
@@ -98,7 +100,7 @@ impl Membership<'_> {
     ///
     /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
     /// a change instead, as etcd does.
-    pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
+    pub async fn reconfigure(&self, change: ClusterChange) -> Result<u64, ChangeFailure> {
         let service = self.0.service.clone();
         let caller = self.0.caller.clone();
         // The change continues if the client leaves, so its own task records the outcome.
@@ -126,13 +128,13 @@ impl Membership<'_> {
                 return Err(self.conflict(Conflict::AddressInUse { url, id: member.id }));
             }
         }
-        self.reconfigure(Change::Join(JoinRequest { urls, stays_learner, ..JoinRequest::default() })).await
+        self.reconfigure(ClusterChange::Join(JoinRequest { urls, stays_learner, ..JoinRequest::default() })).await
     }
 
     /// Changes the URLs of an existing member.
     pub async fn update_member(&self, member: Member) -> Result<u64, ChangeFailure> {
         self.existing_member(member.id).await?;
-        self.reconfigure(Change::Add(member)).await
+        self.reconfigure(ClusterChange::Add(member)).await
     }
 
     /// Removes an existing member, or keeps a replaced one from rejoining.
@@ -142,7 +144,7 @@ impl Membership<'_> {
         if !matches!(report, Report::Member(view) if view.replaced.iter().any(|replaced| replaced.member.id == id)) {
             self.existing_member(id).await?;
         }
-        self.reconfigure(Change::Remove(id)).await
+        self.reconfigure(ClusterChange::Remove(id)).await
     }
 
     /// Promotes an existing learner to a voter.
@@ -150,7 +152,7 @@ impl Membership<'_> {
         if self.existing_member(id).await?.value.votes {
             return Err(self.conflict(Conflict::NotALearner(id)));
         }
-        self.reconfigure(Change::Promote(id)).await
+        self.reconfigure(ClusterChange::Promote(id)).await
     }
 
     /// Returns the current member with this ID, if there is one.

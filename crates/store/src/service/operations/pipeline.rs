@@ -21,7 +21,7 @@ use raftkv_log::Space;
 use super::writes::{is_read_only, txn_command, txn_result};
 use crate::command::{Block, Command, Envelope, size_bytes};
 use crate::service::limits::quota::Reservation;
-use crate::service::retry::{Proposed, Retry};
+use crate::service::retry::{ProposalResult, Retry};
 use crate::service::{Consistency, Error, Session, TxnContext};
 use crate::state::{Requirement, TxnResult};
 
@@ -45,7 +45,7 @@ pub enum PipelineError {
 
 /// An operation whose result the caller has not taken yet.
 #[derive(Debug)]
-enum Operation<'a> {
+enum PendingOperation<'a> {
     Read(Vec<Block<'a>>),
     Write(Command<'a>),
     Done(Result<TxnResult, PipelineError>),
@@ -63,7 +63,7 @@ struct Accepted<'a> {
 #[derive(Debug)]
 pub struct Pipeline<'a> {
     session: Session<'a>,
-    queue: VecDeque<Operation<'a>>,
+    queue: VecDeque<PendingOperation<'a>>,
     /// Whether a write has exceeded its work limit, so that the rest need long envelopes.
     is_long: bool,
     /// Whether a full disk has rejected a write, so that scripts run one by one.
@@ -101,9 +101,9 @@ impl<'a> Pipeline<'a> {
     /// Queues an operation, which is a transaction.
     pub fn push(&mut self, operation: Vec<Block<'a>>) {
         self.queue.push_back(match self.session.service.check_txn(&operation) {
-            Err(error) => Operation::Done(Err(error.into())),
-            Ok(()) if is_read_only(&operation) => Operation::Read(operation),
-            Ok(()) => Operation::Write(txn_command(operation)),
+            Err(error) => PendingOperation::Done(Err(error.into())),
+            Ok(()) if is_read_only(&operation) => PendingOperation::Read(operation),
+            Ok(()) => PendingOperation::Write(txn_command(operation)),
         });
     }
 
@@ -120,13 +120,13 @@ impl<'a> Pipeline<'a> {
             self.run_batch().await;
         }
         Some(match (self.queue.pop_front()?, self.failure) {
-            (Operation::Done(result), _) => result,
+            (PendingOperation::Done(result), _) => result,
             (_, Some(failure)) => Err(failure),
-            (Operation::Read(txn), None) => {
+            (PendingOperation::Read(txn), None) => {
                 let result = self.read(txn).await;
                 self.record(result)
             }
-            (Operation::Write(command), None) => unreachable!("no batch has run {command:?}"),
+            (PendingOperation::Write(command), None) => unreachable!("no batch has run {command:?}"),
         })
     }
 
@@ -136,10 +136,10 @@ impl<'a> Pipeline<'a> {
             return false;
         }
         match self.queue.front() {
-            Some(Operation::Write(_)) => true,
+            Some(PendingOperation::Write(_)) => true,
             // Joining a later write saves the round trip of a barrier.
-            Some(Operation::Read(_)) => !self.is_caught_up && self.batch_len() > 0,
-            Some(Operation::Done(_)) | None => false,
+            Some(PendingOperation::Read(_)) => !self.is_caught_up && self.batch_len() > 0,
+            Some(PendingOperation::Done(_)) | None => false,
         }
     }
 
@@ -250,15 +250,15 @@ impl<'a> Pipeline<'a> {
         let mut bytes = 0;
         for (position, operation) in self.queue.iter().enumerate().take(len_max) {
             match operation {
-                Operation::Read(txn) => bytes += size_bytes(txn),
-                Operation::Write(command) => {
+                PendingOperation::Read(txn) => bytes += size_bytes(txn),
+                PendingOperation::Write(command) => {
                     bytes += size_bytes(command);
                     if position > 0 && bytes > BATCH_BYTES_MAX.get() {
                         break;
                     }
                     len = position + 1;
                 }
-                Operation::Done(_) => {}
+                PendingOperation::Done(_) => {}
             }
         }
         len
@@ -271,16 +271,16 @@ impl<'a> Pipeline<'a> {
         let mut accepted = Vec::new();
         for position in 0..self.batch_len() {
             let command = match &self.queue[position] {
-                Operation::Read(txn) => Command::Txn(txn.clone()),
-                Operation::Write(command) => command.clone(),
-                Operation::Done(_) => continue,
+                PendingOperation::Read(txn) => Command::Txn(txn.clone()),
+                PendingOperation::Write(command) => command.clone(),
+                PendingOperation::Done(_) => continue,
             };
             match self.authorize_and_reserve(&command).await {
                 Ok(reservation) => {
                     commands.push(command);
                     accepted.push(Accepted { position, _reservation: reservation });
                 }
-                Err(error) => self.queue[position] = Operation::Done(Err(error)),
+                Err(error) => self.queue[position] = PendingOperation::Done(Err(error)),
             }
         }
 
@@ -297,7 +297,7 @@ impl<'a> Pipeline<'a> {
 
     /// Stores the final results of a batch in the queue. A write without one joins the next batch,
     /// and a read without one runs locally.
-    fn store_results(&mut self, envelope: &Envelope<'_>, accepted: &[Accepted<'_>], proposed: Proposed) {
+    fn store_results(&mut self, envelope: &Envelope<'_>, accepted: &[Accepted<'_>], proposed: ProposalResult) {
         // A pipeline has only puts and transactions. Among those, only reads are `Space::Keeps`.
         let is_write = |nth: usize| envelope.commands[nth].space() != Space::Keeps;
         match proposed {
@@ -311,14 +311,14 @@ impl<'a> Pipeline<'a> {
                 }
                 for (operation, done) in accepted.iter().zip(applied.output) {
                     let result = done.result.map(txn_result).map_err(|error| Error::Apply(error).into());
-                    self.queue[operation.position] = Operation::Done(result);
+                    self.queue[operation.position] = PendingOperation::Done(result);
                 }
             }
             Err(error) => {
                 self.record_error(error);
                 for (nth, operation) in accepted.iter().enumerate() {
                     if is_write(nth) && Retry::of(envelope, nth, &proposed).is_none() {
-                        self.queue[operation.position] = Operation::Done(Err(error.into()));
+                        self.queue[operation.position] = PendingOperation::Done(Err(error.into()));
                     }
                 }
             }

@@ -15,11 +15,11 @@ pub struct SharedCall<T> {
     /// The number of calls that have started.
     started: AtomicU64,
     /// The number and the result of the last call. The call in flight holds the lock.
-    last: Arc<Mutex<Option<Finished<T>>>>,
+    last: Arc<Mutex<Option<FinishedCall<T>>>>,
 }
 
 #[derive(Debug)]
-struct Finished<T> {
+struct FinishedCall<T> {
     number: u64,
     result: T,
 }
@@ -46,7 +46,7 @@ impl<T: Clone + Send + 'static> SharedCall<T> {
         // The task keeps the lock if the request is canceled.
         let task = tokio::spawn(async move {
             let result = call.await;
-            *last = Some(Finished { number, result: result.clone() });
+            *last = Some(FinishedCall { number, result: result.clone() });
             result
         });
         blocking::finished(task).await

@@ -13,7 +13,7 @@ use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
 use crate::state::Requirement;
 use crate::state_machine::Store;
-use crate::verdict::{Problem, ProblemKind, Verdict, advise, judge};
+use crate::verdict::{ClusterProblem, ProblemKind, Verdict, advise, judge};
 
 /// The quota usage at which the verdict reports `StoreFilling`.
 const FILLING_PERCENT: u64 = 90;
@@ -34,7 +34,7 @@ const METRICS_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The problems found outside the node, keyed by the server component that reported them.
 #[derive(Default)]
-pub(crate) struct ServerProblems(Mutex<BTreeMap<&'static str, Vec<Problem>>>);
+pub(crate) struct ServerProblems(Mutex<BTreeMap<&'static str, Vec<ClusterProblem>>>);
 
 impl ServerProblems {
     /// Creates an empty list and registers it with the log. From then on, the health reports of
@@ -94,7 +94,7 @@ impl Service {
     }
 
     /// Replaces the problems that `part` of the server contributes to the verdict.
-    pub fn report_problems(&self, part: &'static str, problems: Vec<Problem>) {
+    pub fn report_problems(&self, part: &'static str, problems: Vec<ClusterProblem>) {
         self.server_problems.0.lock().insert(part, problems);
     }
 
@@ -109,7 +109,7 @@ impl Service {
 
     /// Reports the users whose passwords an etcd-format snapshot would omit. This applies only to a
     /// member that hashes with bcrypt, which it does to keep those snapshots complete.
-    fn password_problem(&self, shows_user_names: bool) -> Option<Problem> {
+    fn password_problem(&self, shows_user_names: bool) -> Option<ClusterProblem> {
         if self.logins.passwords.hasher == Hasher::Argon2id {
             return None;
         }
@@ -132,7 +132,7 @@ impl Service {
         Some(ProblemKind::BackupLacksPasswords.problem(None, cause, action))
     }
 
-    fn quota_problem(&self) -> Option<Problem> {
+    fn quota_problem(&self) -> Option<ClusterProblem> {
         let alarm = quota::alarm_cause(&self.log);
         if let Some(AlarmCause::Operator { member }) = alarm {
             let cause = "an operator has raised the NOSPACE alarm, so the store rejects new values";

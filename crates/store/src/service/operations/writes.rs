@@ -26,7 +26,7 @@ use crate::command::{
 };
 use crate::service::limits::quota::Reservation;
 use crate::service::limits::results;
-use crate::service::retry::{Proposed, Retry};
+use crate::service::retry::{ProposalResult, Retry};
 use crate::service::session::{Guarded, attach_to_result};
 use crate::service::{Caller, Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit};
 use crate::state::{
@@ -131,7 +131,11 @@ impl Session<'_> {
     /// Proposes an envelope until its first command has a final outcome.
     ///
     /// A [`Retry`] removes the other commands from `envelope`. They have not been applied.
-    pub(crate) async fn propose_with_retries(&self, envelope: &mut Envelope<'_>, callers: &[&Caller]) -> Proposed {
+    pub(crate) async fn propose_with_retries(
+        &self,
+        envelope: &mut Envelope<'_>,
+        callers: &[&Caller],
+    ) -> ProposalResult {
         loop {
             let proposed = self.propose(envelope, callers).await;
             match Retry::of(envelope, 0, &proposed) {
@@ -184,7 +188,7 @@ impl Session<'_> {
     ///
     /// If the commands come from several connections, `callers` has the caller of each. Otherwise
     /// it is empty.
-    pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> Proposed {
+    pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> ProposalResult {
         self.service.bootstrap_auth().await?;
 
         // A script that has lost a conflict claims its keys, and other writes to them wait. Scripts
@@ -209,7 +213,12 @@ impl Session<'_> {
     }
 
     /// Replicates an envelope once there is memory for its results.
-    async fn propose_reserved(&self, envelope: &Envelope<'_>, callers: &[&Caller], result_bytes: usize) -> Proposed {
+    async fn propose_reserved(
+        &self,
+        envelope: &Envelope<'_>,
+        callers: &[&Caller],
+        result_bytes: usize,
+    ) -> ProposalResult {
         // A reservation is capped, so the results may exceed it. Such an envelope needs the same
         // permit as a long one, so that only one at a time overdraws the budget.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
@@ -243,7 +252,7 @@ impl Session<'_> {
         callers: &[&Caller],
         reservation: Charge,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> Proposed {
+    ) -> ProposalResult {
         let service = self.service.clone();
         let caller = self.caller.clone();
         let callers = Vec::from_iter(callers.iter().copied().cloned());
@@ -265,7 +274,7 @@ type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Writes an envelope to the log, and attaches the reservation to its results.
-    async fn write_reserved(&self, encoded: Bytes, space: Space, reservation: Charge) -> Proposed {
+    async fn write_reserved(&self, encoded: Bytes, space: Space, reservation: Charge) -> ProposalResult {
         if is_large(&encoded) {
             return self.large_writes.clone().write(encoded, space, Some(reservation)).await;
         }

@@ -1,6 +1,6 @@
 //! Expiry in a cluster of three, through changes of the leader.
 
-use raftkv_log::{Change, TestCluster};
+use raftkv_log::{ClusterChange, TestCluster};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, advance, timeout};
 
@@ -47,7 +47,7 @@ impl Cluster {
 
     async fn transfer(&mut self) {
         let leader = self.leader().await;
-        leader.reconfigure(Change::Lead(leader.leadership().leader % 3 + 1)).await.unwrap();
+        leader.reconfigure(ClusterChange::Lead(leader.leadership().leader % 3 + 1)).await.unwrap();
     }
 
     async fn restart(&mut self, id: u64) {

@@ -341,23 +341,23 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let mut interests = watchers.interests.lock();
     let has_auth_changed = interests.auth_version != auth_version;
     interests.auth_version = auth_version;
-    if has_auth_changed || scan == Scan::Gap {
+    if has_auth_changed || scan == ScanEnd::Gap {
         // Each watcher checks whether it is still permitted, and whether missing changes concern
         // it.
         interests.wake_all(from.revision);
     }
-    if scan == Scan::Gap {
+    if scan == ScanEnd::Gap {
         count_reached("watch: the dispatcher skips a gap");
         next = WatchPosition::start_of(oldest);
     }
     interests.wake(&changes);
     interests.position = next;
-    !matches!(scan, Scan::CaughtUp | Scan::Loading)
+    !matches!(scan, ScanEnd::CaughtUp | ScanEnd::Loading)
 }
 
 /// Where a scan of the changes has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scan {
+enum ScanEnd {
     CaughtUp,
     BetweenRevisions,
     WithinRevision,
@@ -369,24 +369,24 @@ enum Scan {
 
 /// Calls `take` for each change from `next` on, until `take` returns false. Its second argument is
 /// the change's number within its revision. `next` moves past the accepted changes.
-fn scan(store: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
-    let Ok(state) = store.loaded() else { return Scan::Loading };
+fn scan(store: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> ScanEnd {
+    let Ok(state) = store.loaded() else { return ScanEnd::Loading };
     let from = *next;
     let mut run = |changes: &mut dyn Iterator<Item = Change<'_>>, last_revision: u64| {
         for change in changes {
             *next = WatchPosition::start_of(change.revision).max(*next);
             if !take(&change, next.offset + 1) {
-                return if next.offset > 0 { Scan::WithinRevision } else { Scan::BetweenRevisions };
+                return if next.offset > 0 { ScanEnd::WithinRevision } else { ScanEnd::BetweenRevisions };
             }
             next.offset += 1;
         }
         *next = WatchPosition::start_of(last_revision + 1).max(*next);
-        if last_revision == state.revision() { Scan::CaughtUp } else { Scan::BetweenRevisions }
+        if last_revision == state.revision() { ScanEnd::CaughtUp } else { ScanEnd::BetweenRevisions }
     };
     if from.revision >= state.compacted() {
         return run(&mut state.changes(from.revision, from.offset), state.revision());
     }
-    let Some(chunk) = store.backlog.find(from.revision) else { return Scan::Gap };
+    let Some(chunk) = store.backlog.find(from.revision) else { return ScanEnd::Gap };
     count_reached("watch: changes are read from the backlog");
     run(&mut chunk.since(from.revision, from.offset), chunk.last())
 }
@@ -489,13 +489,13 @@ pub struct Watcher {
     /// The watcher starts below an *explicit* compaction: one that a client has asked for, unlike
     /// those that the history's limit causes.
     starts_compacted: bool,
-    gap: Option<Gap>,
+    gap: Option<RevisionGap>,
     _charge: Charge,
 }
 
 /// Revisions that a watcher cannot read, and skips if its keys did not change in them.
 #[derive(Debug)]
-struct Gap {
+struct RevisionGap {
     /// The first revision after the gap.
     end: u64,
     /// The part of the watched range that is still to be checked.
@@ -599,26 +599,26 @@ impl Watcher {
                 }
                 true
             });
-            if events.is_empty() && read == CHANGES_MAX.get() && scan != Scan::CaughtUp {
+            if events.is_empty() && read == CHANGES_MAX.get() && scan != ScanEnd::CaughtUp {
                 count_reached("watch: the index skips changes of other keys");
                 let next = next_match(store, &self.keys, self.next);
                 // The revision in which the scan has stopped has no further events.
                 if next.revision > self.next.revision {
-                    scan = Scan::BetweenRevisions;
+                    scan = ScanEnd::BetweenRevisions;
                 }
                 self.next = next;
             }
             Ok::<_, ApplyError>((scan, store.summary().revision))
         })?;
 
-        let examined = if scan == Scan::Gap { CHANGES_MAX.get() } else { read };
+        let examined = if scan == ScanEnd::Gap { CHANGES_MAX.get() } else { read };
         self.watchers.pacer.spend(bytes + CHANGE_BYTES * examined);
-        if scan == Scan::Gap {
+        if scan == ScanEnd::Gap {
             self.cross_gap()?;
         }
-        self.was_loading = scan == Scan::Loading;
-        self.set_caught_up(scan == Scan::CaughtUp);
-        let continues = scan == Scan::WithinRevision || (scan == Scan::Loading && self.next.offset > 0);
+        self.was_loading = scan == ScanEnd::Loading;
+        self.set_caught_up(scan == ScanEnd::CaughtUp);
+        let continues = scan == ScanEnd::WithinRevision || (scan == ScanEnd::Loading && self.next.offset > 0);
         Ok(Events { events, revision, continues })
     }
 
@@ -628,10 +628,11 @@ impl Watcher {
         // Check a copy of the store, because a key may have thousands of versions to search.
         let store = self.log.read_stale(Store::clone);
         let Ok(state) = store.loaded() else { return Ok(()) };
-        let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });
+        let gap =
+            self.gap.take().unwrap_or_else(|| RevisionGap { end: state.compacted(), unchecked: self.keys.clone() });
         store.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
         match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX.get()) {
-            Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
+            Ok(Some(unchecked)) => self.gap = Some(RevisionGap { unchecked, ..gap }),
             Ok(None) => {
                 count_reached("watch: a watcher skips a gap");
                 self.next = WatchPosition::start_of(gap.end);

@@ -26,7 +26,7 @@ use crate::state::result::{ApplyError, AuthError, CommandResult, Denial, Output,
 
 /// What the commands of an envelope share.
 #[derive(Clone, Copy)]
-struct Context<'a> {
+struct EnvelopeContext<'a> {
     position: LogPosition,
     identity: Identity<'a>,
     idempotency_key: Option<&'a [u8]>,
@@ -63,7 +63,7 @@ impl State {
         let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
         let work_limit = &WorkLimit::new(Cost::limit_of(envelope));
-        let context = Context { position, identity, idempotency_key, work_limit, observer };
+        let context = EnvelopeContext { position, identity, idempotency_key, work_limit, observer };
         // An entry expires only a limited number of keys, but no command may see an overdue one.
         self.expire_named(envelope);
 
@@ -91,7 +91,7 @@ impl State {
         self.shorten_history(FREED_INLINE_CHANGES_MAX.get(), observer);
     }
 
-    fn apply_command(&mut self, context: Context<'_>, command: &Command<'_>) -> CommandResult {
+    fn apply_command(&mut self, context: EnvelopeContext<'_>, command: &Command<'_>) -> CommandResult {
         let result = match (self.authorize_command(context.identity, command), context.idempotency_key) {
             (Err(denial), _) => Err(denial.into()),
             // A user that may write nothing must not use up the space for stored results.
@@ -115,7 +115,7 @@ impl State {
 
     /// Runs a command and stores its result under the idempotency `key`. A retry gets the result
     /// and the revision of the first run instead.
-    fn run_once(&mut self, context: Context<'_>, key: &[u8], command: &Command<'_>) -> CommandResult {
+    fn run_once(&mut self, context: EnvelopeContext<'_>, key: &[u8], command: &Command<'_>) -> CommandResult {
         let hash = command::hash(command);
         if let Some(first) = self.stored_result(key, hash, context.work_limit) {
             count_reached("store: a retry gets its stored result");
@@ -135,7 +135,7 @@ impl State {
     }
 
     /// Runs a command, and records its origin in the history and its effects in the journal.
-    fn run_recorded(&mut self, context: Context<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
+    fn run_recorded(&mut self, context: EnvelopeContext<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
         // Without authentication, the name is unverified.
         let user = if self.auth.is_enabled() { context.identity.user } else { "" };
         let old_revision = self.revision;
@@ -155,12 +155,12 @@ impl State {
         result
     }
 
-    fn run(&mut self, context: Context<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
+    fn run(&mut self, context: EnvelopeContext<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
         if self.alarm.is_some() && command.space() == Space::Takes {
             return Err(ApplyError::NoSpace);
         }
 
-        let Context { position, identity, idempotency_key, work_limit, observer } = context;
+        let EnvelopeContext { position, identity, idempotency_key, work_limit, observer } = context;
         let term = position.term;
         match *command {
             Command::Put { key, value } => {

@@ -19,7 +19,7 @@ use raftkv_log::{Entry, Timestamp};
 use crate::command::{Block, Command, Envelope, Op};
 use crate::state::State;
 use crate::state::history::Author;
-use crate::state::journal::Record;
+use crate::state::journal::JournalRecord;
 
 /// An entry stops expiring leases after this many keys or empty leases, because its commands wait
 /// meanwhile. The same limit applies to stored results, and to tokens.
@@ -195,7 +195,7 @@ impl State {
         if keys > 0 {
             self.history.record_origin(self.revision, self.log_time.unix_millis, Author::Expiry);
         }
-        self.journal_changes(None, vec![Record::LeaseEnd(lease)]);
+        self.journal_changes(None, vec![JournalRecord::LeaseEnd(lease)]);
         keys
     }
 }

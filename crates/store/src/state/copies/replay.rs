@@ -7,8 +7,8 @@ use std::iter;
 
 use crate::command::{self, Command, JournalChange, JournalPosition};
 use crate::state::State;
-use crate::state::history::{Author, History, Origin};
-use crate::state::journal::{Journal, JournalCopy, Record};
+use crate::state::history::{Author, History, RevisionOrigin};
+use crate::state::journal::{Journal, JournalCopy, JournalRecord};
 use crate::state::leases::Leases;
 use crate::state::map::value::{Value, try_unpack};
 use crate::state::queries::past::{Moment, PastChange};
@@ -72,12 +72,12 @@ impl State {
                 if let Output::Granted { lease: id, .. } = *output
                     && let Some(lease) = self.leases.get(id)
                 {
-                    records.push(Record::Lease { id, lease, owner: user });
+                    records.push(JournalRecord::Lease { id, lease, owner: user });
                 }
             }
-            Command::Revoke { lease } => records.push(Record::LeaseEnd(*lease)),
+            Command::Revoke { lease } => records.push(JournalRecord::LeaseEnd(*lease)),
             Command::Renew { leases } => records.extend(leases.iter().filter_map(|id| ttl_record(&self.leases, *id))),
-            Command::Auth(change) => records.push(Record::Auth(change.clone())),
+            Command::Auth(change) => records.push(JournalRecord::Auth(change.clone())),
             // `journal_changes` takes the changes of keys from the history.
             Command::Put { .. }
             | Command::Txn(_)
@@ -95,7 +95,7 @@ impl State {
 
     /// Appends the newest revision if the journal lacks it, and then the `other` records.
     /// An expiry has no `user`.
-    pub(crate) fn journal_changes(&mut self, user: Option<&str>, other: Vec<Record<'_>>) {
+    pub(crate) fn journal_changes(&mut self, user: Option<&str>, other: Vec<JournalRecord<'_>>) {
         let end = self.journal.end();
         let has_revision = self.revision > end.revision;
         if !self.journal.is_recording() || (!has_revision && other.is_empty()) {
@@ -106,12 +106,13 @@ impl State {
 
         // The records of each log entry and of each archive file start with the time.
         let needs_time = end.index != self.applied || self.journal.size_bytes() == 0;
-        let time = needs_time.then_some(Record::Time { clock_millis: self.clock_millis, log_time: self.log_time });
+        let time =
+            needs_time.then_some(JournalRecord::Time { clock_millis: self.clock_millis, log_time: self.log_time });
         let changes = self.history.of_newest(end.revision + 1).flat_map(|change| {
             let ttl = change.after.parts().and_then(|(revisions, _)| ttl_record(&self.leases, revisions.lease));
-            ttl.into_iter().chain(iter::once(Record::Key { key: change.key, packed: change.after.packed() }))
+            ttl.into_iter().chain(iter::once(JournalRecord::Key { key: change.key, packed: change.after.packed() }))
         });
-        let revision = has_revision.then_some(Record::Revision(self.revision, user));
+        let revision = has_revision.then_some(JournalRecord::Revision(self.revision, user));
         self.journal.append(time.into_iter().chain(revision).chain(changes).chain(other), position);
     }
 
@@ -141,25 +142,26 @@ impl State {
         let mut is_complete = true;
         let mut author = Author::Expiry;
         while !records.is_empty() {
-            let record: Record<'_> = command::take_compact(&mut records).ok_or(ReplayError::InvalidRecord)?;
+            let record: JournalRecord<'_> = command::take_compact(&mut records).ok_or(ReplayError::InvalidRecord)?;
             if self.revision >= revision_min && until.is_some_and(|until| self.is_after(&record, until)) {
                 is_complete = false;
                 break;
             }
 
             let mut wanted = None;
-            if let Record::Key { key, .. } = record
+            if let JournalRecord::Key { key, .. } = record
                 && is_wanted(key)
             {
                 wanted = Some((key, self.get(key)));
             }
-            if let Record::Revision(_, user) = record {
+            if let JournalRecord::Revision(_, user) = record {
                 author = user.map_or(Author::Expiry, |user| Author::Client(user.into()));
             }
             self.replay_record(record).ok_or(ReplayError::InvalidRecord)?;
             if let Some((key, before)) = wanted {
                 let revision = self.revision;
-                let origin = Origin { first: revision, unix_millis: self.log_time.unix_millis, author: author.clone() };
+                let origin =
+                    RevisionOrigin { first: revision, unix_millis: self.log_time.unix_millis, author: author.clone() };
                 visit(PastChange { revision, origin, key: key.to_vec().into(), before, after: self.get(key) });
             }
         }
@@ -183,20 +185,20 @@ impl State {
     /// Returns whether the next record happened after a moment.
     ///
     /// A replay never stops at the record of a key or a lease, which could split a revision.
-    fn is_after(&self, record: &Record<'_>, moment: Moment) -> bool {
+    fn is_after(&self, record: &JournalRecord<'_>, moment: Moment) -> bool {
         match (moment, record) {
-            (Moment::UnixMillis(until), Record::Time { log_time, .. }) => log_time.unix_millis > until,
-            (Moment::Revision(until), Record::Revision(next, _)) => *next > until,
-            (Moment::Revision(until), Record::Time { .. } | Record::Auth(_)) => self.revision >= until,
-            (Moment::UnixMillis(_), Record::Revision(..) | Record::Auth(_))
-            | (_, Record::Key { .. } | Record::Lease { .. } | Record::LeaseEnd(_)) => false,
+            (Moment::UnixMillis(until), JournalRecord::Time { log_time, .. }) => log_time.unix_millis > until,
+            (Moment::Revision(until), JournalRecord::Revision(next, _)) => *next > until,
+            (Moment::Revision(until), JournalRecord::Time { .. } | JournalRecord::Auth(_)) => self.revision >= until,
+            (Moment::UnixMillis(_), JournalRecord::Revision(..) | JournalRecord::Auth(_))
+            | (_, JournalRecord::Key { .. } | JournalRecord::Lease { .. } | JournalRecord::LeaseEnd(_)) => false,
         }
     }
 
     /// Applies one record. Returns `None` if no store could have written the record in this state.
-    fn replay_record(&mut self, record: Record<'_>) -> Option<()> {
+    fn replay_record(&mut self, record: JournalRecord<'_>) -> Option<()> {
         match record {
-            Record::Time { clock_millis, log_time } => {
+            JournalRecord::Time { clock_millis, log_time } => {
                 // The store's clock skips outages, so it is never ahead of the cluster's.
                 if clock_millis > log_time.clock_millis {
                     return None;
@@ -204,7 +206,7 @@ impl State {
                 self.clock_millis = clock_millis;
                 self.log_time = log_time;
             }
-            Record::Revision(revision, _) => {
+            JournalRecord::Revision(revision, _) => {
                 if revision <= self.revision {
                     return None;
                 }
@@ -213,7 +215,7 @@ impl State {
                 self.history = History::default();
                 self.deleted = Default::default();
             }
-            Record::Key { key, packed } => {
+            JournalRecord::Key { key, packed } => {
                 let mut after = None;
                 if let Some(packed) = packed {
                     let (revisions, value) = try_unpack(packed)?;
@@ -226,12 +228,12 @@ impl State {
                 let before = self.keys.replace(key, after.clone());
                 self.record(&key.into(), before.as_ref(), after.as_ref());
             }
-            Record::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
-            Record::Lease { id, lease, owner } => {
+            JournalRecord::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
+            JournalRecord::Lease { id, lease, owner } => {
                 self.leases.add(id, lease);
                 self.leases.set_owner(id, owner);
             }
-            Record::LeaseEnd(id) => {
+            JournalRecord::LeaseEnd(id) => {
                 if self.leases.keys(id).next().is_some() {
                     return None;
                 }
@@ -240,17 +242,17 @@ impl State {
                     self.leases.remove(id);
                 }
             }
-            Record::Auth(change) => self.auth.change(*change).ok()?,
+            JournalRecord::Auth(change) => self.auth.change(*change).ok()?,
         }
         Some(())
     }
 }
 
 /// Returns the record of a single-key lease, or `None` for any other lease ID.
-fn ttl_record<'a>(leases: &Leases, id: u64) -> Option<Record<'a>> {
+fn ttl_record<'a>(leases: &Leases, id: u64) -> Option<JournalRecord<'a>> {
     if id == 0 {
         return None;
     }
     let lease = leases.get(id)?;
-    lease.is_of_key.then_some(Record::Lease { id, lease, owner: "" })
+    lease.is_of_key.then_some(JournalRecord::Lease { id, lease, owner: "" })
 }

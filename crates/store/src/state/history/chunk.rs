@@ -29,8 +29,8 @@ const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal
 /// Once a chunk's whole buffer exceeds this size, the chunk shares further values of any size.
 const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 20, tiny: 60 };
 
-/// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
-/// the history, so they must not depend on the platform.
+/// Memory for a [`ChangeStart`], and for a shared value besides its bytes. These count toward the
+/// size of the history, so they must not depend on the platform.
 const START_BYTES: usize = 12;
 const SHARED_BYTES: usize = 32;
 
@@ -48,13 +48,13 @@ pub struct Chunk {
     /// The first revision.
     pub(crate) first: u64,
     /// One for each change, in the order of the operations.
-    pub(in crate::state) starts: Vec<Start>,
+    pub(in crate::state) starts: Vec<ChangeStart>,
     pub(in crate::state) bytes: Vec<u8>,
     /// Values that are too large to be copied.
     pub(in crate::state) large: Vec<Value>,
     pub(super) large_bytes: usize,
     /// When and by whom the revisions were written, in order. See `origin.rs`.
-    pub(in crate::state) origins: Vec<Origin>,
+    pub(in crate::state) origins: Vec<RevisionOrigin>,
     pub(super) origin_bytes: u64,
     /// The lowest time in `origins`.
     pub(super) earliest_millis: Option<u64>,
@@ -65,7 +65,7 @@ pub struct Chunk {
 
 /// The time and the cause of the revisions from this one to the next origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct RevisionOrigin {
     pub(in crate::state) first: u64,
     /// The cluster's time, in milliseconds since 1970.
     pub unix_millis: u64,
@@ -84,7 +84,7 @@ pub enum Author<Name> {
 
 /// Where a change begins.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Start {
+pub struct ChangeStart {
     /// The revision minus the first one of the chunk.
     pub revision: u32,
     /// The position of the change in [`Chunk::bytes`].
@@ -168,7 +168,7 @@ impl Chunk {
         let revision = u32::try_from(revision - self.first).expect("a chunk is short");
         // The new change invalidates the key index.
         self.index.0.take();
-        self.starts.push(Start { revision, offset, sorted: 0 });
+        self.starts.push(ChangeStart { revision, offset, sorted: 0 });
         self.put_number(key.len() as u64);
         self.bytes.extend_from_slice(key);
         self.put_number(age);

@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
 
-pub(super) use self::chunk::Start;
-pub use self::chunk::{Author, Chunk, Origin};
+pub(super) use self::chunk::ChangeStart;
+pub use self::chunk::{Author, Chunk, RevisionOrigin};
 use super::cost::WorkLimit;
 use super::map::relocation::{Defragment, MOVED_BYTES_MAX};
 use super::map::tree::{Count, Seek, Tree};
@@ -278,7 +278,7 @@ impl History {
             trimmed.put_version(before);
             trimmed.put_version(change.after);
         }
-        trimmed.put_origin(Origin { first: revision, ..oldest.origin(revision).clone() });
+        trimmed.put_origin(RevisionOrigin { first: revision, ..oldest.origin(revision).clone() });
         for later in oldest.origins.iter().filter(|origin| origin.first > revision) {
             trimmed.put_origin(later.clone());
         }

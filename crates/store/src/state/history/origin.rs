@@ -1,16 +1,16 @@
-//! Records the [`Origin`] of each revision: when it was written, and by which user. The history API
-//! shows it, and reads at a time use it to find their revision.
+//! Records the [`RevisionOrigin`] of each revision: when it was written, and by which user. The
+//! history API shows it, and reads at a time use it to find their revision.
 //!
 //! The revisions of one log entry share their time, and often their user. So a chunk stores an
 //! origin only where one of these changes.
 
 use super::History;
-use super::chunk::{Author, Chunk, Origin};
+use super::chunk::{Author, Chunk, RevisionOrigin};
 
-/// Memory for an [`Origin`] besides the name of its user.
+/// Memory for a [`RevisionOrigin`] besides the name of its user.
 const ORIGIN_BYTES: u64 = 32;
 
-impl Origin {
+impl RevisionOrigin {
     pub(super) fn size_bytes(&self) -> u64 {
         match &self.author {
             Author::Client(user) => ORIGIN_BYTES + user.len() as u64,
@@ -29,11 +29,11 @@ impl Origin {
 
 impl Chunk {
     /// Returns the origin of a revision in this chunk.
-    pub(in crate::state) fn origin(&self, revision: u64) -> &Origin {
+    pub(in crate::state) fn origin(&self, revision: u64) -> &RevisionOrigin {
         &self.origins[self.origins.partition_point(|origin| origin.first <= revision) - 1]
     }
 
-    pub(in crate::state) fn put_origin(&mut self, origin: Origin) {
+    pub(in crate::state) fn put_origin(&mut self, origin: RevisionOrigin) {
         let earliest = self.earliest_millis.get_or_insert(origin.unix_millis);
         *earliest = origin.unix_millis.min(*earliest);
         self.origin_bytes += origin.size_bytes();
@@ -62,7 +62,7 @@ impl History {
             Author::Client(user) => Author::Client(user.into()),
             Author::Expiry => Author::Expiry,
         };
-        let origin = Origin { first: revision, unix_millis, author };
+        let origin = RevisionOrigin { first: revision, unix_millis, author };
         self.bytes += origin.size_bytes();
         self.last_chunk().put_origin(origin);
     }

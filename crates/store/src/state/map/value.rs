@@ -148,16 +148,16 @@ impl Value {
             Bytes::copy_from_slice(value)
         } else {
             let packed = self.packed().len();
-            Bytes::from_owner(Shared(self.clone())).slice(packed - value.len()..)
+            Bytes::from_owner(SharedValue(self.clone())).slice(packed - value.len()..)
         };
         KeyValue { value, revisions }
     }
 }
 
 /// Keeps a value in memory while a reader has it.
-struct Shared(Value);
+struct SharedValue(Value);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for SharedValue {
     fn as_ref(&self) -> &[u8] {
         self.0.packed()
     }

@@ -7,7 +7,7 @@ use raftkv_base::rare_paths::Threshold;
 use crate::command::KeyRange;
 use crate::state::State;
 use crate::state::cost::WorkLimit;
-use crate::state::history::{Author, Origin};
+use crate::state::history::{Author, RevisionOrigin};
 use crate::state::map::value::KeyValue;
 use crate::state::result::ApplyError;
 
@@ -72,7 +72,7 @@ pub struct PastChange {
     /// The revision of the change.
     pub revision: u64,
     /// When it was made, and by which user.
-    pub origin: Origin,
+    pub origin: RevisionOrigin,
     /// The key that has changed.
     pub key: Bytes,
     /// The key before the change. It is `None` if the key did not exist, or if a client has

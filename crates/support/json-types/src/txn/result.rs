@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::field::{FieldBytes, ValueField};
-use crate::keys::Entry;
+use crate::keys::ListEntry;
 
 /// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,12 +36,12 @@ pub enum OpResult<B: FieldBytes = Vec<u8>> {
         /// The number of deleted keys.
         deleted: u64,
         /// Those keys, if they were requested.
-        prev: Vec<Entry<B>>,
+        prev: Vec<ListEntry<B>>,
     },
     /// The result of a get.
     Get {
         /// The keys, in order.
-        kvs: Vec<Entry<B>>,
+        kvs: Vec<ListEntry<B>>,
         /// Whether the limit has left out keys.
         more: bool,
     },

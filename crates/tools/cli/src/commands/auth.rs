@@ -4,7 +4,7 @@ use clap::Subcommand;
 use raftkv_client::{Client, Credentials};
 use serde_json::json;
 
-use super::{CommandError, Group, Printer, Request, Result};
+use super::{ClientCommand, CommandError, CommandGroup, Printer, Result};
 
 const EXAMPLES: &str = "\
 While authentication is enabled, each request needs a user whose roles permit it. A cluster that is bootstrapped with a
@@ -21,7 +21,7 @@ Examples:
 /// Enable or disable authentication, or log in
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub enum Command {
+pub enum AuthCommand {
     /// Enable authentication and permission checks. The user root must have the role root
     Enable,
     /// Disable authentication and revoke all tokens. Every client then has full access
@@ -35,19 +35,19 @@ pub enum Command {
     Token,
 }
 
-impl Request for Group<Command> {
+impl ClientCommand for CommandGroup<AuthCommand> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let enabled = match self.command {
-            Command::Enable => {
+            AuthCommand::Enable => {
                 client.set_auth_enabled(true).await?;
                 true
             }
-            Command::Disable => {
+            AuthCommand::Disable => {
                 client.set_auth_enabled(false).await?;
                 false
             }
-            Command::Status => client.is_auth_enabled().await?,
-            Command::Token => {
+            AuthCommand::Status => client.is_auth_enabled().await?,
+            AuthCommand::Token => {
                 let Some(Credentials::Password { user, password }) = client.current_credentials() else {
                     return Err(CommandError::usage("cannot get a token without logging in: add --user NAME"));
                 };

@@ -12,7 +12,8 @@ use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{
-    Bucket, Catalog, ClusterTimeline, Kind, Location, Name, PartialFile, Recipients, Retries, S3Url, Target, read_parts,
+    Bucket, Catalog, ClusterTimeline, FileKind, FileName, Location, PartialFile, Recipients, Retries, S3Url, Target,
+    read_parts,
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
@@ -20,7 +21,7 @@ use raftkv_log::SNAPSHOT_MAGIC;
 use raftkv_store::moment::Time;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::source::own_timeline;
 
@@ -59,7 +60,7 @@ struct Saved {
     revision: u64,
 }
 
-impl Request for Backup {
+impl ClientCommand for Backup {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let recipients = match &self.recipients {
             Some(keys) => Recipients::parse(keys).map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?,
@@ -234,7 +235,7 @@ async fn download_named(
         return Err(CommandError::File("the endpoints belong to different clusters; check --endpoints".to_owned()));
     }
     let index = earlier.next_index(header.index);
-    let mut name = Name::new(cluster_id, Time::now(), index, header.revision, Kind::Manual);
+    let mut name = FileName::new(cluster_id, Time::now(), index, header.revision, FileKind::Manual);
     name.timeline = timeline.unwrap_or_default();
     name.keys = Some(header.keys);
     name.is_encrypted = !recipients.is_empty();

@@ -69,7 +69,7 @@ pub struct Bench {
 
     /// Server protocol
     #[arg(long, value_name = "PROTOCOL", default_value = "http")]
-    pub protocol: Protocol,
+    pub protocol: BenchProtocol,
 
     /// Number of connections, over all servers
     #[arg(long, value_name = "N", default_value = "64", value_parser = number(1..=50_000_usize))]
@@ -154,14 +154,14 @@ pub struct Bench {
 
     /// Format of the results on stdout
     #[arg(long, value_name = "FORMAT", default_value = "table", help_heading = "Output")]
-    pub output: Format,
+    pub output: ReportFormat,
 
     #[command(flatten, next_help_heading = "Security")]
     pub security: Security,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum ReportFormat {
     Table,
     Json,
 }
@@ -169,7 +169,7 @@ pub enum Format {
 /// The protocol of the servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub enum Protocol {
+pub enum BenchProtocol {
     /// raftkv's HTTP API.
     Http,
     /// etcd's gRPC API.

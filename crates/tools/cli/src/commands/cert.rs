@@ -33,7 +33,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Cert {
     #[command(subcommand)]
-    command: Command,
+    command: CertCommand,
 
     /// The cluster secret [default: RAFTKV_SECRET_FILE, or the secret in RAFTKV_SECRET]
     #[arg(long, protective(), global = true, env = "RAFTKV_SECRET_FILE", value_name = "FILE")]
@@ -44,7 +44,7 @@ pub struct Cert {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CertCommand {
     /// Print the CA certificate with which clients verify the members, one for each secret in the
     /// file
     Ca,
@@ -64,11 +64,11 @@ impl Cert {
         let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
         let secrets = read_secrets(self.secret_file.as_deref())?.ok_or_else(missing)?;
         self.local.run(|out| match self.command {
-            Command::Ca => {
+            CertCommand::Ca => {
                 let pem = secrets.client_ca_pem()?;
                 out.result(&json!({ "ca": pem, "fingerprints": secrets.fingerprints() }), pem.trim_end())
             }
-            Command::User { name, dir } => write_user(&secrets, &name, &dir, out),
+            CertCommand::User { name, dir } => write_user(&secrets, &name, &dir, out),
         })
     }
 }

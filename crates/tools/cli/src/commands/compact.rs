@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
-use super::{Printer, Request, Result};
+use super::{ClientCommand, Printer, Result};
 use crate::source::MomentArg;
 
 const EXAMPLES: &str = "\
@@ -25,7 +25,7 @@ pub struct Compact {
     moment: MomentArg,
 }
 
-impl Request for Compact {
+impl ClientCommand for Compact {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         match compact(client, &self.moment).await {
             Ok(revision) => out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}")),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use clap::Args;
-use raftkv_config::sources::{Setting, Source};
+use raftkv_config::sources::{RawSetting, SettingSource};
 use raftkv_config::{Config, Shares};
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
 
@@ -33,7 +33,7 @@ pub struct ShowConfig {
     pub config: Config,
     // Each setting with its source. `lib.rs` fills this in after parsing.
     #[arg(skip)]
-    pub settings: Vec<Setting>,
+    pub settings: Vec<RawSetting>,
 }
 
 impl ShowConfig {
@@ -57,12 +57,12 @@ impl ShowConfig {
     }
 
     /// Formats a setting. Defaults are commented out, so that a saved file keeps following them.
-    fn line(&self, Setting { name, value, is_boolean, source }: &Setting) -> String {
+    fn line(&self, RawSetting { name, value, is_boolean, source }: &RawSetting) -> String {
         let Some(value) = value.clone().or_else(|| self.derived(name)) else {
             return format!("{:COMMENT_COLUMN$} # not set", format!("# {name}"));
         };
         let value = to_toml(value, *is_boolean);
-        let marker = if *source == Source::Default { "# " } else { "" };
+        let marker = if *source == SettingSource::Default { "# " } else { "" };
         format!("{:COMMENT_COLUMN$} # {source}", format!("{marker}{name} = {value}"))
     }
 

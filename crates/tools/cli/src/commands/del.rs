@@ -5,7 +5,7 @@ use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
 use super::put::When;
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::confirm::Confirmation;
 use crate::error::warn;
 use crate::keys;
@@ -36,7 +36,7 @@ pub struct Del {
     confirmation: Confirmation,
 }
 
-impl Request for Del {
+impl ClientCommand for Del {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let deleted = match self.key.clone() {
             // clap accepts a missing key only with `--all`.

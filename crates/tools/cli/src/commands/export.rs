@@ -1,13 +1,13 @@
 //! `raftkv export`.
 
 use clap::{Args, ValueEnum};
-use raftkv_client::{Client, Entry, Range};
+use raftkv_client::{Client, ListEntry, Range};
 
 use super::export_etcd::EtcdExport;
-use super::{CommandError, Output, Printer, Request, Result};
+use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
 use crate::keys::KeySelection;
 use crate::source;
-use crate::source::json_lines::Encoder;
+use crate::source::json_lines::LineEncoder;
 use crate::source::{MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
@@ -36,7 +36,7 @@ pub struct Export {
 
     /// Write JSON lines, or a snapshot for `etcdutl snapshot restore`
     #[arg(long, value_name = "FORMAT", default_value = "json")]
-    format: Format,
+    format: ExportFormat,
 
     #[command(flatten)]
     etcd: EtcdExport,
@@ -46,28 +46,28 @@ pub struct Export {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
+enum ExportFormat {
     Json,
     Etcd,
 }
 
-impl Request for Export {
-    fn default_output(&self) -> Output {
-        Output::Json
+impl ClientCommand for Export {
+    fn default_output(&self) -> OutputFormat {
+        OutputFormat::Json
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         match self.format {
             // The default means that none of the flags for etcd is set.
-            Format::Json if self.etcd == EtcdExport::default() => self.print_keys(client, ranges, out).await,
-            Format::Json => {
+            ExportFormat::Json if self.etcd == EtcdExport::default() => self.print_keys(client, ranges, out).await,
+            ExportFormat::Json => {
                 Err(CommandError::usage("--file, --keep-revision and the password flags need --format etcd"))
             }
-            Format::Etcd if matches!(&ranges[..], [Range::Prefix(prefix)] if prefix.is_empty()) => {
+            ExportFormat::Etcd if matches!(&ranges[..], [Range::Prefix(prefix)] if prefix.is_empty()) => {
                 self.etcd.run(client, &self.source, self.at.as_ref(), out).await
             }
-            Format::Etcd => Err(CommandError::usage(
+            ExportFormat::Etcd => Err(CommandError::usage(
                 "an etcd snapshot always has all keys; omit KEY, and name the file with --file",
             )),
         }
@@ -79,11 +79,11 @@ impl Export {
         let at = self.at.as_ref();
         // The ranges in which no key has been found yet.
         let mut empty = ranges.clone();
-        let mut encoder = Encoder::default();
-        let mut print = |page: Vec<Entry>| -> Result<()> {
+        let mut encoder = LineEncoder::default();
+        let mut print = |page: Vec<ListEntry>| -> Result<()> {
             empty.retain(|range| !page.iter().any(|entry| range.contains(&entry.key)));
             for entry in &page {
-                if out.output() != Output::Json {
+                if out.output() != OutputFormat::Json {
                     out.entry(entry, false)?;
                 } else if let Some(line) = encoder.push(entry) {
                     out.json(&line)?;

@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::{Client, Found, Range};
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::keys;
 use crate::source::{MomentArg, SourceArgs};
 
@@ -29,7 +29,7 @@ pub struct Get {
     source: SourceArgs,
 }
 
-impl Request for Get {
+impl ClientCommand for Get {
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 
 /// Check that each endpoint is ready to serve requests
 ///
@@ -13,7 +13,7 @@ use super::{CommandError, Printer, Request, Result};
 #[derive(Debug, Args)]
 pub struct Health {}
 
-impl Request for Health {
+impl ClientCommand for Health {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut problems = Vec::new();
         for (index, endpoint) in client.endpoints().iter().enumerate() {

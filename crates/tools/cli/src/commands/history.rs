@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use clap::Args;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Change, Client, Entry, Error, KeyVersion, OldestMoment, Range};
+use raftkv_client::{Change, Client, Error, KeyVersion, ListEntry, OldestMoment, Range};
 use raftkv_store::PastChange;
 use raftkv_store::moment::Time;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::keys::OneKey;
 use crate::printer::{escape_line, set_bytes};
@@ -56,7 +56,7 @@ pub struct History {
     access: BackupAccess,
 }
 
-impl Request for History {
+impl ClientCommand for History {
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
@@ -122,7 +122,7 @@ async fn print_history(
 fn convert(change: &PastChange) -> Change {
     let PastChange { revision, origin, key, before, after } = change;
     let version = |stored| {
-        let Entry { value, mod_revision, version, lease, .. } = source::entry(key, stored);
+        let ListEntry { value, mod_revision, version, lease, .. } = source::entry(key, stored);
         KeyVersion { value, mod_revision, version, lease }
     };
     Change {

@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use clap::Args;
 use raftkv_client::{Client, Range};
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
-use crate::reconcile::{Options, Reconcile};
+use crate::reconcile::{Reconcile, ReconcileOptions};
 use crate::source::{BackupAccess, Completeness};
 
 const EXAMPLES: &str = "\
@@ -41,7 +41,7 @@ pub struct Import {
     delete: bool,
 
     #[command(flatten)]
-    options: Options,
+    options: ReconcileOptions,
 
     #[command(flatten)]
     completeness: Completeness,
@@ -50,7 +50,7 @@ pub struct Import {
     access: BackupAccess,
 }
 
-impl Request for Import {
+impl ClientCommand for Import {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let name = self.source.to_string_lossy();
         if name.starts_with("http://") || name.starts_with("https://") {

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{Printer, Request, Result};
+use super::{ClientCommand, Printer, Result};
 
 /// Increment an integer and print its new value
 #[derive(Debug, Args)]
@@ -17,7 +17,7 @@ pub struct Incr {
     by: i64,
 }
 
-impl Request for Incr {
+impl ClientCommand for Incr {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let number = client.add(&self.key, self.by).await?;
         out.result(&json!({ "key": self.key, "value": number }), &number.to_string())

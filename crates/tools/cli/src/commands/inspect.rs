@@ -8,15 +8,15 @@ use std::path::Path;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::fetch::Verification;
-use raftkv_backup::inspect::{Findings, inspect};
+use raftkv_backup::fetch::BackupVerification;
+use raftkv_backup::inspect::{InspectionReport, inspect};
 use raftkv_backup::member_directory::find_store;
-use raftkv_backup::{Coverage, Location, Name, is_hour_directory};
+use raftkv_backup::{Coverage, FileName, Location, is_hour_directory};
 use raftkv_base::counted;
 
 use crate::client::block_on;
 use crate::error::{CommandError, FAILED, Result, printed};
-use crate::printer::{Output, Printer, describe};
+use crate::printer::{OutputFormat, Printer, describe};
 use crate::source;
 use crate::source::BackupAccess;
 
@@ -68,7 +68,7 @@ impl Inspect {
     }
 
     /// Verifies all files at a location, and loads the newest state that they can restore.
-    async fn inspect_backups(&self, location: &Location) -> Result<Findings> {
+    async fn inspect_backups(&self, location: &Location) -> Result<InspectionReport> {
         let directory = env::temp_dir();
         let fetch = self.access.prepare(None, &directory)?;
         let Some(verification) = fetch.verify_all(location).await? else {
@@ -79,8 +79,8 @@ impl Inspect {
     }
 
     /// Turns the result of verifying a directory or a prefix into the report.
-    fn summarize(&self, verification: Verification) -> Findings {
-        let Verification {
+    fn summarize(&self, verification: BackupVerification) -> InspectionReport {
+        let BackupVerification {
             coverage,
             files,
             size_bytes,
@@ -111,29 +111,29 @@ impl Inspect {
 
         // `is_corrupt` makes the command fail. So encrypted files set it, too, if `--keys` asks for
         // keys that cannot be decrypted.
-        let without_state = |line: String, is_corrupt| Findings { lines: vec![line], state: None, is_corrupt };
+        let without_state = |line: String, is_corrupt| InspectionReport { lines: vec![line], state: None, is_corrupt };
         let newest = match newest {
             Some(Ok(findings)) => findings,
             Some(Err(error)) => without_state(format!("cannot restore the newest state: {error}"), true),
             None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
         };
         lines.extend(newest.lines);
-        Findings { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt }
+        InspectionReport { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt }
     }
 }
 
 /// Whether `path` is a directory with a member's identity, or without any backup.
 fn is_data_directory(path: &Path) -> bool {
     let is_backup = |file: DirEntry| {
-        file.file_name().to_str().is_some_and(|name| is_hour_directory(name) || Name::parse(name).is_some())
+        file.file_name().to_str().is_some_and(|name| is_hour_directory(name) || FileName::parse(name).is_some())
     };
     let has_backup = || path.read_dir().is_ok_and(|files| files.flatten().any(is_backup));
     path.is_dir() && (path.join(raftkv_log::offline::IDENTITY).exists() || !has_backup())
 }
 
 /// Prints the findings to stdout. With `keys`, prints the keys there and the findings to stderr.
-fn print(findings: &Findings, keys: bool) -> io::Result<()> {
-    let mut out = Printer::new(Output::Json);
+fn print(findings: &InspectionReport, keys: bool) -> io::Result<()> {
+    let mut out = Printer::new(OutputFormat::Json);
     let report = findings.lines.join("\n");
     if keys && let Some(state) = &findings.state {
         for (key, stored) in state.iter() {

@@ -4,11 +4,11 @@ use clap::Subcommand;
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
-use super::{Group, Printer, Request, Result};
+use super::{ClientCommand, CommandGroup, Printer, Result};
 
 /// Make another member the leader
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum LeaderCommand {
     /// Transfer leadership, for example before maintenance, and print the new leader
     ///
     /// The leader refuses a transfer that would be undone at once, for example to a member with a
@@ -19,9 +19,9 @@ pub enum Command {
     },
 }
 
-impl Request for Group<Command> {
+impl ClientCommand for CommandGroup<LeaderCommand> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let Command::Transfer { id } = self.command;
+        let LeaderCommand::Transfer { id } = self.command;
         let id = match id {
             Some(id) => {
                 client.transfer_leadership(id).await?;

@@ -7,13 +7,13 @@ use raftkv_client::Client;
 use raftkv_config::values::duration;
 use serde_json::json;
 
-use super::{Group, Printer, Request, Result};
+use super::{ClientCommand, CommandGroup, Printer, Result};
 use crate::client::{TTL_MAX, TTL_MIN, lease_id};
 use crate::printer::escape_line;
 
 /// Manage leases, which delete their keys when they expire
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum LeaseCommand {
     /// Create a lease that expires unless it is renewed within its TTL
     Grant {
         /// Time to live, such as 30s, up to 3660d
@@ -23,35 +23,35 @@ pub enum Command {
     /// Reset the TTL of a lease
     Renew {
         #[command(flatten)]
-        id: Id,
+        id: LeaseIdArg,
 
         /// Keep renewing it until this command is stopped, or the lease is lost
         #[arg(long)]
         keep_alive: bool,
     },
     /// Revoke a lease and delete its keys
-    Revoke(Id),
+    Revoke(LeaseIdArg),
     /// Print a lease with its keys
-    Get(Id),
+    Get(LeaseIdArg),
     /// Print the IDs of all leases
     List,
 }
 
 #[derive(Debug, Args)]
-pub struct Id {
+pub struct LeaseIdArg {
     /// The lease ID, as printed by `lease grant`
     #[arg(value_parser = lease_id)]
     id: u64,
 }
 
-impl Request for Group<Command> {
+impl ClientCommand for CommandGroup<LeaseCommand> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         match self.command {
-            Command::Grant { ttl } => {
+            LeaseCommand::Grant { ttl } => {
                 let id = client.grant(ttl).await?;
                 out.result(&json!({ "lease": id }), &id.to_string())
             }
-            Command::Renew { id: Id { id }, keep_alive } => {
+            LeaseCommand::Renew { id: LeaseIdArg { id }, keep_alive } => {
                 if keep_alive {
                     let lost = client.keep_alive(id).await?;
                     return Err(lost.await.into());
@@ -59,12 +59,12 @@ impl Request for Group<Command> {
                 client.renew(id).await?;
                 out.result(&json!({ "lease": id }), "")
             }
-            Command::Revoke(Id { id }) => {
+            LeaseCommand::Revoke(LeaseIdArg { id }) => {
                 client.revoke(id).await?;
                 out.result(&json!({ "lease": id }), "")
             }
-            Command::Get(Id { id }) => get(client, id, out).await,
-            Command::List => {
+            LeaseCommand::Get(LeaseIdArg { id }) => get(client, id, out).await,
+            LeaseCommand::List => {
                 let ids = client.leases().await?;
                 let plain: Vec<String> = ids.iter().map(u64::to_string).collect();
                 out.result(&json!({ "leases": ids }), &plain.join("\n"))

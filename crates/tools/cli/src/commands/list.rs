@@ -6,7 +6,7 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Range};
 use serde_json::json;
 
-use super::{Printer, Request, Result};
+use super::{ClientCommand, Printer, Result};
 use crate::keys;
 use crate::printer::{describe_name, escape_line};
 use crate::source::{MomentArg, PAGE_KEYS};
@@ -46,7 +46,7 @@ pub struct List {
     _is_prefix: bool,
 }
 
-impl Request for List {
+impl ClientCommand for List {
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {

@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::TTL_MAX;
 use crate::error::warn;
 use crate::printer::escape;
@@ -79,7 +79,7 @@ pub struct Lock {
     command: Vec<OsString>,
 }
 
-impl Request for Lock {
+impl ClientCommand for Lock {
     async fn send(self, client: &Client, _: &mut Printer) -> Result<()> {
         let lease = client.grant(self.ttl).await?;
         // Start renewing at once: the grant may have spent most of the TTL waiting for an election.

@@ -8,7 +8,7 @@ use raftkv_log::status::MemberHealth;
 use raftkv_store::verdict::tolerated_failures;
 use serde_json::json;
 
-use super::{Group, Output, Printer, Request, Result};
+use super::{ClientCommand, CommandGroup, OutputFormat, Printer, Result};
 use crate::confirm::Confirmation;
 use crate::error::warn;
 
@@ -16,7 +16,7 @@ const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "cli
 
 /// List, add, update and remove cluster members
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum MemberCommand {
     /// Print all members with their roles and replication lag
     List,
     /// Add a member before its first start, and print its ID
@@ -37,36 +37,36 @@ pub enum Command {
     /// The command asks for confirmation if the cluster would tolerate fewer failures afterwards.
     Remove {
         #[command(flatten)]
-        member: Id,
+        member: MemberIdArg,
         #[command(flatten)]
         confirmation: Confirmation,
     },
     /// Change the peer URL of a member
     Update {
         #[command(flatten)]
-        member: Id,
+        member: MemberIdArg,
         /// The new peer URL, like http://10.0.0.4:9021
         url: String,
     },
     /// Promote a learner to a voter
-    Promote(Id),
+    Promote(MemberIdArg),
 }
 
 #[derive(Debug, Args)]
-pub struct Id {
+pub struct MemberIdArg {
     /// The member ID, as printed by `raftkv member list`
     pub id: u64,
 }
 
-impl Request for Group<Command> {
-    fn default_output(&self) -> Output {
-        if matches!(self.command, Command::List) { Output::Table } else { Output::Plain }
+impl ClientCommand for CommandGroup<MemberCommand> {
+    fn default_output(&self) -> OutputFormat {
+        if matches!(self.command, MemberCommand::List) { OutputFormat::Table } else { OutputFormat::Plain }
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let id = match self.command {
-            Command::List => return list(client, out).await,
-            Command::Add { url, learner } => {
+            MemberCommand::List => return list(client, out).await,
+            MemberCommand::Add { url, learner } => {
                 let id = client.add_member(&url, learner).await?;
                 let known = join_url(&url, client).await;
                 let secret = if known.starts_with("https:") { " --secret-file FILE" } else { "" };
@@ -74,16 +74,16 @@ impl Request for Group<Command> {
                 let plain = format!("member {id} added; start it on its machine with: {command}");
                 return out.result(&json!({ "id": id }), &plain);
             }
-            Command::Remove { member: Id { id }, confirmation } => {
+            MemberCommand::Remove { member: MemberIdArg { id }, confirmation } => {
                 confirm_removal(id, &confirmation, client).await?;
                 client.remove_member(id).await?;
                 id
             }
-            Command::Update { member: Id { id }, url } => {
+            MemberCommand::Update { member: MemberIdArg { id }, url } => {
                 client.update_member(id, &url).await?;
                 id
             }
-            Command::Promote(Id { id }) => {
+            MemberCommand::Promote(MemberIdArg { id }) => {
                 client.promote_member(id).await?;
                 id
             }

@@ -8,7 +8,7 @@ use raftkv_client::{Client, Condition};
 use raftkv_config::values::duration;
 use serde_json::json;
 
-use super::{Printer, Request, Result};
+use super::{ClientCommand, Printer, Result};
 use crate::client::{TTL_MAX, TTL_MIN, content, lease_id};
 
 /// Write a key
@@ -77,7 +77,7 @@ impl When {
     }
 }
 
-impl Request for Put {
+impl ClientCommand for Put {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let value = if self.literal { self.value.into_encoded_bytes() } else { content(&self.value)? };
         let condition = if self.if_absent { Some(Condition::Absent) } else { self.when.condition() };

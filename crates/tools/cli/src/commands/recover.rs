@@ -10,7 +10,7 @@ use raftkv_backup::member_directory::find_store;
 use raftkv_backup::restore::Survivor;
 use raftkv_config::kind::Declare;
 use raftkv_log::Tls;
-use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources};
+use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, TlsSources};
 use tokio::sync::watch;
 
 use super::restore::{NewCluster, next_steps};
@@ -82,7 +82,8 @@ impl PeerSecurity {
             (Some(certificate), Some(key), Some(ca)) => Some(PeerFiles { own: KeyFiles { certificate, key }, ca }),
             _ => None,
         };
-        let sources = Sources { secret: SecretSource::find(self.secret_file.as_deref()), peer, ..Sources::default() };
+        let sources =
+            TlsSources { secret: SecretSource::find(self.secret_file.as_deref()), peer, ..TlsSources::default() };
         let keyring = Keyring::load(sources, Arc::new(PeerNames::all()))?;
         let (_, credentials) = watch::channel(Arc::new(keyring.credentials(&BTreeSet::new())?));
         Ok(Tls { credentials, allows_plain: true, ..Tls::default() })

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::etcd_directory::{MEMBER, OLD, RENAMED};
-use raftkv_backup::etcd_snapshot::{self, Loaded};
+use raftkv_backup::etcd_snapshot::{self, LoadedSnapshot};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
 use raftkv_config::CLUSTER_DEFAULT;
@@ -239,7 +239,7 @@ impl Restore {
 
     /// Restores a snapshot of etcd, and returns a summary.
     fn restore_etcd(&self, source: &LocalBackup, target: &Path, own: Member) -> Result<String> {
-        let Loaded { state, members, warnings } = etcd_snapshot::load(source.path())
+        let LoadedSnapshot { state, members, warnings } = etcd_snapshot::load(source.path())
             .map_err(|why| CommandError::Failed(format!("cannot restore {}: {why}", source.url())))?;
         for warning in warnings {
             warn(format_args!("warning: {warning}"));
@@ -261,7 +261,7 @@ impl Restore {
         let name = database.display();
         // Only the revision matters, so the filter selects no key.
         match etcd_snapshot::read(&database, |_| false) {
-            Ok(etcd_snapshot::Keys { revision: newest, .. }) if newest > revision => {
+            Ok(etcd_snapshot::SnapshotKeys { revision: newest, .. }) if newest > revision => {
                 let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");
                 if self.keep_revision {
                     return Err(CommandError::Failed(format!("{problem}; restore that file, or omit --keep-revision")));

@@ -3,10 +3,10 @@
 use clap::{ArgGroup, Args};
 use raftkv_client::Client;
 
-use super::{Printer, Request, Result};
+use super::{ClientCommand, Printer, Result};
 use crate::error::warn;
 use crate::keys::KeySelection;
-use crate::reconcile::{Options, Reconcile};
+use crate::reconcile::{Reconcile, ReconcileOptions};
 use crate::source::{Completeness, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
@@ -40,7 +40,7 @@ pub struct Revert {
     to: Option<MomentArg>,
 
     #[command(flatten)]
-    options: Options,
+    options: ReconcileOptions,
 
     #[command(flatten)]
     completeness: Completeness,
@@ -49,7 +49,7 @@ pub struct Revert {
     source: SourceArgs,
 }
 
-impl Request for Revert {
+impl ClientCommand for Revert {
     async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         self.source.select_own_backups(client).await?;

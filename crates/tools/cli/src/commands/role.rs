@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Access, Client, Permission, Range, Role as Listed};
 use serde_json::json;
 
-use super::{CommandError, Group, Output, Printer, Request, Result};
+use super::{ClientCommand, CommandError, CommandGroup, OutputFormat, Printer, Result};
 use crate::printer::escape_line;
 
 const EXAMPLES: &str = "\
@@ -26,19 +26,19 @@ Examples:
 /// Manage roles, which permit users to read and write keys
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub enum Command {
+pub enum RoleCommand {
     /// Add a role without permissions
-    Add(Name),
+    Add(RoleNameArg),
     /// Delete a role, and revoke it from its users
-    Delete(Name),
+    Delete(RoleNameArg),
     /// Print all roles with their permissions
     List,
     /// Print a role with its permissions
-    Get(Name),
+    Get(RoleNameArg),
     /// Permit a role to read or write a key, a prefix or a range
     Grant {
         #[command(flatten)]
-        role: Name,
+        role: RoleNameArg,
         /// What the role may do with the keys
         #[arg(value_parser = access())]
         access: Access,
@@ -48,14 +48,14 @@ pub enum Command {
     /// Revoke a permission from a role. Specify the same key, prefix or range as in the grant
     Revoke {
         #[command(flatten)]
-        role: Name,
+        role: RoleNameArg,
         #[command(flatten)]
         selection: Selection,
     },
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct RoleNameArg {
     /// The role's name
     name: String,
 }
@@ -111,28 +111,32 @@ fn access_name(access: Access) -> &'static str {
     }
 }
 
-impl Request for Group<Command> {
-    fn default_output(&self) -> Output {
-        if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
+impl ClientCommand for CommandGroup<RoleCommand> {
+    fn default_output(&self) -> OutputFormat {
+        if matches!(self.command, RoleCommand::List | RoleCommand::Get(_)) {
+            OutputFormat::Table
+        } else {
+            OutputFormat::Plain
+        }
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let name = match self.command {
-            Command::List => return client.roles().await?.iter().try_for_each(|role| print(role, out)),
-            Command::Get(Name { name }) => return print(&client.role(&name).await?, out),
-            Command::Add(Name { name }) => {
+            RoleCommand::List => return client.roles().await?.iter().try_for_each(|role| print(role, out)),
+            RoleCommand::Get(RoleNameArg { name }) => return print(&client.role(&name).await?, out),
+            RoleCommand::Add(RoleNameArg { name }) => {
                 client.add_role(&name).await?;
                 name
             }
-            Command::Delete(Name { name }) => {
+            RoleCommand::Delete(RoleNameArg { name }) => {
                 client.delete_role(&name).await?;
                 name
             }
-            Command::Grant { role: Name { name }, access, selection } => {
+            RoleCommand::Grant { role: RoleNameArg { name }, access, selection } => {
                 client.grant_permission(&name, &Permission { access, keys: selection.keys()? }).await?;
                 name
             }
-            Command::Revoke { role: Name { name }, selection } => {
+            RoleCommand::Revoke { role: RoleNameArg { name }, selection } => {
                 client.revoke_permission(&name, &selection.keys()?).await?;
                 name
             }
@@ -142,7 +146,7 @@ impl Request for Group<Command> {
 }
 
 fn print(role: &Listed, out: &mut Printer) -> Result<()> {
-    if out.output() == Output::Json {
+    if out.output() == OutputFormat::Json {
         return out.result(&json!(role), "");
     }
     let permissions = Vec::from_iter(role.permissions.iter().map(describe));

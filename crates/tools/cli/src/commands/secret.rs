@@ -23,20 +23,20 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Secret {
     #[command(subcommand)]
-    command: Command,
+    command: SecretCommand,
     #[command(flatten)]
     local: Local,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum SecretCommand {
     /// Print a new secret: 32 random bytes as 64 hex digits
     New,
 }
 
 impl Secret {
     pub fn run(self) -> Result<()> {
-        let Command::New = self.command;
+        let SecretCommand::New = self.command;
         self.local.run(new)
     }
 }

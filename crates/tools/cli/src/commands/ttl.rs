@@ -6,7 +6,7 @@ use clap::Args;
 use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 
 /// Print the time until a key expires, in seconds, or "none"
 #[derive(Debug, Args)]
@@ -15,7 +15,7 @@ pub struct Ttl {
     key: String,
 }
 
-impl Request for Ttl {
+impl ClientCommand for Ttl {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let (lease, left) = self.read_lease(client).await?;
         let left_ms = left.map(|left| left.as_millis() as u64);

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::content;
 use crate::error::ignore_closed_pipe;
 
@@ -24,7 +24,7 @@ pub struct Txn {
     txn: String,
 }
 
-impl Request for Txn {
+impl ClientCommand for Txn {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let json = serde_json::from_slice(&content(self.txn.as_ref())?)
             .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;

@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::{Client, Range};
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::reconcile::undo;
 use crate::reconcile::undo::UndoOptions;
 use crate::source::SourceArgs;
@@ -38,7 +38,7 @@ pub struct Undo {
     source: SourceArgs,
 }
 
-impl Request for Undo {
+impl ClientCommand for Undo {
     async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
         self.source.select_own_backups(client).await?;
         let range = Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes());

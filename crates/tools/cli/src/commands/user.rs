@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, User as Listed};
 use serde_json::json;
 
-use super::{Group, Output, Printer, Request, Result};
+use super::{ClientCommand, CommandGroup, OutputFormat, Printer, Result};
 use crate::password::PasswordSource;
 use crate::printer::escape_line;
 
@@ -26,23 +26,23 @@ Examples:
 /// Manage users, their passwords and their roles
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub enum Command {
+pub enum UserCommand {
     /// Add a user without roles
     Add {
         #[command(flatten)]
-        login: Login,
+        login: LoginArgs,
         /// Create the user without a password, for login with a client certificate
         #[arg(long, conflicts_with = "new_password_file")]
         no_password: bool,
     },
     /// Delete a user, revoke its tokens and cancel its watches
-    Delete(Name),
+    Delete(UserNameArg),
     /// Print all users with their roles
     List,
     /// Print a user with its roles
-    Get(Name),
+    Get(UserNameArg),
     /// Change a user's password, and revoke its tokens
-    Passwd(Login),
+    Passwd(LoginArgs),
     /// Grant a role to a user
     Grant(Assignment),
     /// Revoke a role from a user
@@ -50,13 +50,13 @@ pub enum Command {
 }
 
 #[derive(Debug, Args)]
-pub struct Name {
+pub struct UserNameArg {
     /// The user's name
     name: String,
 }
 
 #[derive(Debug, Args)]
-pub struct Login {
+pub struct LoginArgs {
     /// The user's name
     name: String,
     /// Read the new password from the first line of FILE [default: RAFTKV_NEW_PASSWORD, or a
@@ -73,40 +73,44 @@ pub struct Assignment {
     role: String,
 }
 
-impl Login {
+impl LoginArgs {
     fn password(&self) -> Result<String> {
         let file = self.new_password_file.as_deref();
         PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" }.read_new(&self.name)
     }
 }
 
-impl Request for Group<Command> {
-    fn default_output(&self) -> Output {
-        if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
+impl ClientCommand for CommandGroup<UserCommand> {
+    fn default_output(&self) -> OutputFormat {
+        if matches!(self.command, UserCommand::List | UserCommand::Get(_)) {
+            OutputFormat::Table
+        } else {
+            OutputFormat::Plain
+        }
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let name = match self.command {
-            Command::List => return client.users().await?.iter().try_for_each(|user| print(user, out)),
-            Command::Get(Name { name }) => return print(&client.user(&name).await?, out),
-            Command::Add { login, no_password } => {
+            UserCommand::List => return client.users().await?.iter().try_for_each(|user| print(user, out)),
+            UserCommand::Get(UserNameArg { name }) => return print(&client.user(&name).await?, out),
+            UserCommand::Add { login, no_password } => {
                 let password = if no_password { None } else { Some(login.password()?) };
                 client.add_user(&login.name, password.as_deref()).await?;
                 login.name
             }
-            Command::Delete(Name { name }) => {
+            UserCommand::Delete(UserNameArg { name }) => {
                 client.delete_user(&name).await?;
                 name
             }
-            Command::Passwd(login) => {
+            UserCommand::Passwd(login) => {
                 client.set_password(&login.name, &login.password()?).await?;
                 login.name
             }
-            Command::Grant(Assignment { name, role }) => {
+            UserCommand::Grant(Assignment { name, role }) => {
                 client.grant_role(&name, &role).await?;
                 name
             }
-            Command::Revoke(Assignment { name, role }) => {
+            UserCommand::Revoke(Assignment { name, role }) => {
                 client.revoke_role(&name, &role).await?;
                 name
             }

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Verification};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 
 /// Check the memory and the files of all members for corruption, and compare the members
@@ -15,7 +15,7 @@ use crate::error::warn;
 #[derive(Debug, Args)]
 pub struct Verify {}
 
-impl Request for Verify {
+impl ClientCommand for Verify {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         warn("verifying all members; this reads all their data files, and may take some time");
         let verification = client.verify().await?;

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 use raftkv_client::{Client, Event};
 
-use super::{CommandError, Printer, Request, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
 use crate::keys::OneKey;
 
@@ -44,7 +44,7 @@ pub struct Watch {
     command: Vec<OsString>,
 }
 
-impl Request for Watch {
+impl ClientCommand for Watch {
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {

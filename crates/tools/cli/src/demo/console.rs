@@ -24,7 +24,7 @@ use super::logs::Logs;
 use super::network::Network;
 
 /// The response of the demo, or of a member.
-type Body = Either<String, Incoming>;
+type ConsoleBody = Either<String, Incoming>;
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// A member's position, with what the demo adds.
@@ -60,7 +60,7 @@ async fn respond(
     logs: &Logs,
     member: Option<u64>,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Error> {
+) -> Result<Response<ConsoleBody>, Error> {
     // A request with a foreign `Host` or `Origin` goes to the member, which rejects it.
     let check_host = true;
     let is_own_page = OriginPolicy::default().check(request.headers(), request.uri(), check_host).is_ok();

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::IDS;
 
 #[derive(Clone, Default)]
-pub struct Faults {
+pub struct InjectedFaults {
     /// They block only the peer connections. Clients still reach each member.
     pub partitions: Partitions,
     /// The members that are not running.
@@ -31,7 +31,7 @@ pub struct Explanation {
     pub undo: String,
 }
 
-impl Faults {
+impl InjectedFaults {
     pub fn process(&self, id: u64) -> ProcessState {
         match self.processes.get(&id) {
             None => ProcessState::Running,

@@ -26,12 +26,12 @@ const SCAN_TIMEOUT: Duration = Duration::from_millis(200);
 const PAUSE_FACTOR: u32 = 4;
 
 /// The JSON of each member's log, by ID.
-type Scan = BTreeMap<u64, Value>;
+type MemberLogs = BTreeMap<u64, Value>;
 
 /// Scans the logs on demand, in one task for all browsers.
 pub struct Logs {
     demand: Arc<Notify>,
-    scans: watch::Sender<Scan>,
+    scans: watch::Sender<MemberLogs>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -44,7 +44,7 @@ impl Logs {
         Logs { demand, scans, _task: AbortOnDropHandle::new(task) }
     }
 
-    pub async fn latest(&self) -> Scan {
+    pub async fn latest(&self) -> MemberLogs {
         let mut scans = self.scans.subscribe();
         self.demand.notify_one();
         timeout(SCAN_TIMEOUT, scans.changed()).await.ok();
@@ -52,7 +52,7 @@ impl Logs {
     }
 }
 
-async fn scan_on_demand(directory: PathBuf, demand: Arc<Notify>, scans: watch::Sender<Scan>) {
+async fn scan_on_demand(directory: PathBuf, demand: Arc<Notify>, scans: watch::Sender<MemberLogs>) {
     loop {
         demand.notified().await;
         let began = Instant::now();

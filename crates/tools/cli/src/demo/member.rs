@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::IDS;
 use super::faults::ProcessFault;
-use super::network::{Addresses, Network, Server, listen};
+use super::network::{DemoAddresses, Network, OpenPort, listen};
 use crate::process_group::ProcessGroup;
 
 /// Three times the default, so that a person can follow an election.
@@ -23,33 +23,33 @@ const ELECTION_TICKS: u64 = 30;
 /// How often the demo checks whether a new process listens.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub struct Member {
+pub struct DemoMember {
     pub id: u64,
     data_dir: PathBuf,
     network: Arc<Network>,
     /// `None` while the member is down.
-    process: Option<Process>,
+    process: Option<MemberProcess>,
 }
 
-struct Process {
+struct MemberProcess {
     /// Dropping the group kills the process.
     group: ProcessGroup,
     child: Child,
     /// The proxy of the peer port. It closes with the process, because a refused connection tells
     /// the other members that the process is dead.
-    proxy: Server,
+    proxy: OpenPort,
 }
 
-impl Member {
+impl DemoMember {
     pub fn new(id: u64, data_dir: PathBuf, network: Arc<Network>) -> Self {
-        Member { id, data_dir, network, process: None }
+        DemoMember { id, data_dir, network, process: None }
     }
 
     /// Starts the process of a member that is down. A partition outlasts a restart.
     pub async fn start(&mut self) -> io::Result<()> {
         let id = self.id;
         let network = self.network.clone();
-        let Addresses { client, redis, proxy, peer } = *network.addresses(id);
+        let DemoAddresses { client, redis, proxy, peer } = *network.addresses(id);
         let cluster = IDS.map(|id| format!("http://{}", network.addresses(id).proxy)).join(",");
         let flags = format!(
             "--id={id} --cluster={cluster} --listen={client} --listen-redis={redis} --listen-peer={peer} \
@@ -68,7 +68,7 @@ impl Member {
         while TcpStream::connect(client).await.is_err() && child.try_wait()?.is_none() {
             sleep(START_POLL_INTERVAL).await;
         }
-        self.process = Some(Process { group, child, proxy });
+        self.process = Some(MemberProcess { group, child, proxy });
         self.set_fault(None);
         Ok(())
     }
@@ -105,8 +105,8 @@ impl Member {
     }
 
     /// Ends the process, if there is one, and returns its proxy.
-    fn end_process(&mut self, fault: ProcessFault) -> Option<Server> {
-        let Process { group, mut child, proxy } = self.process.take()?;
+    fn end_process(&mut self, fault: ProcessFault) -> Option<OpenPort> {
+        let MemberProcess { group, mut child, proxy } = self.process.take()?;
         self.set_fault(Some(fault));
         drop(group);
         child.wait().ok();
@@ -128,7 +128,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for DemoMember {
     fn drop(&mut self) {
         self.end_process(ProcessFault::Killed);
     }

@@ -26,9 +26,9 @@ use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::logs::Logs;
-use self::member::Member;
+use self::member::DemoMember;
 use self::network::{Network, listen};
-use self::session::Session;
+use self::session::DemoSession;
 use crate::client::block_on;
 use crate::error::{CommandError, Result};
 
@@ -69,7 +69,7 @@ async fn run() -> Result<()> {
     let logs = Arc::new(Logs::new(directory.path().to_owned()));
     let serve_console = move |socket| console::serve(console_network.clone(), logs.clone(), socket);
     let _console = listen(network.console, serve_console).await.map_err(failed)?;
-    let mut members = IDS.map(|id| Member::new(id, directory.path().join(id.to_string()), network.clone()));
+    let mut members = IDS.map(|id| DemoMember::new(id, directory.path().join(id.to_string()), network.clone()));
     for member in &mut members {
         member.start().await.map_err(failed)?;
     }
@@ -83,7 +83,7 @@ async fn run() -> Result<()> {
     print_welcome(&network, &endpoints, directory.path())?;
 
     tokio::select! {
-        ended = Session::new(members, network).run(exits) => Ok(ended?),
+        ended = DemoSession::new(members, network).run(exits) => Ok(ended?),
         _ = signals.next() => Ok(()),
     }
 }

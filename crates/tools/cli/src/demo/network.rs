@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::IDS;
-use super::faults::Faults;
+use super::faults::InjectedFaults;
 
 /// The ID for a request that does not name its sender, such as a discovery. It never has a fault.
 const ANONYMOUS: u64 = 0;
@@ -25,16 +25,16 @@ const ANONYMOUS: u64 = 0;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening port, which closes when this is dropped.
-pub type Server = AbortOnDropHandle<()>;
+pub type OpenPort = AbortOnDropHandle<()>;
 
 pub struct Network {
     /// The address of the demo's web console.
     pub console: SocketAddr,
-    addresses: Vec<Addresses>,
-    faults: watch::Sender<Faults>,
+    addresses: Vec<DemoAddresses>,
+    faults: watch::Sender<InjectedFaults>,
 }
 
-pub struct Addresses {
+pub struct DemoAddresses {
     pub client: SocketAddr,
     pub redis: SocketAddr,
     /// The address in `--cluster`. The demo listens there, and relays to `peer`.
@@ -56,7 +56,7 @@ impl Network {
         };
         let mut addresses = Vec::new();
         for id in IDS {
-            addresses.push(Addresses {
+            addresses.push(DemoAddresses {
                 client: choose(9120 + id)?,
                 redis: choose(6378 + id)?,
                 proxy: choose(9130 + id)?,
@@ -66,7 +66,7 @@ impl Network {
         Ok(Network { console: choose(9120)?, addresses, faults: watch::Sender::default() })
     }
 
-    pub fn addresses(&self, id: u64) -> &Addresses {
+    pub fn addresses(&self, id: u64) -> &DemoAddresses {
         &self.addresses[id as usize - 1]
     }
 
@@ -74,11 +74,11 @@ impl Network {
         format!("http://{}", self.addresses(id).client)
     }
 
-    pub fn faults(&self) -> Faults {
+    pub fn faults(&self) -> InjectedFaults {
         self.faults.borrow().clone()
     }
 
-    pub fn change(&self, change: impl FnOnce(&mut Faults)) {
+    pub fn change(&self, change: impl FnOnce(&mut InjectedFaults)) {
         self.faults.send_modify(change);
     }
 
@@ -139,7 +139,7 @@ impl Network {
 }
 
 /// Serves each connection in a task of its own. An error closes only that connection.
-pub async fn listen<F>(address: SocketAddr, serve: impl Fn(TcpStream) -> F + Send + 'static) -> io::Result<Server>
+pub async fn listen<F>(address: SocketAddr, serve: impl Fn(TcpStream) -> F + Send + 'static) -> io::Result<OpenPort>
 where
     F: Future<Output: Send> + Send + 'static,
 {

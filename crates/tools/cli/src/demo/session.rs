@@ -7,14 +7,14 @@ use std::time::Duration;
 use raftkv_base::blocking;
 use raftkv_client::{Client, Error, Position, RaftRole};
 use raftkv_demo_language::{
-    Action, COMMANDS, Command, Members, NetworkChange, Request, Target, split_command, split_line,
+    Action, COMMANDS, DemoCommand, DemoRequest, Members, NetworkChange, RequestTarget, split_command, split_line,
 };
 use tokio::signal::unix::Signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::IDS;
-use super::member::Member;
+use super::member::DemoMember;
 use super::network::Network;
 use super::terminal::{PROMPT, Terminal};
 use crate::printer::escape;
@@ -25,8 +25,8 @@ const FOREGROUND_TIME_MAX: Duration = Duration::from_secs(1);
 /// A request is rejected while this many wait in the background.
 const BACKGROUND_REQUESTS_MAX: usize = 100;
 
-pub struct Session {
-    members: [Member; 3],
+pub struct DemoSession {
+    members: [DemoMember; 3],
     network: Arc<Network>,
     terminal: Terminal,
     /// The requests in the background. Each returns the line to print.
@@ -34,15 +34,15 @@ pub struct Session {
 }
 
 /// What follows a successful command.
-enum Next {
+enum AfterCommand {
     Print(String),
     Continue,
     Quit,
 }
 
-impl Session {
-    pub fn new(members: [Member; 3], network: Arc<Network>) -> Self {
-        Session { members, network, terminal: Terminal::open(), background: JoinSet::new() }
+impl DemoSession {
+    pub fn new(members: [DemoMember; 3], network: Arc<Network>) -> Self {
+        DemoSession { members, network, terminal: Terminal::open(), background: JoinSet::new() }
     }
 
     /// Runs commands until the user quits. `exits` signals that a child process has changed its state.
@@ -54,9 +54,9 @@ impl Session {
             for (position, command) in commands.iter().enumerate() {
                 let ends_line = position + 1 == commands.len();
                 match self.execute(command, ends_line).await {
-                    Ok(Next::Print(text)) => self.terminal.print(&text)?,
-                    Ok(Next::Continue) => {}
-                    Ok(Next::Quit) => return Ok(()),
+                    Ok(AfterCommand::Print(text)) => self.terminal.print(&text)?,
+                    Ok(AfterCommand::Continue) => {}
+                    Ok(AfterCommand::Quit) => return Ok(()),
                     Err(why) => {
                         self.terminal.print(&format!("error: {}", escape(why.as_bytes(), &[])))?;
                         break;
@@ -79,7 +79,7 @@ impl Session {
                     }
                 }
                 _ = exits.recv() => {
-                    for message in self.members.iter_mut().filter_map(Member::notice_exit) {
+                    for message in self.members.iter_mut().filter_map(DemoMember::notice_exit) {
                         self.terminal.print(&message)?;
                     }
                 }
@@ -88,21 +88,21 @@ impl Session {
         }
     }
 
-    async fn execute(&mut self, command: &str, ends_line: bool) -> Result<Next, String> {
+    async fn execute(&mut self, command: &str, ends_line: bool) -> Result<AfterCommand, String> {
         let (name, arguments) = split_command(command);
         let states = IDS.map(|id| (id, self.network.faults().process(id))).into();
         let members = Members { states, leader: leader(&self.network).await };
-        match Command::parse(name, &arguments, &members)? {
-            Command::Request(request, target) => self.request(command, request, target, ends_line).await,
-            Command::Network(change) => self.change_network(change).map(Next::Print),
-            Command::Process(action, id) => {
+        match DemoCommand::parse(name, &arguments, &members)? {
+            DemoCommand::Request(request, target) => self.request(command, request, target, ends_line).await,
+            DemoCommand::Network(change) => self.change_network(change).map(AfterCommand::Print),
+            DemoCommand::Process(action, id) => {
                 let member = self.members.iter_mut().find(|member| member.id == id).expect("the parser has found it");
                 act(member, action).await.map_err(|error| format!("cannot {name} member {id}: {error}"))?;
-                Ok(Next::Print(self.describe(id)))
+                Ok(AfterCommand::Print(self.describe(id)))
             }
-            Command::Status => Ok(Next::Print(status(&self.network).await)),
-            Command::Help => Ok(Next::Print(COMMANDS.to_owned())),
-            Command::Quit => Ok(Next::Quit),
+            DemoCommand::Status => Ok(AfterCommand::Print(status(&self.network).await)),
+            DemoCommand::Help => Ok(AfterCommand::Print(COMMANDS.to_owned())),
+            DemoCommand::Quit => Ok(AfterCommand::Quit),
         }
     }
 
@@ -125,24 +125,24 @@ impl Session {
     async fn request(
         &mut self,
         command: &str,
-        request: Request,
-        target: Target,
+        request: DemoRequest,
+        target: RequestTarget,
         ends_line: bool,
-    ) -> Result<Next, String> {
+    ) -> Result<AfterCommand, String> {
         if self.background.len() >= BACKGROUND_REQUESTS_MAX {
             return Err(format!("{BACKGROUND_REQUESTS_MAX} requests are waiting; try again when they have ended"));
         }
         let url = self.network.url(target.member);
         let mut response = Box::pin(async move { send(&url, request).await.unwrap_or_else(|error| error.to_string()) });
         let next = if target.is_background {
-            Next::Continue
+            AfterCommand::Continue
         } else if !self.terminal.is_interactive || !ends_line {
             // As in the lab, the next command must see the effect of this one.
-            return Ok(Next::Print(response.await));
+            return Ok(AfterCommand::Print(response.await));
         } else if let Ok(text) = timeout(FOREGROUND_TIME_MAX, &mut response).await {
-            return Ok(Next::Print(text));
+            return Ok(AfterCommand::Print(text));
         } else {
-            Next::Print(format!("waiting for member {} in the background", target.member))
+            AfterCommand::Print(format!("waiting for member {} in the background", target.member))
         };
         let command = command.trim_end_matches(['&', ' ']).to_owned();
         self.background.spawn(async move { format!("{command}: {}", response.await) });
@@ -151,20 +151,20 @@ impl Session {
 }
 
 /// Sends a request to one member, and returns the response in the words of the lab.
-async fn send(url: &str, request: Request) -> Result<String, Error> {
+async fn send(url: &str, request: DemoRequest) -> Result<String, Error> {
     let client = Client::new(url)?;
     let found = match request {
-        Request::Put { key, value } => {
+        DemoRequest::Put { key, value } => {
             client.put(key, value).await?;
             return Ok("done".to_owned());
         }
-        Request::Get { key, is_stale: false } => client.get(key).await?,
-        Request::Get { key, is_stale: true } => client.get_stale(key).await?,
+        DemoRequest::Get { key, is_stale: false } => client.get(key).await?,
+        DemoRequest::Get { key, is_stale: true } => client.get_stale(key).await?,
     };
     Ok(found.map_or("nothing".to_owned(), |found| escape(&found.value, &[])))
 }
 
-async fn act(member: &mut Member, action: Action) -> io::Result<()> {
+async fn act(member: &mut DemoMember, action: Action) -> io::Result<()> {
     match action {
         Action::Freeze => member.freeze()?,
         Action::Thaw => member.thaw()?,

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raftkv_config::{Config, DropIn, Notice};
+use raftkv_config::{Config, DeferredLogLine, DropIn};
 use raftkv_store::state::TOKEN_TTL_MILLIS;
 use raftkv_store::{Hasher, LoginPolicy, TokenTtl};
 
-use super::input::{Value, Values};
+use super::input::{SettingValue, Values};
 
 // The defaults and limits of etcd.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -21,7 +21,7 @@ const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
 const SINCE_USE_MIN: Duration = Duration::from_secs(30);
 
 /// Reads the settings that have no flag. `config` holds those that were translated to flags.
-pub fn settings(values: &Values, config: &Config, notices: &mut Vec<Notice>) -> Result<DropIn, String> {
+pub fn settings(values: &Values, config: &Config, notices: &mut Vec<DeferredLogLine>) -> Result<DropIn, String> {
     let logins = LoginPolicy { hasher: hasher(values, notices)?, token_ttl: Some(token_ttl(values, notices)?) };
     // A certificate from the cluster secret names no host.
     let verifies_peer_address =
@@ -29,22 +29,22 @@ pub fn settings(values: &Values, config: &Config, notices: &mut Vec<Notice>) -> 
     Ok(DropIn { logins, verifies_peer_address, peer_source: peer_source(values, config) })
 }
 
-fn hasher(values: &Values, notices: &mut Vec<Notice>) -> Result<Hasher, String> {
+fn hasher(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<Hasher, String> {
     let mut cost = values.number("bcrypt-cost")?.unwrap_or(BCRYPT_COST);
     if !BCRYPT_COSTS.contains(&cost) {
         let (min, max) = BCRYPT_COSTS.into_inner();
-        notices.push(Notice::Warning(format!("ignoring --bcrypt-cost {cost}: use {min} to {max}")));
+        notices.push(DeferredLogLine::Warning(format!("ignoring --bcrypt-cost {cost}: use {min} to {max}")));
         cost = BCRYPT_COST;
     }
     Ok(Hasher::Bcrypt { cost: cost as u32 })
 }
 
-fn token_ttl(values: &Values, notices: &mut Vec<Notice>) -> Result<TokenTtl, String> {
+fn token_ttl(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<TokenTtl, String> {
     let jwt = values.get("auth-token").filter(|value| value.text.split(',').next() != Some("simple"));
     let ttl = match jwt {
         Some(value) => {
             let ttl = jwt_ttl(value)?;
-            notices.push(Notice::Warning(format!(
+            notices.push(DeferredLogLine::Warning(format!(
                 "{} asks for JWTs, but raftkv issues opaque tokens and rejects externally signed ones. Its tokens work \
                  on all members, and expire {ttl:?} after login",
                 value.place
@@ -54,13 +54,15 @@ fn token_ttl(values: &Values, notices: &mut Vec<Notice>) -> Result<TokenTtl, Str
         None => values.number("auth-token-ttl")?.map_or(TOKEN_TTL, Duration::from_secs),
     };
     if ttl > Duration::from_millis(TOKEN_TTL_MILLIS) {
-        notices.push(Notice::Warning(format!("tokens have a TTL of {ttl:?}, but expire after an hour without use")));
+        notices.push(DeferredLogLine::Warning(format!(
+            "tokens have a TTL of {ttl:?}, but expire after an hour without use"
+        )));
     }
     Ok(if jwt.is_some() || ttl < SINCE_USE_MIN { TokenTtl::SinceLogin(ttl) } else { TokenTtl::SinceUse(ttl) })
 }
 
 /// Parses a value such as `jwt,priv-key=FILE,sign-method=RS256,ttl=10m`.
-fn jwt_ttl(value: &Value) -> Result<Duration, String> {
+fn jwt_ttl(value: &SettingValue) -> Result<Duration, String> {
     let mut parts = value.text.split(',');
     if parts.next() != Some("jwt") {
         return Err(value.invalid("use simple or jwt"));

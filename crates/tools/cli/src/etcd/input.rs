@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs;
 
-use raftkv_config::Notice;
+use raftkv_config::DeferredLogLine;
 use raftkv_config::sources::Variables;
 use yaml_serde::Value as Yaml;
 
-use super::table::{SETTINGS, Setting};
+use super::table::{EtcdSetting, SETTINGS};
 
 /// What the command line asks for.
-pub enum Request {
+pub enum EtcdInvocation {
     Serve(Values),
     Help,
     Version,
@@ -19,17 +19,17 @@ pub enum Request {
 
 /// The settings that the operator has set, by their names in the table.
 #[derive(Default)]
-pub struct Values(BTreeMap<&'static str, Value>);
+pub struct Values(BTreeMap<&'static str, SettingValue>);
 
-pub struct Value {
-    pub setting: &'static Setting,
+pub struct SettingValue {
+    pub setting: &'static EtcdSetting,
     /// Never empty. A boolean is `true` or `false`, and a list has commas.
     pub text: String,
     /// The flag, the variable or the key, as the operator wrote it.
     pub place: String,
 }
 
-impl Value {
+impl SettingValue {
     pub fn is_default(&self) -> bool {
         self.text == self.setting.default
     }
@@ -41,8 +41,8 @@ impl Value {
 }
 
 impl Values {
-    pub fn get(&self, name: &str) -> Option<&Value> {
-        assert!(Setting::find(name).is_some(), "the table lacks {name}");
+    pub fn get(&self, name: &str) -> Option<&SettingValue> {
+        assert!(EtcdSetting::find(name).is_some(), "the table lacks {name}");
         self.0.get(name)
     }
 
@@ -51,7 +51,7 @@ impl Values {
     }
 
     /// Returns a setting if it is set to anything but `false`.
-    pub fn enabled(&self, name: &str) -> Option<&Value> {
+    pub fn enabled(&self, name: &str) -> Option<&SettingValue> {
         self.get(name).filter(|value| value.text != "false")
     }
 
@@ -66,17 +66,17 @@ impl Values {
         Ok(Some(number.try_into().unwrap_or(u64::MAX)))
     }
 
-    pub fn remove(&mut self, name: &str) -> Option<Value> {
+    pub fn remove(&mut self, name: &str) -> Option<SettingValue> {
         self.0.remove(name)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Value> {
+    pub fn iter(&self) -> impl Iterator<Item = &SettingValue> {
         self.0.values()
     }
 
     /// Sets a value. As in etcd, an empty one stands for the default.
-    fn set(&mut self, setting: &'static Setting, text: &str, place: String) -> Result<(), String> {
-        let mut value = Value { setting, text: text.to_owned(), place };
+    fn set(&mut self, setting: &'static EtcdSetting, text: &str, place: String) -> Result<(), String> {
+        let mut value = SettingValue { setting, text: text.to_owned(), place };
         if setting.is_boolean {
             value.text = match text.to_ascii_lowercase().as_str() {
                 "1" | "t" | "true" | "y" | "yes" | "on" => true.to_string(),
@@ -94,10 +94,14 @@ impl Values {
 }
 
 /// Reads all sources. As in etcd, a configuration file replaces the other two.
-pub fn read(flags: &[String], variables: &Variables, notices: &mut Vec<Notice>) -> Result<Request, String> {
+pub fn read(
+    flags: &[String],
+    variables: &Variables,
+    notices: &mut Vec<DeferredLogLine>,
+) -> Result<EtcdInvocation, String> {
     let mut values = match read_flags(flags)? {
-        Request::Serve(values) => values,
-        request @ (Request::Help | Request::Version) => return Ok(request),
+        EtcdInvocation::Serve(values) => values,
+        request @ (EtcdInvocation::Help | EtcdInvocation::Version) => return Ok(request),
     };
     for (name, variable) in read_variables(variables, notices)?.0 {
         if let Some(flag) = values.get(name)
@@ -108,7 +112,9 @@ pub fn read(flags: &[String], variables: &Variables, notices: &mut Vec<Notice>) 
         values.0.entry(name).or_insert(variable);
     }
 
-    let Some(Value { text: path, .. }) = values.remove("config-file") else { return Ok(Request::Serve(values)) };
+    let Some(SettingValue { text: path, .. }) = values.remove("config-file") else {
+        return Ok(EtcdInvocation::Serve(values));
+    };
     let file = read_file(&path, notices)?;
     for value in values.iter() {
         if file.text(value.setting.name) == Some(&value.text) {
@@ -118,13 +124,13 @@ pub fn read(flags: &[String], variables: &Variables, notices: &mut Vec<Notice>) 
         if value.setting.is_security && !value.is_default() {
             return Err(format!("{problem}; move it into that file, or remove it"));
         }
-        notices.push(Notice::Warning(problem));
+        notices.push(DeferredLogLine::Warning(problem));
     }
-    Ok(Request::Serve(file))
+    Ok(EtcdInvocation::Serve(file))
 }
 
 /// Reads flags as Go does: with one or two dashes, and a boolean takes a value only after `=`.
-fn read_flags(flags: &[String]) -> Result<Request, String> {
+fn read_flags(flags: &[String]) -> Result<EtcdInvocation, String> {
     let mut values = Values::default();
     let mut words = flags.iter().map(String::as_str);
     while let Some(word) = words.next() {
@@ -139,9 +145,9 @@ fn read_flags(flags: &[String]) -> Result<Request, String> {
             None => (flag, None),
         };
         let setting = match name {
-            "h" | "help" => return Ok(Request::Help),
-            "version" => return Ok(Request::Version),
-            _ => Setting::find(name).ok_or_else(|| unknown_flag(name))?,
+            "h" | "help" => return Ok(EtcdInvocation::Help),
+            "version" => return Ok(EtcdInvocation::Version),
+            _ => EtcdSetting::find(name).ok_or_else(|| unknown_flag(name))?,
         };
         let text = match attached {
             Some(text) => text,
@@ -150,12 +156,12 @@ fn read_flags(flags: &[String]) -> Result<Request, String> {
         };
         values.set(setting, text, format!("--{name}"))?;
     }
-    Ok(Request::Serve(values))
+    Ok(EtcdInvocation::Serve(values))
 }
 
 fn unknown_flag(name: &str) -> String {
     const TYPOS_MAX: usize = 2;
-    let distance = |setting: &&Setting| strsim::damerau_levenshtein(name, setting.name);
+    let distance = |setting: &&EtcdSetting| strsim::damerau_levenshtein(name, setting.name);
     match SETTINGS.iter().min_by_key(distance).filter(|setting| distance(setting) <= TYPOS_MAX) {
         Some(similar) => format!("etcd has no flag --{name}; did you mean --{}?", similar.name),
         None => {
@@ -167,7 +173,7 @@ fn unknown_flag(name: &str) -> String {
 /// A variable whose name begins with `ETCD_`, and that is not empty.
 pub struct Variable<'a> {
     pub name: &'a str,
-    pub setting: Option<&'static Setting>,
+    pub setting: Option<&'static EtcdSetting>,
     /// `None` if it is not valid UTF-8.
     text: Option<&'a str>,
 }
@@ -179,7 +185,7 @@ pub fn etcd_variables(variables: &Variables) -> Vec<Variable<'_>> {
         if let Some(name) = name.to_str()
             && let Some(flag) = name.strip_prefix("ETCD_")
         {
-            let setting = Setting::find(&flag.to_ascii_lowercase().replace('_', "-"));
+            let setting = EtcdSetting::find(&flag.to_ascii_lowercase().replace('_', "-"));
             found.push(Variable { name, setting, text: text.to_str() });
         }
     }
@@ -188,7 +194,7 @@ pub fn etcd_variables(variables: &Variables) -> Vec<Variable<'_>> {
 }
 
 /// An unknown variable is no error, because Kubernetes injects some for a Service named etcd.
-fn read_variables(variables: &Variables, notices: &mut Vec<Notice>) -> Result<Values, String> {
+fn read_variables(variables: &Variables, notices: &mut Vec<DeferredLogLine>) -> Result<Values, String> {
     let mut values = Values::default();
     let mut unknown = Vec::new();
     for Variable { name, setting, text } in etcd_variables(variables) {
@@ -199,12 +205,12 @@ fn read_variables(variables: &Variables, notices: &mut Vec<Notice>) -> Result<Va
         }
     }
     if !unknown.is_empty() {
-        notices.push(Notice::Warning(format!("ignoring {}: etcd has no such setting", unknown.join(", "))));
+        notices.push(DeferredLogLine::Warning(format!("ignoring {}: etcd has no such setting", unknown.join(", "))));
     }
     Ok(values)
 }
 
-fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
+fn read_file(path: &str, notices: &mut Vec<DeferredLogLine>) -> Result<Values, String> {
     let text =
         fs::read_to_string(path).map_err(|error| format!("cannot read the configuration file {path}: {error}"))?;
     let invalid = |error| format!("{path} is not valid YAML: {error}");
@@ -215,7 +221,7 @@ fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
         let place = format!("{key} in {path}");
         if let Some(prefixes) = section_prefixes(key) {
             read_section(key, value, prefixes, path, &mut values)?;
-        } else if let Some(setting) = Setting::find(key) {
+        } else if let Some(setting) = EtcdSetting::find(key) {
             let text = to_text(value, &place)?;
             if !text.is_empty() {
                 values.set(setting, &text, place)?;
@@ -223,7 +229,7 @@ fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
         } else if value.is_mapping() {
             return Err(format!("{place} is an unknown section; correct or remove it"));
         } else {
-            notices.push(Notice::Warning(format!("ignoring {place}: etcd has no such setting")));
+            notices.push(DeferredLogLine::Warning(format!("ignoring {place}: etcd has no such setting")));
         }
     }
     Ok(values)
@@ -237,7 +243,7 @@ fn read_section(name: &str, section: &Yaml, prefixes: &[&str], path: &str, value
         if text.is_empty() {
             continue;
         }
-        match prefixes.iter().find_map(|prefix| Setting::find(&format!("{prefix}{key}"))) {
+        match prefixes.iter().find_map(|prefix| EtcdSetting::find(&format!("{prefix}{key}"))) {
             Some(setting) => values.set(setting, &text, place)?,
             None => return Err(format!("{place} is not supported; correct or remove it")),
         }

@@ -17,7 +17,7 @@ pub const PEER_PORT: u16 = 2380;
 /// etcd treats its default list as unset, whatever the member's name is.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
-pub struct Membership {
+pub struct InitialCluster {
     /// The peer URLs by name. etcd allows any order, but raftkv needs the same on all members.
     pub members: BTreeMap<String, Vec<Url>>,
     /// If this is empty, the member keeps the URLs that it has had.
@@ -25,7 +25,7 @@ pub struct Membership {
     pub may_bootstrap: bool,
 }
 
-impl Membership {
+impl InitialCluster {
     /// Reads the settings of the member `name`. They may be inconsistent only if it `has_store`.
     pub fn new(values: &Values, name: &str, has_store: impl Fn() -> bool) -> Result<Self, String> {
         let may_bootstrap = match values.get("initial-cluster-state") {
@@ -64,7 +64,7 @@ impl Membership {
             _ if values.get("listen-peer-urls").is_some() && has_store() => Vec::new(),
             _ => vec![Url::localhost(PEER_PORT)],
         };
-        Ok(Membership { members, own_urls, may_bootstrap })
+        Ok(InitialCluster { members, own_urls, may_bootstrap })
     }
 }
 

@@ -21,10 +21,10 @@ use std::path::Path;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, FromArgMatches};
 use raftkv_config::sources::Variables;
-use raftkv_config::{Config, Notice, sources};
+use raftkv_config::{Config, DeferredLogLine, sources};
 
-use self::input::{Request, Values};
-use self::table::{Action, SETTINGS, Setting};
+use self::input::{EtcdInvocation, Values};
+use self::table::{EtcdSetting, FlagAction, SETTINGS};
 use crate::arguments::DEFAULT_COMMAND;
 
 /// The name of the command. A program with this name runs it, too.
@@ -47,26 +47,26 @@ pub struct Etcd {
 }
 
 /// What etcd's command line leads to.
-pub enum Outcome {
-    Serve(Box<Config>, Vec<Notice>),
+pub enum EtcdOutcome {
+    Serve(Box<Config>, Vec<DeferredLogLine>),
     /// The help or the version.
     Print(String),
 }
 
 impl Etcd {
     /// Translates the settings. The error says which ones to change.
-    pub fn translate(&self, variables: &Variables) -> Result<Outcome, String> {
+    pub fn translate(&self, variables: &Variables) -> Result<EtcdOutcome, String> {
         let mut notices = Vec::new();
         let mut values = match input::read(&self.flags, variables, &mut notices)? {
-            Request::Serve(values) => values,
-            Request::Help => {
+            EtcdInvocation::Serve(values) => values,
+            EtcdInvocation::Help => {
                 let help = Etcd::augment_args(Command::new("raftkv etcd")).term_width(0).render_long_help();
-                return Ok(Outcome::Print(help.to_string()));
+                return Ok(EtcdOutcome::Print(help.to_string()));
             }
-            Request::Version => {
+            EtcdInvocation::Version => {
                 // Installers parse the first line.
                 let (etcd, own) = (version(variables), env!("CARGO_PKG_VERSION"));
-                return Ok(Outcome::Print(format!("etcd Version: {etcd}\nraftkv Version: {own}\n")));
+                return Ok(EtcdOutcome::Print(format!("etcd Version: {etcd}\nraftkv Version: {own}\n")));
             }
         };
         translate::remove_unused_tls(&mut values, &mut notices)?;
@@ -77,25 +77,25 @@ impl Etcd {
         config.etcd.etcd_version = version(variables).to_owned();
         translate::check_tls(&values, &config)?;
         translate::limit_quota(&values, &mut config, &mut notices)?;
-        notices.push(Notice::Info(format!("translated etcd's settings to: raftkv {}", flags.join(" "))));
-        Ok(Outcome::Serve(Box::new(config), notices))
+        notices.push(DeferredLogLine::Info(format!("translated etcd's settings to: raftkv {}", flags.join(" "))));
+        Ok(EtcdOutcome::Serve(Box::new(config), notices))
     }
 }
 
 /// Reports the settings that are ignored, and fails with all that are rejected.
-fn classify(values: &Values, notices: &mut Vec<Notice>) -> Result<(), String> {
+fn classify(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<(), String> {
     let mut rejected = Vec::new();
     for value in values.iter() {
         // The message leaves the value out, because it may be a password.
         let place = &value.place;
         match value.setting.action {
-            Action::Translate(_) => {}
-            Action::Ignore(reason) => notices.push(Notice::Info(format!("ignoring {place}: {reason}"))),
-            Action::Warn(_) | Action::Reject(_) if value.is_default() => {}
-            Action::Warn(reason) if !(value.setting.is_security && place.starts_with("--")) => {
-                notices.push(Notice::Warning(format!("ignoring {place}: {reason}")));
+            FlagAction::Translate(_) => {}
+            FlagAction::Ignore(reason) => notices.push(DeferredLogLine::Info(format!("ignoring {place}: {reason}"))),
+            FlagAction::Warn(_) | FlagAction::Reject(_) if value.is_default() => {}
+            FlagAction::Warn(reason) if !(value.setting.is_security && place.starts_with("--")) => {
+                notices.push(DeferredLogLine::Warning(format!("ignoring {place}: {reason}")));
             }
-            Action::Warn(advice) | Action::Reject(advice) => {
+            FlagAction::Warn(advice) | FlagAction::Reject(advice) => {
                 rejected.push(format!("{place} is not supported: {advice}"))
             }
         }
@@ -132,11 +132,11 @@ fn describe_settings() -> String {
     let mut translated = String::new();
     let mut ignored = String::new();
     let mut rejected = String::new();
-    for Setting { name, action, .. } in SETTINGS {
+    for EtcdSetting { name, action, .. } in SETTINGS {
         let (section, text) = match action {
-            Action::Translate(target) => (&mut translated, target),
-            Action::Ignore(reason) | Action::Warn(reason) => (&mut ignored, reason),
-            Action::Reject(advice) => (&mut rejected, advice),
+            FlagAction::Translate(target) => (&mut translated, target),
+            FlagAction::Ignore(reason) | FlagAction::Warn(reason) => (&mut ignored, reason),
+            FlagAction::Reject(advice) => (&mut rejected, advice),
         };
         *section += &format!("  --{name:<38}{text}\n");
     }
@@ -164,7 +164,7 @@ pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error
         && error.kind() == ErrorKind::UnknownArgument
         && let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
         && flag.starts_with('-')
-        && Setting::find(flag.trim_start_matches('-').split('=').next().unwrap_or_default()).is_some()
+        && EtcdSetting::find(flag.trim_start_matches('-').split('=').next().unwrap_or_default()).is_some()
     {
         let tip = "this is an etcd flag; to start with etcd's flags, use 'raftkv etcd'";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -174,11 +174,11 @@ pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error
 }
 
 /// Returns a warning for `raftkv serve` if the environment has settings for an etcd server.
-pub fn warn_about_variables(variables: &Variables) -> Option<Notice> {
+pub fn warn_about_variables(variables: &Variables) -> Option<DeferredLogLine> {
     let found = input::etcd_variables(variables).into_iter().filter(|variable| variable.setting.is_some());
     let names = Vec::from_iter(found.map(|variable| variable.name)).join(", ");
     if names.is_empty() {
         return None;
     }
-    Some(Notice::Warning(format!("ignoring {names}; to start with etcd's settings, use `raftkv etcd`")))
+    Some(DeferredLogLine::Warning(format!("ignoring {names}; to start with etcd's settings, use `raftkv etcd`")))
 }

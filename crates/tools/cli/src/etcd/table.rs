@@ -3,7 +3,7 @@
 //!
 //! The texts appear in `raftkv etcd --help`, and in the messages at startup.
 
-pub const SETTINGS: &[Setting] = &[
+pub const SETTINGS: &[EtcdSetting] = &[
     // The member and its cluster.
     translate("config-file", "replaces all flags and variables, as in etcd"),
     translate("name", "to --name"),
@@ -166,10 +166,10 @@ const STDERR: &str = "the log goes to stderr";
 const NO_TRACING: &str = "there is no distributed tracing";
 const NO_V2: &str = "there is no v2 API";
 
-pub struct Setting {
+pub struct EtcdSetting {
     /// The flag without its dashes, and without the prefix `experimental-`.
     pub name: &'static str,
-    pub action: Action,
+    pub action: FlagAction,
     pub is_boolean: bool,
     /// The value that turns nothing on, and so is always accepted. The table lists it only for
     /// settings where another value can prevent startup.
@@ -179,7 +179,7 @@ pub struct Setting {
 }
 
 #[derive(Clone, Copy)]
-pub enum Action {
+pub enum FlagAction {
     /// `translate.rs` reads the setting. The text says what becomes of it.
     Translate(&'static str),
     /// The setting has no effect. The text says why that is harmless.
@@ -192,42 +192,42 @@ pub enum Action {
     Reject(&'static str),
 }
 
-impl Setting {
-    pub fn find(name: &str) -> Option<&'static Setting> {
+impl EtcdSetting {
+    pub fn find(name: &str) -> Option<&'static EtcdSetting> {
         let name = name.strip_prefix("experimental-").unwrap_or(name);
         SETTINGS.iter().find(|setting| setting.name == name)
     }
 
-    const fn new(name: &'static str, action: Action) -> Self {
-        Setting { name, action, is_boolean: false, default: "", is_security: false }
+    const fn new(name: &'static str, action: FlagAction) -> Self {
+        EtcdSetting { name, action, is_boolean: false, default: "", is_security: false }
     }
 
     const fn boolean(self) -> Self {
-        Setting { is_boolean: true, default: "false", ..self }
+        EtcdSetting { is_boolean: true, default: "false", ..self }
     }
 
     const fn default(self, default: &'static str) -> Self {
-        Setting { default, ..self }
+        EtcdSetting { default, ..self }
     }
 
     const fn security(self) -> Self {
-        assert!(!matches!(self.action, Action::Ignore(_)), "a setting about security is never ignored");
-        Setting { is_security: true, ..self }
+        assert!(!matches!(self.action, FlagAction::Ignore(_)), "a setting about security is never ignored");
+        EtcdSetting { is_security: true, ..self }
     }
 }
 
-const fn translate(name: &'static str, target: &'static str) -> Setting {
-    Setting::new(name, Action::Translate(target))
+const fn translate(name: &'static str, target: &'static str) -> EtcdSetting {
+    EtcdSetting::new(name, FlagAction::Translate(target))
 }
 
-const fn ignore(name: &'static str, reason: &'static str) -> Setting {
-    Setting::new(name, Action::Ignore(reason))
+const fn ignore(name: &'static str, reason: &'static str) -> EtcdSetting {
+    EtcdSetting::new(name, FlagAction::Ignore(reason))
 }
 
-const fn warn(name: &'static str, reason: &'static str) -> Setting {
-    Setting::new(name, Action::Warn(reason))
+const fn warn(name: &'static str, reason: &'static str) -> EtcdSetting {
+    EtcdSetting::new(name, FlagAction::Warn(reason))
 }
 
-const fn reject(name: &'static str, advice: &'static str) -> Setting {
-    Setting::new(name, Action::Reject(advice))
+const fn reject(name: &'static str, advice: &'static str) -> EtcdSetting {
+    EtcdSetting::new(name, FlagAction::Reject(advice))
 }

@@ -15,7 +15,7 @@ fn start(line: &str) -> Result<(Config, String), String> {
     let variables = variables.iter().map(|word| word.split_once('=').unwrap());
     let variables = variables.map(|(name, value)| (name.into(), value.into())).collect();
     let command = Etcd { flags: flags.into_iter().map(str::to_owned).collect() };
-    let Outcome::Serve(config, notices) = command.translate(&variables)? else { panic!("{line} starts no server") };
+    let EtcdOutcome::Serve(config, notices) = command.translate(&variables)? else { panic!("{line} starts no server") };
     config.check()?;
     Ok((*config, format!("{notices:?}")))
 }
@@ -198,7 +198,7 @@ fn file_never_drops_a_security_setting() {
 #[test]
 fn page_names_each_translated_setting() {
     let page = include_str!("../../../../../docs/etcd-flags.md");
-    for setting in SETTINGS.iter().filter(|setting| matches!(setting.action, Action::Translate(_))) {
+    for setting in SETTINGS.iter().filter(|setting| matches!(setting.action, FlagAction::Translate(_))) {
         assert!(page.contains(&format!("`--{}`", setting.name)), "{}", setting.name);
     }
 }

@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use raftkv_backup::{etcd_directory, member_directory};
 use raftkv_config::sources::{Variables, variable_for};
-use raftkv_config::{Config, Notice, Shares, ranges};
+use raftkv_config::{Config, DeferredLogLine, Shares, ranges};
 use raftkv_tls::Tls12Suite;
 
 use super::input::Values;
-use super::members::{Membership, PEER_PORT, urls_in_etcd};
+use super::members::{InitialCluster, PEER_PORT, urls_in_etcd};
 use super::urls::{Url, join};
 
 // The defaults of etcd.
@@ -27,7 +27,11 @@ const REQUEST_MILLIS: u64 = 5000;
 const CLIENT_LISTENERS: [&str; 2] = ["listen-client-urls", "listen-client-http-urls"];
 
 /// Returns the flags, each as `--name=value`.
-pub fn flags(values: &Values, variables: &Variables, notices: &mut Vec<Notice>) -> Result<Vec<String>, String> {
+pub fn flags(
+    values: &Values,
+    variables: &Variables,
+    notices: &mut Vec<DeferredLogLine>,
+) -> Result<Vec<String>, String> {
     let mut translation = Translation { values, flags: Vec::new(), notices };
     translation.membership(variables)?;
     translation.addresses()?;
@@ -42,7 +46,7 @@ pub fn flags(values: &Values, variables: &Variables, notices: &mut Vec<Notice>) 
 struct Translation<'a> {
     values: &'a Values,
     flags: Vec<String>,
-    notices: &'a mut Vec<Notice>,
+    notices: &'a mut Vec<DeferredLogLine>,
 }
 
 impl Translation<'_> {
@@ -74,11 +78,12 @@ impl Translation<'_> {
                 data_dir.display()
             )));
         }
-        let Membership { members, mut own_urls, may_bootstrap } = Membership::new(self.values, name, || *has_store)?;
+        let InitialCluster { members, mut own_urls, may_bootstrap } =
+            InitialCluster::new(self.values, name, || *has_store)?;
         if own_urls.is_empty() {
             match urls_in_etcd(&data_dir, name) {
                 Ok(urls) => own_urls = urls,
-                Err(why) => self.notices.push(Notice::Warning(why)),
+                Err(why) => self.notices.push(DeferredLogLine::Warning(why)),
             }
         }
         self.set("name", name);
@@ -142,7 +147,7 @@ impl Translation<'_> {
         let origins = values.text("cors").unwrap_or_default().split(',').map(str::trim);
         if origins.clone().any(|origin| origin == "*") {
             let text = "ignoring * in --cors: raftkv does not allow all origins; list each allowed origin";
-            self.notices.push(Notice::Warning(text.to_owned()));
+            self.notices.push(DeferredLogLine::Warning(text.to_owned()));
         }
         self.set("allow-origin", join(origins.filter(|origin| *origin != "*"), ","));
         Ok(())
@@ -188,7 +193,7 @@ impl Translation<'_> {
                 let mut supported = join(names.filter(|name| name.parse::<Tls12Suite>().is_ok()), ",");
                 if supported.is_empty() {
                     let advice = "raftkv supports none of these cipher suites for TLS 1.2, so clients need TLS 1.3";
-                    self.notices.push(Notice::Warning(list.invalid(advice)));
+                    self.notices.push(DeferredLogLine::Warning(list.invalid(advice)));
                     supported += "none";
                 }
                 self.set("tls12-cipher-suites", supported);
@@ -245,7 +250,8 @@ impl Translation<'_> {
         let Some(number) = self.values.number(name)? else { return Ok(()) };
         let max = *range.end();
         if number > max {
-            self.notices.push(Notice::Warning(format!("--{name} is {number}, but raftkv accepts at most {max}")));
+            self.notices
+                .push(DeferredLogLine::Warning(format!("--{name} is {number}, but raftkv accepts at most {max}")));
         }
         self.set(flag, number.min(max));
         Ok(())
@@ -304,7 +310,7 @@ pub fn check_tls(values: &Values, config: &Config) -> Result<(), String> {
 }
 
 /// Removes the TLS settings that etcd ignores with a warning.
-pub fn remove_unused_tls(values: &mut Values, notices: &mut Vec<Notice>) -> Result<(), String> {
+pub fn remove_unused_tls(values: &mut Values, notices: &mut Vec<DeferredLogLine>) -> Result<(), String> {
     for (urls, prefix) in [(&CLIENT_LISTENERS[..], ""), (&["listen-peer-urls", "initial-advertise-peer-urls"], "peer-")]
     {
         let (unused, reason) = if !has_https(values, urls)? {
@@ -317,7 +323,7 @@ pub fn remove_unused_tls(values: &mut Values, notices: &mut Vec<Notice>) -> Resu
         };
         for name in unused {
             if let Some(value) = values.remove(&format!("{prefix}{name}")).filter(|value| !value.is_default()) {
-                notices.push(Notice::Warning(format!("ignoring {}: {reason}", value.place)));
+                notices.push(DeferredLogLine::Warning(format!("ignoring {}: {reason}", value.place)));
             }
         }
     }
@@ -331,14 +337,14 @@ fn has_https(values: &Values, names: &[&str]) -> Result<bool, String> {
 
 /// Applies etcd's quota, unless it exceeds what fits into memory. etcd's quota limits a file on
 /// disk, and is often many gigabytes.
-pub fn limit_quota(values: &Values, config: &mut Config, notices: &mut Vec<Notice>) -> Result<(), String> {
+pub fn limit_quota(values: &Values, config: &mut Config, notices: &mut Vec<DeferredLogLine>) -> Result<(), String> {
     let Some(bytes) = values.number("quota-backend-bytes")? else { return Ok(()) };
     let bytes_max = Shares::new(config).quota_bytes;
     if bytes <= bytes_max {
         config.quota_bytes = Some(bytes.max(*ranges::QUOTA_BYTES.start()));
     } else {
         let [wanted, quota] = [bytes, bytes_max].map(ByteSize);
-        notices.push(Notice::Warning(format!(
+        notices.push(DeferredLogLine::Warning(format!(
             "--quota-backend-bytes is {wanted}, but the quota is {quota}, because raftkv keeps all data in memory"
         )));
     }

@@ -1,6 +1,6 @@
 //! Compares the keys of a source with those of the cluster.
 
-use raftkv_client::{Client, Compare, Entry, Error, Op, OpPut, Range};
+use raftkv_client::{Client, Compare, Error, ListEntry, Op, OpPut, Range};
 use raftkv_store::KEY_BYTES_MAX;
 use raftkv_store::state::KEY_OVERHEAD_BYTES;
 
@@ -13,21 +13,21 @@ const CHANGE_BYTES: usize = 128;
 #[derive(Debug, Clone)]
 pub struct Difference<'s> {
     /// The key in the source.
-    pub wanted: Option<&'s Entry>,
+    pub wanted: Option<&'s ListEntry>,
     /// The key in the cluster.
-    pub found: Option<Box<Entry>>,
+    pub found: Option<Box<ListEntry>>,
 }
 
 /// Returns the differences in key order, and the cluster's revision. `wanted` is in key order, too.
 pub async fn compare<'s>(
     client: &Client,
     ranges: &[Range],
-    wanted: &'s [Entry],
+    wanted: &'s [ListEntry],
 ) -> Result<(Vec<Difference<'s>>, u64), Error> {
     let mut wanted = wanted.iter().peekable();
     let mut differences = Vec::new();
     let missing = |entry| Difference { wanted: Some(entry), found: None };
-    let compare_page = |page: Vec<Entry>| {
+    let compare_page = |page: Vec<ListEntry>| {
         for found in page {
             while let Some(entry) = wanted.next_if(|entry| entry.key < found.key) {
                 differences.push(missing(entry));
@@ -46,7 +46,7 @@ pub async fn compare<'s>(
 
 /// Returns whether a key needs no write. A write can remove a lease, but it cannot copy one, so a
 /// lease that only the source has is no difference.
-fn is_equal(wanted: &Entry, found: &Entry) -> bool {
+fn is_equal(wanted: &ListEntry, found: &ListEntry) -> bool {
     let has_unwanted_lease = wanted.lease == 0 && found.lease != 0;
     wanted.value == found.value && !has_unwanted_lease
 }
@@ -72,7 +72,7 @@ impl Difference<'_> {
 
     /// Whether the key has a lease or a TTL on either side.
     pub fn has_lease(&self) -> bool {
-        let is_leased = |entry: &Entry| entry.lease != 0;
+        let is_leased = |entry: &ListEntry| entry.lease != 0;
         self.wanted.is_some_and(is_leased) || self.found.as_deref().is_some_and(is_leased)
     }
 
@@ -94,7 +94,7 @@ impl Difference<'_> {
 
     /// Returns by how much the write makes the keys and values of the store grow.
     pub fn growth_bytes(&self) -> i64 {
-        let size = |entry: &Entry| (entry.key.len() + entry.value.len()) as i64 + KEY_OVERHEAD_BYTES.cast_signed();
+        let size = |entry: &ListEntry| (entry.key.len() + entry.value.len()) as i64 + KEY_OVERHEAD_BYTES.cast_signed();
         self.wanted.map_or(0, size) - self.found.as_deref().map_or(0, size)
     }
 

@@ -41,7 +41,7 @@ const FORBIDDEN: &str = "the user lacks the permission to write it";
 const ABORTED: &str = "another key of the same transaction has changed";
 
 #[derive(Debug, Args)]
-pub struct Options {
+pub struct ReconcileOptions {
     /// Show the differences, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -62,7 +62,7 @@ pub struct Options {
     pub confirmation: Confirmation,
 }
 
-impl Options {
+impl ReconcileOptions {
     fn excludes(&self, key: &[u8]) -> bool {
         self.exclude.contains(&escape_line(key))
     }
@@ -97,7 +97,7 @@ pub struct Reconcile<'a> {
     pub deletes: bool,
     /// The revision of the source, if that is the cluster's own history.
     pub history_revision: Option<u64>,
-    pub options: &'a Options,
+    pub options: &'a ReconcileOptions,
 }
 
 /// The differences at one revision, by what happens to them.
@@ -433,7 +433,7 @@ fn batch_len(writes: &[Difference<'_>]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_client::Entry;
+    use raftkv_client::ListEntry;
 
     use super::*;
 
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn batches_fill_a_transaction_exactly() {
         let lengths = |count, size_bytes: usize| {
-            let entry = Entry { key: b"key".into(), value: vec![0; size_bytes - 6], ..Entry::default() };
+            let entry = ListEntry { key: b"key".into(), value: vec![0; size_bytes - 6], ..ListEntry::default() };
             let writes = Vec::from_iter((0..count).map(|_| Difference { wanted: Some(&entry), found: None }));
             Vec::from_iter(batches(&writes).iter().map(|batch| batch.len()))
         };

@@ -1,12 +1,12 @@
 //! Prints the keys that `revert`, `import` and `undo` change or skip.
 
 use raftkv_base::counted;
-use raftkv_client::Entry;
+use raftkv_client::ListEntry;
 use serde_json::json;
 
 use super::difference::Difference;
 use crate::error::{Result, warn};
-use crate::printer::{Output, Printer, escape_line, set_bytes};
+use crate::printer::{OutputFormat, Printer, escape_line, set_bytes};
 
 /// The number of keys that a command prints for each reason, unless it is a dry run.
 const SHOWN_MAX: usize = 50;
@@ -19,7 +19,7 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
     // Deletions come first, so that a confirmation never hides them behind other lines.
     let mut sorted = Vec::from_iter(differences);
     sorted.sort_by_key(|difference| !difference.is_deletion());
-    let shown = if is_dry_run || out.output() == Output::Json { usize::MAX } else { SHOWN_MAX };
+    let shown = if is_dry_run || out.output() == OutputFormat::Json { usize::MAX } else { SHOWN_MAX };
     for difference in sorted.into_iter().take(shown) {
         let action = difference.action();
         let key = difference.key();
@@ -45,7 +45,7 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
 }
 
 /// Returns the start of a text value, or the size of a binary one.
-fn preview(Entry { value, .. }: &Entry) -> String {
+fn preview(ListEntry { value, .. }: &ListEntry) -> String {
     let size = counted(value.len(), "byte");
     let text = match str::from_utf8(value) {
         Ok(text) if !text.contains('\0') => text,

@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytesize::ByteSize;
 use clap::Args;
 use raftkv_base::counted;
-use raftkv_client::{Client, Entry, Error, Op, Txn};
+use raftkv_client::{Client, Error, ListEntry, Op, Txn};
 
 use super::difference::Difference;
 use super::{
-    Counts, FORBIDDEN, Options, TOO_LARGE, batches, find_forbidden, read_limits, report, summarize,
+    Counts, FORBIDDEN, ReconcileOptions, TOO_LARGE, batches, find_forbidden, read_limits, report, summarize,
     warn_if_source_may_be_compacted, write_progress,
 };
 use crate::error::{CommandError, Result, warn};
@@ -44,12 +44,12 @@ pub struct UndoOptions {
     exclude_leased: bool,
 
     #[command(flatten)]
-    common: Options,
+    common: ReconcileOptions,
 }
 
 /// The keys of a revision, by what happens to them.
 #[derive(Default)]
-struct Plan<'r> {
+struct UndoPlan<'r> {
     /// In key order. A key that the revision rewrote without a difference gets only a condition.
     pending: Vec<Difference<'r>>,
     /// The keys that cannot be undone, by the reason.
@@ -64,7 +64,7 @@ pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, opt
     options.common.check_excludes(revision.keys.iter().map(ChangedKey::key))?;
     revision.refresh(client).await?;
     let limits = read_limits(client, &revision.range, revision.number - 1).await?;
-    let mut plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
+    let mut plan = UndoPlan::new(client, &revision, options, limits.value_bytes_max).await?;
 
     let writes = writes_of(&plan.pending);
     report::print(out, &writes, None, is_dry_run)?;
@@ -88,13 +88,13 @@ pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, opt
     // Check all keys again. The confirmation may have taken minutes, and each transaction checks
     // only its own keys.
     revision.refresh(client).await?;
-    let plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
+    let plan = UndoPlan::new(client, &revision, options, limits.value_bytes_max).await?;
     plan.check(out, is_dry_run)?;
     warn(format_args!("to undo this, revert the same keys with --to {}", revision.read_until));
     plan.write(client, out, revision.read_until).await
 }
 
-impl<'r> Plan<'r> {
+impl<'r> UndoPlan<'r> {
     async fn new(
         client: &Client,
         revision: &'r Revision,
@@ -113,7 +113,7 @@ impl<'r> Plan<'r> {
         };
         let written = written_by_earlier_run(&revision.keys, &differences, is_left_out);
 
-        let mut plan = Plan::default();
+        let mut plan = UndoPlan::default();
         for (position, (changed, difference)) in revision.keys.iter().zip(differences).enumerate() {
             if is_left_out(&difference) {
                 if options.exclude_leased && difference.has_lease() {
@@ -257,7 +257,7 @@ fn written_by_earlier_run(
 }
 
 /// Returns what an undo restores of a key: its value and its lease ID. Each TTL has its own lease.
-fn state(entry: Option<&Entry>) -> Option<(&[u8], u64)> {
+fn state(entry: Option<&ListEntry>) -> Option<(&[u8], u64)> {
     entry.map(|entry| (&entry.value[..], entry.lease))
 }
 
@@ -315,21 +315,22 @@ mod tests {
     use raftkv_client::Range;
 
     use super::*;
-    use crate::printer::Output;
+    use crate::printer::OutputFormat;
 
     #[tokio::test]
     async fn change_after_the_check_stops_the_writes() {
         let server = Server::start(Config::temporary()).await.unwrap();
         let client = Client::new(&server.addresses().client_url).unwrap();
-        let entries = Vec::from_iter((100..400).map(|n| Entry { key: n.to_string().into(), ..Entry::default() }));
+        let entries =
+            Vec::from_iter((100..400).map(|n| ListEntry { key: n.to_string().into(), ..ListEntry::default() }));
         let mut pending = Vec::from_iter(entries.iter().map(|entry| Difference { wanted: Some(entry), found: None }));
         // Even a key that needs no write must be unchanged.
         let mod_revision = client.put("300", "").await.unwrap();
-        pending[200].found = Some(Box::new(Entry { mod_revision, ..entries[200].clone() }));
+        pending[200].found = Some(Box::new(ListEntry { mod_revision, ..entries[200].clone() }));
         let revision = client.put("300", "").await.unwrap();
 
-        let mut out = Printer::with_writer(Output::Plain, io::sink());
-        let error = Plan { pending, ..Plan::default() }.write(&client, &mut out, revision).await.unwrap_err();
+        let mut out = Printer::with_writer(OutputFormat::Plain, io::sink());
+        let error = UndoPlan { pending, ..UndoPlan::default() }.write(&client, &mut out, revision).await.unwrap_err();
         assert!(error.to_string().contains("stopped after 128 keys"), "{error}");
         assert_eq!(client.count(&Range::Prefix(Vec::new())).await.unwrap(), 129);
     }

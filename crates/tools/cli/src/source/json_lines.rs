@@ -13,7 +13,7 @@
 
 use std::io::{self, BufRead};
 
-use raftkv_client::{Entry, Range};
+use raftkv_client::{ListEntry, Range};
 use serde::{Deserialize, Serialize};
 use serde_json::{Deserializer, Value, json};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -70,14 +70,14 @@ impl KeyDigest {
 
 /// Turns entries into lines. It holds one entry back, because that may be the last one.
 #[derive(Default)]
-pub struct Encoder {
+pub struct LineEncoder {
     held: Option<Value>,
     digest: KeyDigest,
 }
 
-impl Encoder {
+impl LineEncoder {
     /// Adds an entry, and returns the line of the previous one.
-    pub fn push(&mut self, entry: &Entry) -> Option<String> {
+    pub fn push(&mut self, entry: &ListEntry) -> Option<String> {
         self.digest.add(&entry.key);
         let previous = self.held.replace(describe(entry))?;
         Some(previous.to_string())
@@ -124,7 +124,7 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
     Ok(Contents { entries, revision: 0, is_etcd: false, scope: digest.scope(last_marker) })
 }
 
-fn parse(json: Value) -> Result<(Entry, Option<EndMarker>), String> {
+fn parse(json: Value) -> Result<(ListEntry, Option<EndMarker>), String> {
     // A list without values would otherwise empty all keys.
     for field in ["key", "value"] {
         let has_text = !json[field].is_null();
@@ -135,7 +135,7 @@ fn parse(json: Value) -> Result<(Entry, Option<EndMarker>), String> {
     }
     // A marker without all of its fields proves nothing, so the file counts as incomplete.
     let marker = EndMarker::deserialize(&json["export_end"]).ok();
-    let entry = Entry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
+    let entry = ListEntry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
     Ok((entry, marker))
 }
 
@@ -149,8 +149,8 @@ mod tests {
 
     /// Returns the lines of an export, each with its newline.
     fn export(name: &str, keys: u8) -> Vec<String> {
-        let mut encoder = Encoder::default();
-        let entry = |nth| Entry { key: [name.as_bytes(), &[nth * 60]].concat(), ..Entry::default() };
+        let mut encoder = LineEncoder::default();
+        let entry = |nth| ListEntry { key: [name.as_bytes(), &[nth * 60]].concat(), ..ListEntry::default() };
         let mut lines = Vec::from_iter((0..keys).filter_map(|nth| encoder.push(&entry(nth))));
         lines.extend(encoder.finish(vec![prefix(name)]));
         lines.into_iter().map(|line| line + "\n").collect()

@@ -20,7 +20,7 @@ use raftkv_backup::fetch::{Archived, Fetch, Fetched};
 use raftkv_backup::member_directory::find_store;
 use raftkv_backup::{BackupStatus, ClusterTimeline, Identities, LocalChain, Location, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Client, Entry, Error, Range, Status};
+use raftkv_client::{Client, Error, ListEntry, Range, Status};
 use raftkv_config::kind::Declare;
 use raftkv_etcd_proto::mvccpb;
 use raftkv_log::{SNAPSHOT_MAGIC, offline};
@@ -39,7 +39,7 @@ pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };
 #[derive(Debug)]
 pub struct Contents {
     /// In key order.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ListEntry>,
     /// The source's revision, or 0 if it has none.
     pub revision: u64,
     /// Whether the source is a snapshot of etcd.
@@ -72,7 +72,7 @@ impl Scope {
 
 impl Contents {
     /// Returns the contents of a source that is a whole store.
-    fn whole(entries: Vec<Entry>, revision: u64) -> Self {
+    fn whole(entries: Vec<ListEntry>, revision: u64) -> Self {
         Contents { entries, revision, is_etcd: false, scope: Scope::Complete(vec![Range::Prefix(Vec::new())]) }
     }
 
@@ -226,7 +226,7 @@ impl BackupAccess {
         if start == SNAPSHOT_MAGIC {
             Ok(Contents::of(&into_state(fetched)?, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
-            let etcd_snapshot::Keys { revision, keys, has_checksum } =
+            let etcd_snapshot::SnapshotKeys { revision, keys, has_checksum } =
                 etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
             if !has_checksum {
                 warn(format_args!(
@@ -387,7 +387,7 @@ pub async fn list<E: From<Error>>(
     client: &Client,
     at: Option<&MomentArg>,
     ranges: &[Range],
-    mut on_page: impl FnMut(Vec<Entry>) -> Result<(), E>,
+    mut on_page: impl FnMut(Vec<ListEntry>) -> Result<(), E>,
 ) -> Result<u64, E> {
     let mut at = at.map(|at| at.text.clone());
     let mut revision = 0;
@@ -409,8 +409,8 @@ pub async fn list<E: From<Error>>(
 }
 
 /// Converts a key of a store that was loaded into this process.
-pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
-    Entry {
+pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> ListEntry {
+    ListEntry {
         key: key.to_vec(),
         value: value.to_vec(),
         create_revision: revisions.create,
@@ -421,8 +421,8 @@ pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
 }
 
 /// Converts a key of a snapshot of etcd.
-fn etcd_entry(kv: mvccpb::KeyValue) -> Entry {
-    Entry {
+fn etcd_entry(kv: mvccpb::KeyValue) -> ListEntry {
+    ListEntry {
         key: kv.key.into(),
         value: kv.value.into(),
         create_revision: kv.create_revision.cast_unsigned(),

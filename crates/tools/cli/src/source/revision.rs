@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 
 use raftkv_backup::Location;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_client::{Change, Client, Entry, Error, KeyVersion, Range};
+use raftkv_client::{Change, Client, Error, KeyVersion, ListEntry, Range};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{BackupAccess, MomentArg, entry};
@@ -37,8 +37,8 @@ pub struct Revision {
 /// A deletion can have millions of these, so they are small, and hold each value only once.
 #[derive(Default)]
 pub struct ChangedKey {
-    pub before: Option<Box<Entry>>,
-    pub after: Option<Box<Entry>>,
+    pub before: Option<Box<ListEntry>>,
+    pub after: Option<Box<ListEntry>>,
     /// The key's revision as of the last [`Revision::refresh`], or 0 if it did not exist.
     pub current_revision: u64,
     /// Whether it then had the value and the lease of `before`.
@@ -76,7 +76,7 @@ impl Revision {
             if revision == number {
                 // The history does not report the create revision.
                 let entry = |KeyVersion { value, mod_revision, version, lease }| {
-                    Box::new(Entry { key: key.clone(), value, create_revision: 0, mod_revision, version, lease })
+                    Box::new(ListEntry { key: key.clone(), value, create_revision: 0, mod_revision, version, lease })
                 };
                 changed.before = prev.map(entry);
                 changed.after = after.map(entry);
@@ -139,7 +139,7 @@ impl Revision {
             changed.current_revision = 0;
             changed.is_as_before = changed.before.is_none();
         }
-        let set_current = |page: Vec<Entry>| {
+        let set_current = |page: Vec<ListEntry>| {
             for entry in page {
                 if let Some(changed) = self.find(&entry.key) {
                     changed.current_revision = entry.mod_revision;

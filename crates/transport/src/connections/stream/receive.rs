@@ -22,11 +22,11 @@ use crate::IO_TIMEOUT;
 use crate::connections::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
 use crate::connections::exchange::{trusted_rejection, verify_response};
 use crate::connections::reverse;
-use crate::events::Event;
-use crate::protocol::frame::{Decoder, FrameError};
+use crate::events::PeerEvent;
+use crate::protocol::frame::{FrameDecoder, FrameError};
 use crate::protocol::handshake::STREAM;
 use crate::protocol::rejection::{PeerRejection, needs_tls};
-use crate::state::peer::{Peer, Route, StreamState};
+use crate::state::peer::{Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
 
 /// The backoff resets after a stream has been open for this long.
@@ -57,12 +57,12 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
             Ended::NotOpened(error) => (StreamState::Unreachable, error),
             Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
             Ended::ConnectionRefused(error) => {
-                shared.events.send(Event::ConnectionRefused { peer: peer.id }).await;
+                shared.events.send(PeerEvent::ConnectionRefused { peer: peer.id }).await;
                 (StreamState::Unreachable, error)
             }
             Ended::Rejected(rejection) => {
                 shared.count_rejected(rejection.code());
-                shared.events.send(Event::Rejected { peer: peer.id, rejection }).await;
+                shared.events.send(PeerEvent::Rejected { peer: peer.id, rejection }).await;
                 (StreamState::Rejected(rejection), rejection.to_string())
             }
             Ended::Broken(error) => {
@@ -101,7 +101,7 @@ enum Ended {
 /// Reads a stream from the peer's URLs, or else from its reverse connection.
 async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     let ended = match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
-        Ok((address, connection)) => open_and_read(shared, peer, connection, Route::Direct(address)).await,
+        Ok((address, connection)) => open_and_read(shared, peer, connection, PeerRoute::Direct(address)).await,
         Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
         Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
         Err(error) => Ended::NotOpened(error.to_string()),
@@ -116,11 +116,11 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
         return ended;
     }
     let Some(connection) = peer.reverse_slot.take() else { return ended };
-    open_and_read(shared, peer, connection, Route::Reverse).await
+    open_and_read(shared, peer, connection, PeerRoute::Reverse).await
 }
 
 /// Requests the peer's stream on `connection`, and reads it until it ends.
-async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: Route) -> Ended {
+async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: PeerRoute) -> Ended {
     let (mut sender, connection) = match handshake(connection).await {
         Ok(connected) => connected,
         Err(error) => return Ended::NotOpened(error.to_string()),
@@ -143,18 +143,18 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
 
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
-    shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
+    shared.events.send(PeerEvent::Accepted { peer: peer.id, leader }).await;
 
     let reading = read_frames(shared, peer, response.into_body(), connection);
     let reading = peer.unless_restarted(reading).map(|(Ok(why) | Err(why))| why);
     // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
     Ended::Broken(match route {
-        Route::Direct(address) => tokio::select! {
+        PeerRoute::Direct(address) => tokio::select! {
             biased;
             why = reading => why,
             never = reverse::supply(shared, peer, address) => match never {},
         },
-        Route::Reverse => {
+        PeerRoute::Reverse => {
             tracing::warn!(
                 peer = peer.id,
                 "cannot connect to the peer; using the connections that the peer opens instead. Check the \
@@ -198,7 +198,7 @@ pub async fn read_frames(
     mut connection: Pin<&mut Fuse<impl Future>>,
 ) -> String {
     let mut chunks = body.into_data_stream();
-    let mut decoder = Decoder::default();
+    let mut decoder = FrameDecoder::default();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
     let mut deadline = pin!(sleep_until(last_read + IO_TIMEOUT));
@@ -240,7 +240,7 @@ pub async fn read_frames(
         }
 
         if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
-            shared.events.send(Event::PartialMessage { peer: peer.id }).await;
+            shared.events.send(PeerEvent::PartialMessage { peer: peer.id }).await;
             last_event = Instant::now();
         }
         // Set after delivery, so that a slow node does not make the peer time out.

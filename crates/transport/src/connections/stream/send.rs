@@ -15,7 +15,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::protocol::frame::{KEEP_ALIVE, encode};
-use crate::state::outbox::Taken;
+use crate::state::outbox::TakenMessages;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
@@ -53,9 +53,9 @@ impl MessageStream {
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.buffer.is_empty() {
             match self.peer.outbox.take(self.generation, context.waker()) {
-                Taken::Detached => return Poll::Ready(None),
-                Taken::Nothing => return self.poll_keep_alive(context).map(Some),
-                Taken::Messages { sequence, messages } => {
+                TakenMessages::Detached => return Poll::Ready(None),
+                TakenMessages::Nothing => return self.poll_keep_alive(context).map(Some),
+                TakenMessages::Messages { sequence, messages } => {
                     for (sequence, message) in (sequence..).zip(&messages) {
                         encode(&mut self.buffer, self.shared.identity.boot(), sequence, message);
                     }

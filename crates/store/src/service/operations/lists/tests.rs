@@ -36,11 +36,11 @@ fn query() -> Query<'static> {
     Query::new(KeyRange::Prefix(b"a".into()))
 }
 
-async fn open(session: Session<'_>, query: Query<'static>) -> Parts {
+async fn open(session: Session<'_>, query: Query<'static>) -> ListParts {
     session.parts(query, Consistency::Stale).await.unwrap().value
 }
 
-async fn read_rest(mut list: Parts) -> Vec<KeyEntry> {
+async fn read_rest(mut list: ListParts) -> Vec<KeyEntry> {
     let mut entries = Vec::new();
     while let Some(part) = list.next().await {
         entries.extend(part.unwrap().entries);

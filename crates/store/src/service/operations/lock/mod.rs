@@ -77,7 +77,7 @@ impl Session<'_> {
         let mut waiter = match unchanged {
             Some(queued) if !gives_up && !self.must_take_over(queued.revisions) => {
                 let key = LockKey { key, create_revision: queued.revisions.create, lease };
-                Waiter { service: self.service.clone(), caller: self.caller.clone(), key, cleanup_revision: None }
+                LockWaiter { service: self.service.clone(), caller: self.caller.clone(), key, cleanup_revision: None }
             }
             Some(_) | None => self.enqueue(name, lease, value, !wait.is_zero()).await?,
         };
@@ -134,8 +134,8 @@ impl Session<'_> {
         lease: u64,
         value: Bytes,
         is_poll: bool,
-    ) -> std::result::Result<Waiter, Revisioned<Error>> {
-        let enqueuing = Waiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value);
+    ) -> std::result::Result<LockWaiter, Revisioned<Error>> {
+        let enqueuing = LockWaiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value);
         // The task completes the write even if this future is dropped, and then drops the waiter.
         let enqueued = tokio::spawn(async move {
             let mut waiter = enqueuing.await?;
@@ -151,7 +151,7 @@ impl Session<'_> {
     async fn wait_in_queue(
         &self,
         name: &[u8],
-        waiter: &mut Waiter,
+        waiter: &mut LockWaiter,
         deadline: Option<Instant>,
     ) -> Result<Option<LockKey>> {
         let own = waiter.key.clone();
@@ -285,7 +285,7 @@ impl PollWrites {
 
 /// A call in the queue of a lock. Dropping a call that still waits deletes its key,
 /// which would otherwise block the clients behind it.
-struct Waiter {
+struct LockWaiter {
     service: Service,
     caller: Caller,
     key: LockKey,
@@ -297,7 +297,7 @@ struct Waiter {
     cleanup_revision: Option<u64>,
 }
 
-impl Waiter {
+impl LockWaiter {
     /// Joins the queue. A client that is already in it keeps its position.
     async fn enqueue(
         service: Service,
@@ -326,11 +326,11 @@ impl Waiter {
             _ => (header.revision, false),
         };
         let key = LockKey { key, create_revision, lease };
-        Ok(Waiter { service, caller, key, cleanup_revision: (!keeps_key).then_some(header.revision) })
+        Ok(LockWaiter { service, caller, key, cleanup_revision: (!keeps_key).then_some(header.revision) })
     }
 }
 
-impl Drop for Waiter {
+impl Drop for LockWaiter {
     fn drop(&mut self) {
         let Some(revision) = self.cleanup_revision else { return };
         let service = self.service.clone();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftkv_base::rare_paths::Threshold;
 use tokio::time::Instant;
 
-use super::context::{Effects, RunLimits, TxnContext};
+use super::context::{RunLimits, ScriptEffects, TxnContext};
 use crate::service::{Caller, Service};
 use crate::state::State;
 
@@ -20,12 +20,12 @@ const TIME_MAX: Duration = Duration::from_millis(20);
 const BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 500 };
 
 /// Runs the script with the given number.
-pub(super) type Body = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
+pub(super) type ScriptBody = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
 
 /// The scripts that one connection contributes to a batch.
 pub(super) struct Submission {
     pub caller: Caller,
-    pub body: Body,
+    pub body: ScriptBody,
     /// The numbers to pass to `body`.
     pub scripts: Range<usize>,
 }
@@ -39,7 +39,7 @@ pub(super) fn run(
     mut state: State,
     submissions: &[Submission],
     limits: RunLimits,
-) -> Vec<Vec<Effects>> {
+) -> Vec<Vec<ScriptEffects>> {
     // Higher revisions in `state` will be the uncommitted writes of this batch.
     let base_revision = state.revision();
     let started = Instant::now();

@@ -42,7 +42,7 @@ pub(super) struct RunLimits {
 
 /// What a run has read and written.
 #[derive(Debug, Default)]
-pub(super) struct Effects {
+pub(super) struct ScriptEffects {
     pub script: Script<'static>,
     /// Whether the script has read a key whose TTL has passed. Only a log entry expires that key,
     /// so the script must be committed even if it has no writes.
@@ -52,7 +52,7 @@ pub(super) struct Effects {
     output_bytes: usize,
 }
 
-impl Effects {
+impl ScriptEffects {
     pub fn size_bytes(&self) -> usize {
         SCRIPT_BYTES + self.log_bytes + self.output_bytes
     }
@@ -71,7 +71,7 @@ pub struct TxnContext<'a> {
     state: State,
     /// The store's time at the start of the script.
     time: Timestamp,
-    effects: Effects,
+    effects: ScriptEffects,
     read_keys: BTreeSet<Vec<u8>>,
     read_ranges: Vec<KeyRange<'static>>,
     limits: RunLimits,
@@ -90,7 +90,7 @@ impl<'a> TxnContext<'a> {
             base_revision,
             state: before.without_history(),
             time: before.time_at(log_time),
-            effects: Effects { script: Script { log_time, ..Script::default() }, ..Effects::default() },
+            effects: ScriptEffects { script: Script { log_time, ..Script::default() }, ..ScriptEffects::default() },
             read_keys: BTreeSet::new(),
             read_ranges: Vec::new(),
             limits,
@@ -102,7 +102,7 @@ impl<'a> TxnContext<'a> {
 
     /// Returns the state after the script and its effects, or `None` if it must run again with
     /// higher limits.
-    pub(super) fn finish(self) -> Option<(State, Effects)> {
+    pub(super) fn finish(self) -> Option<(State, ScriptEffects)> {
         if self.needs_higher_limits && self.limits.is_fast {
             return None;
         }

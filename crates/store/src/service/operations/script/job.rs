@@ -11,15 +11,15 @@ use raftkv_memory_budget::Charge;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::batch::{Body, Submission};
-use super::context::Effects;
+use super::batch::{ScriptBody, Submission};
+use super::context::ScriptEffects;
 use crate::service::{Caller, Error};
 
 /// The scripts of one connection.
 pub(super) struct Job {
     pub caller: Caller,
     pub arrived: Instant,
-    body: Body,
+    body: ScriptBody,
     /// The numbers of the scripts that still need a result.
     pending: Range<usize>,
     results: Vec<Result<(), Error>>,
@@ -39,7 +39,7 @@ pub(super) enum JobOutcome {
 
 impl Job {
     /// Returns a job for the scripts with the numbers `0..count`.
-    pub fn new(caller: Caller, body: Body, count: usize, reply: oneshot::Sender<JobOutcome>) -> Self {
+    pub fn new(caller: Caller, body: ScriptBody, count: usize, reply: oneshot::Sender<JobOutcome>) -> Self {
         let charge = caller.account.charge(0);
         Job {
             caller,
@@ -63,14 +63,14 @@ impl Job {
     }
 
     /// Keeps the pending scripts that a batch has run, and leaves the others to the next job.
-    pub fn truncate_to_batch(&mut self, effects: &[Effects]) {
+    pub fn truncate_to_batch(&mut self, effects: &[ScriptEffects]) {
         self.pending.end = self.pending.start + effects.len();
     }
 
     /// Charges the memory of a batch's effects. The charge never shrinks, because after a conflict
     /// the job still holds the outputs of its committed scripts.
-    pub fn charge_for(&mut self, effects: &[Effects]) {
-        let bytes = effects.iter().map(Effects::size_bytes).sum();
+    pub fn charge_for(&mut self, effects: &[ScriptEffects]) {
+        let bytes = effects.iter().map(ScriptEffects::size_bytes).sum();
         self.charge.resize(self.charge.bytes().max(bytes));
     }
 

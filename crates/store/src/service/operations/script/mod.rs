@@ -21,11 +21,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
-use self::batch::Body;
+use self::batch::ScriptBody;
 use self::context::TxnContext;
 use self::job::{Job, JobOutcome};
 use self::lane::Lane;
-use self::queue::{Queue, QueueId};
+use self::queue::{QueueId, ScriptQueue};
 use crate::service::{Error, Session};
 
 /// The threads of all fast queues, and of all slow ones. A queue uses at most one at a time, so one
@@ -34,7 +34,7 @@ const FAST_THREADS_MAX: usize = 4;
 const SLOW_THREADS_MAX: usize = 2;
 
 /// The scripts that wait on this member. A connection has at most one job, which bounds the queues.
-pub(crate) struct Scheduler {
+pub(crate) struct ScriptScheduler {
     /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from
     /// here once it is empty.
     arrivals: Mutex<BTreeMap<QueueId, Vec<Job>>>,
@@ -42,7 +42,7 @@ pub(crate) struct Scheduler {
     slow_threads: Arc<Semaphore>,
 }
 
-impl Scheduler {
+impl ScriptScheduler {
     /// Returns the permits for the threads that all queues of a lane share.
     fn threads(&self, lane: Lane) -> Arc<Semaphore> {
         match lane {
@@ -66,7 +66,7 @@ impl Session<'_> {
     ) -> Vec<Result<T, Error>> {
         let outputs = Arc::new(Mutex::new(Vec::new()));
         let last_outputs = outputs.clone();
-        let body: Body = Arc::new(move |context, nth| {
+        let body: ScriptBody = Arc::new(move |context, nth| {
             let output = script(context, nth);
             let mut outputs = last_outputs.lock();
             // A script that runs again invalidates its own output, and those of later scripts.
@@ -91,7 +91,7 @@ impl Session<'_> {
     }
 
     /// Queues scripts as one job, and waits until it ends.
-    async fn submit(&self, lane: Lane, body: Body, count: usize) -> JobOutcome {
+    async fn submit(&self, lane: Lane, body: ScriptBody, count: usize) -> JobOutcome {
         let (reply, outcome) = oneshot::channel();
         let job = Job::new(self.caller.clone(), body, count, reply);
 
@@ -99,7 +99,7 @@ impl Session<'_> {
         match self.service.scheduler.arrivals.lock().entry(id) {
             Entry::Occupied(mut queue) => queue.get_mut().push(job),
             Entry::Vacant(vacant) => {
-                tokio::spawn(Queue::new(self.service.clone(), vacant.key().clone()).serve());
+                tokio::spawn(ScriptQueue::new(self.service.clone(), vacant.key().clone()).serve());
                 vacant.insert(vec![job]);
             }
         }
@@ -109,9 +109,9 @@ impl Session<'_> {
     }
 }
 
-impl Default for Scheduler {
+impl Default for ScriptScheduler {
     fn default() -> Self {
-        Scheduler {
+        ScriptScheduler {
             arrivals: Mutex::default(),
             fast_threads: Arc::new(Semaphore::new(FAST_THREADS_MAX)),
             slow_threads: Arc::new(Semaphore::new(SLOW_THREADS_MAX)),

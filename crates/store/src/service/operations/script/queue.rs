@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::batch;
-use super::context::Effects;
+use super::context::ScriptEffects;
 use super::job::Job;
 use super::lane::{Lane, SLOW};
 use crate::command::{Claim, Command, Compare, Script, hash};
@@ -47,7 +47,7 @@ struct Uncommitted {
 }
 
 /// The state of the task that serves one user's scripts in one lane.
-pub(super) struct Queue {
+pub(super) struct ScriptQueue {
     service: Service,
     id: QueueId,
     jobs: Vec<Job>,
@@ -58,14 +58,14 @@ pub(super) struct Queue {
     commit_time: Duration,
 }
 
-impl Queue {
+impl ScriptQueue {
     pub fn new(service: Service, id: QueueId) -> Self {
         let lane_number: u8 = match id.lane {
             Lane::Fast => 0,
             Lane::Slow => 1,
         };
         let claim_id = hash(&(service.id, &id.user, lane_number));
-        Queue { service, id, jobs: Vec::new(), claim_id, has_claim: false, commit_time: Duration::ZERO }
+        ScriptQueue { service, id, jobs: Vec::new(), claim_id, has_claim: false, commit_time: Duration::ZERO }
     }
 
     /// Runs batches until no job waits.
@@ -152,14 +152,19 @@ impl Queue {
     }
 
     /// Turns the effects of a batch into commands, and finishes the scripts that need no commit.
-    fn prepare_commit(&mut self, caller: &Caller, batch: Vec<Vec<Effects>>, claim_timeout: Duration) -> Uncommitted {
+    fn prepare_commit(
+        &mut self,
+        caller: &Caller,
+        batch: Vec<Vec<ScriptEffects>>,
+        claim_timeout: Duration,
+    ) -> Uncommitted {
         let timeout_millis = claim_timeout.as_millis() as u32;
         let mut uncommitted = Uncommitted::default();
         for (position, effects) in batch.into_iter().enumerate() {
             let job = &mut self.jobs[position];
             job.truncate_to_batch(&effects);
             job.charge_for(&effects);
-            for Effects { mut script, has_read_overdue_key, .. } in effects {
+            for ScriptEffects { mut script, has_read_overdue_key, .. } in effects {
                 let is_read_only = script.block.then.is_empty();
                 // A script sees the writes of earlier scripts, and the expiry of an overdue key,
                 // before they are committed.
@@ -289,7 +294,7 @@ mod tests {
         let started = Instant::now();
         let id = QueueId { user: caller().identity().user.to_owned(), lane: Lane::Fast };
         member.service.scheduler.arrivals.lock().insert(id.clone(), Vec::new());
-        let mut queue = Queue::new(member.service.clone(), id);
+        let mut queue = ScriptQueue::new(member.service.clone(), id);
         let client = async {
             for expected in [STUCK_AFTER, STUCK_AFTER + SLOW.time] {
                 assert_eq!(member.session().run_scripts(1, |_, _| ()).await, [Err(BUSY)]);

@@ -17,10 +17,10 @@ use crate::state::State;
 use crate::state::auth::role::{Permissions, Role};
 use crate::state::auth::tokens::Token;
 use crate::state::auth::{Auth, User};
-use crate::state::deletions::Span;
-use crate::state::history::{Author, Chunk, Origin, Start};
+use crate::state::deletions::DeletedSpan;
+use crate::state::history::{Author, ChangeStart, Chunk, RevisionOrigin};
 use crate::state::journal::Journal;
-use crate::state::leases::{Election, Lease};
+use crate::state::leases::{Lease, UnplannedElection};
 use crate::state::map::key::Key;
 use crate::state::map::value::{Revisions, Value, hash, try_unpack};
 use crate::state::stored_results::{StoredResult, StoredResults};
@@ -205,7 +205,7 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
         let last = input.bytes()?;
         let revision = input.number()?;
         ensure(first <= last && state.deletions.range(&first).next().is_none(), "its deletions are not in order")?;
-        state.deletions.insert(Span { first: &first, last: &last, revision });
+        state.deletions.insert(DeletedSpan { first: &first, last: &last, revision });
     }
     Ok(())
 }
@@ -245,7 +245,7 @@ fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, 
     for _ in 0..changes {
         let revision = u32::from_le_bytes(input.array()?);
         let offset = u32::from_le_bytes(input.array()?);
-        chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
+        chunk.starts.push(ChangeStart { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
     }
     // `Mode::Discard` stores placeholders to save memory. After a large deletion, a single chunk
     // can hold all values of the store.
@@ -259,7 +259,7 @@ fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, 
     for _ in 0..input.number()? {
         let [first, unix_millis] = input.numbers()?;
         let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
-        chunk.put_origin(Origin { first, unix_millis, author });
+        chunk.put_origin(RevisionOrigin { first, unix_millis, author });
     }
     Ok(chunk)
 }
@@ -278,7 +278,7 @@ fn read_leases(
     for _ in 0..input.number()? {
         let term = input.number()?;
         let grace_millis = u32::from_le_bytes(input.array()?);
-        leases.elections.push(Election { term, grace_millis });
+        leases.elections.push(UnplannedElection { term, grace_millis });
     }
     for _ in 0..input.number()? {
         let [id, ttl_millis] = input.numbers()?;

@@ -10,7 +10,7 @@ use super::*;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op, PasswordHash, ROOT,
 };
-use crate::state::deletions::Span;
+use crate::state::deletions::DeletedSpan;
 use crate::state::{State, Token};
 use crate::state_machine::Store;
 
@@ -149,7 +149,7 @@ fn unordered_results_or_deletions_are_rejected() {
     let at = data.windows(8).position(|bytes| bytes == b"later ID").unwrap();
     data[at] = b'a';
     assert!(read_snapshot(&data[..]).unwrap_err().to_string().contains("idempotent requests are not in order"));
-    state.deletions.insert(Span { first: b"b", last: b"a", revision: 1 });
+    state.deletions.insert(DeletedSpan { first: b"b", last: b"a", revision: 1 });
     assert!(read_snapshot(&encode(&state)[..]).unwrap_err().to_string().contains("deletions are not in order"));
 }
 

@@ -16,9 +16,9 @@ use crate::command;
 use crate::state::State;
 use crate::state::auth::role::Permissions;
 use crate::state::auth::{Auth, User};
-use crate::state::deletions::{Deletions, Span};
-use crate::state::history::{Author, Origin, Start};
-use crate::state::leases::Election;
+use crate::state::deletions::{DeletedSpan, Deletions};
+use crate::state::history::{Author, ChangeStart, RevisionOrigin};
+use crate::state::leases::UnplannedElection;
 use crate::state::map::value::{Revisions, hash};
 
 /// Writes the whole state. Fails with [`io::ErrorKind::InvalidData`] before the end if its keys and
@@ -53,7 +53,7 @@ impl SnapshotCopy {
 
     /// Writes the copy, as [`write_snapshot`] does.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut writer = Writer { copy: self, out, hash: Xxh3::new(), block: Block::default() };
+        let mut writer = BlockWriter { copy: self, out, hash: Xxh3::new(), block: PendingBlock::default() };
         writer.encode(encode_before_keys)?;
         write_keys(&mut writer)?;
 
@@ -68,7 +68,7 @@ impl SnapshotCopy {
 }
 
 /// Encodes the header: the format, the revisions, the hashes and the users.
-fn encode_before_keys(state: &State, block: &mut Block) {
+fn encode_before_keys(state: &State, block: &mut PendingBlock) {
     block.put(&[FORMAT]);
     let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
     block.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max]);
@@ -79,7 +79,7 @@ fn encode_before_keys(state: &State, block: &mut Block) {
 }
 
 /// Encodes the times, the alarm and the backup record.
-fn encode_after_keys(state: &State, block: &mut Block) {
+fn encode_after_keys(state: &State, block: &mut PendingBlock) {
     block.numbers([state.log_time.clock_millis, state.log_time.unix_millis]);
     block.numbers([state.time_term, state.history_start_millis]);
     block.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)]);
@@ -87,7 +87,7 @@ fn encode_after_keys(state: &State, block: &mut Block) {
 }
 
 /// Encodes the users, roles and tokens.
-fn encode_auth(auth: &Auth, block: &mut Block) {
+fn encode_auth(auth: &Auth, block: &mut PendingBlock) {
     let users: Vec<(String, &User)> = auth.users().map(|(name, user)| (name, &**user)).collect();
     let roles: Vec<(String, &Permissions)> = auth.roles().map(|(name, role)| (name, role.permissions())).collect();
     block.bytes(&command::to_bytes(&(auth.is_enabled, auth.version, users, roles)));
@@ -100,7 +100,7 @@ fn encode_auth(auth: &Auth, block: &mut Block) {
 }
 
 /// Writes the keys, and verifies them against the content hash to detect corrupt memory.
-fn write_keys(writer: &mut Writer<'_>) -> io::Result<()> {
+fn write_keys(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode(|state, block| block.number(state.keys.len() as u64))?;
     let mut content_hash = 0u64;
     writer.encode_list(|state, done, block| {
@@ -122,7 +122,7 @@ fn write_keys(writer: &mut Writer<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn write_journal(writer: &mut Writer<'_>) -> io::Result<()> {
+fn write_journal(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode(|state, block| {
         block.bytes(&command::to_bytes(&state.journal));
         // The count leaves out the open block, which always follows the sealed ones.
@@ -134,29 +134,29 @@ fn write_journal(writer: &mut Writer<'_>) -> io::Result<()> {
     writer.encode_bytes(|state| &state.journal.open)
 }
 
-fn encode_deletions(deletions: &Deletions, block: &mut Block) {
+fn encode_deletions(deletions: &Deletions, block: &mut PendingBlock) {
     block.number(deletions.len() as u64);
-    for Span { first, last, revision } in deletions.range(&[]) {
+    for DeletedSpan { first, last, revision } in deletions.range(&[]) {
         block.bytes(first);
         block.bytes(last);
         block.number(revision);
     }
 }
 
-fn write_history(writer: &mut Writer<'_>) -> io::Result<()> {
+fn write_history(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     let chunks = writer.copy.with(|state| state.history.chunk_count())?;
     writer.block.number(chunks as u64);
     (0..chunks).try_for_each(|nth| write_chunk(writer, nth))
 }
 
 /// Writes a chunk of the history. After a large deletion, it can be as large as the store was.
-fn write_chunk(writer: &mut Writer<'_>, nth: usize) -> io::Result<()> {
+fn write_chunk(writer: &mut BlockWriter<'_>, nth: usize) -> io::Result<()> {
     writer.encode(|state, block| {
         let chunk = state.history.chunk(nth);
         block.numbers([chunk.first, chunk.starts.len() as u64, chunk.large.len() as u64]);
     })?;
     writer.encode_list(|state, done, block| {
-        block.fill(&state.history.chunk(nth).starts[done..], |block, Start { revision, offset, sorted }| {
+        block.fill(&state.history.chunk(nth).starts[done..], |block, ChangeStart { revision, offset, sorted }| {
             block.put(&revision.to_le_bytes());
             block.put(&offset.to_le_bytes());
             block.put(&sorted.to_le_bytes());
@@ -169,7 +169,7 @@ fn write_chunk(writer: &mut Writer<'_>, nth: usize) -> io::Result<()> {
     writer.encode(|state, block| {
         let origins = &state.history.chunk(nth).origins;
         block.number(origins.len() as u64);
-        for Origin { first, unix_millis, author } in origins {
+        for RevisionOrigin { first, unix_millis, author } in origins {
             block.numbers([*first, *unix_millis]);
             block.put(&[u8::from(*author == Author::Expiry)]);
             if let Author::Client(user) = author {
@@ -179,10 +179,10 @@ fn write_chunk(writer: &mut Writer<'_>, nth: usize) -> io::Result<()> {
     })
 }
 
-fn write_leases(writer: &mut Writer<'_>) -> io::Result<()> {
+fn write_leases(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode(|State { leases, .. }, block| {
         block.numbers([leases.generated_ids, leases.elections.len() as u64]);
-        for Election { term, grace_millis } in &leases.elections {
+        for UnplannedElection { term, grace_millis } in &leases.elections {
             block.number(*term);
             block.put(&grace_millis.to_le_bytes());
         }
@@ -198,7 +198,7 @@ fn write_leases(writer: &mut Writer<'_>) -> io::Result<()> {
     })
 }
 
-fn write_stored_results(writer: &mut Writer<'_>) -> io::Result<()> {
+fn write_stored_results(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode(|state, block| block.number(state.stored_results.len() as u64))?;
     writer.encode_list(|state, done, block| {
         block.fill(state.stored_results.iter_from(done), |block, (id, stored)| {
@@ -210,16 +210,16 @@ fn write_stored_results(writer: &mut Writer<'_>) -> io::Result<()> {
 }
 
 /// Encodes blocks while it locks the copy, and hashes and writes them without the lock.
-struct Writer<'a> {
+struct BlockWriter<'a> {
     copy: &'a SnapshotCopy,
     out: &'a mut dyn Write,
     hash: Xxh3,
-    block: Block,
+    block: PendingBlock,
 }
 
-impl Writer<'_> {
+impl BlockWriter<'_> {
     /// Encodes a small part of the state.
-    fn encode<T>(&mut self, encode: impl FnOnce(&State, &mut Block) -> T) -> io::Result<T> {
+    fn encode<T>(&mut self, encode: impl FnOnce(&State, &mut PendingBlock) -> T) -> io::Result<T> {
         let output = self.copy.with(|state| encode(state, &mut self.block))?;
         if self.block.is_full() {
             self.flush()?;
@@ -229,7 +229,7 @@ impl Writer<'_> {
 
     /// Encodes a list of any length. `encode` gets the number of items that are done, and returns
     /// how many it has added, or 0 at the end.
-    fn encode_list(&mut self, mut encode: impl FnMut(&State, usize, &mut Block) -> usize) -> io::Result<()> {
+    fn encode_list(&mut self, mut encode: impl FnMut(&State, usize, &mut PendingBlock) -> usize) -> io::Result<()> {
         let mut done = 0;
         loop {
             match self.encode(|state, block| encode(state, done, block))? {
@@ -239,10 +239,12 @@ impl Writer<'_> {
         }
     }
 
-    /// Like [`Block::bytes`], for bytes of any length.
+    /// Like [`PendingBlock::bytes`], for bytes of any length.
     fn encode_bytes(&mut self, bytes: impl Fn(&State) -> &[u8]) -> io::Result<()> {
         self.encode(|state, block| block.len(bytes(state)))?;
-        self.encode_list(|state, done, block| block.fill(bytes(state).chunks(STEP_BYTES.get()).skip(done), Block::put))
+        self.encode_list(|state, done, block| {
+            block.fill(bytes(state).chunks(STEP_BYTES.get()).skip(done), PendingBlock::put)
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -261,15 +263,15 @@ impl Writer<'_> {
 
 /// Bytes that are neither hashed nor written yet.
 #[derive(Default)]
-struct Block(Vec<u8>);
+struct PendingBlock(Vec<u8>);
 
-impl Block {
+impl PendingBlock {
     fn is_full(&self) -> bool {
         self.0.len() >= STEP_BYTES.get()
     }
 
     /// Encodes items until the block is full, and returns their number.
-    fn fill<T>(&mut self, items: impl IntoIterator<Item = T>, mut encode: impl FnMut(&mut Block, T)) -> usize {
+    fn fill<T>(&mut self, items: impl IntoIterator<Item = T>, mut encode: impl FnMut(&mut PendingBlock, T)) -> usize {
         let mut count = 0;
         for item in items {
             encode(self, item);

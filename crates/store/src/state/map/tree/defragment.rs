@@ -10,7 +10,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use triomphe::Arc;
 
 use super::Tree;
-use super::node::{Children, Entries, Node, Slots, find};
+use super::node::{Children, LeafEntries, Slots, TreeNode, find};
 use crate::state::map::relocation::{Defragment, Defragmentation, Relocate};
 
 impl<V: Relocate, S> Defragment for Tree<V, S> {
@@ -20,7 +20,7 @@ impl<V: Relocate, S> Defragment for Tree<V, S> {
 }
 
 /// Relocates a node after all its entries. It skips a subtree that another tree shares.
-fn defragment_node<V: Relocate, S>(node: &mut Node<V, S>, pass: &mut Defragmentation) -> ControlFlow<()> {
+fn defragment_node<V: Relocate, S>(node: &mut TreeNode<V, S>, pass: &mut Defragmentation) -> ControlFlow<()> {
     match &mut node.slots {
         Slots::Leaf(leaf) => {
             if let Some(entries) = Arc::get_mut(leaf) {
@@ -38,7 +38,7 @@ fn defragment_node<V: Relocate, S>(node: &mut Node<V, S>, pass: &mut Defragmenta
     Continue(())
 }
 
-fn defragment_entries<V: Relocate>(entries: &mut Entries<V>, pass: &mut Defragmentation) -> ControlFlow<()> {
+fn defragment_entries<V: Relocate>(entries: &mut LeafEntries<V>, pass: &mut Defragmentation) -> ControlFlow<()> {
     let first = find(entries, &pass.key).unwrap_or_else(|next| next);
     for (key, value) in &mut entries[first..] {
         if pass.visit().is_break() {

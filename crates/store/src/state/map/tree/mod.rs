@@ -1,8 +1,8 @@
 //! A sorted map: a copy-on-write B+ tree. A clone is cheap, and a later write copies only the nodes
 //! on its path.
 //!
-//! Each node knows the number of its keys and a [`Summary`] of its values. So counting a range, or
-//! finding the key at a position, takes one descent (an order statistic tree).
+//! Each node knows the number of its keys and a [`SubtreeSummary`] of its values. So counting a
+//! range, or finding the key at a position, takes one descent (an order statistic tree).
 //!
 //! In a large map, a search mostly waits for cache misses, one node after another. Independent
 //! loads can overlap. So [`Tree::get`] touches all cache lines of a node before searching it, and
@@ -16,7 +16,7 @@ mod tests;
 use std::hint::black_box;
 use std::slice;
 
-use self::node::{Node, Slots, child, find};
+use self::node::{Slots, TreeNode, child, find};
 use super::key::Key;
 use super::steps::count_step;
 
@@ -28,7 +28,7 @@ const PREFETCHED_KEYS: usize = 64;
 
 /// A property of a set of values, which the tree maintains for each subtree. The default is that of
 /// the empty set.
-pub trait Summary<V>: Copy + Default + PartialEq {
+pub trait SubtreeSummary<V>: Copy + Default + PartialEq {
     /// Returns the summary of a single value.
     fn of(value: &V) -> Self;
 
@@ -40,7 +40,7 @@ pub trait Summary<V>: Copy + Default + PartialEq {
     fn without(self, other: Self) -> Option<Self>;
 }
 
-impl<V> Summary<V> for () {
+impl<V> SubtreeSummary<V> for () {
     fn of(_: &V) {}
 
     fn add(&mut self, (): ()) {}
@@ -59,7 +59,7 @@ pub trait Countable {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Count(pub usize);
 
-impl<V: Countable> Summary<V> for Count {
+impl<V: Countable> SubtreeSummary<V> for Count {
     fn of(value: &V) -> Self {
         Count(value.is_counted().into())
     }
@@ -77,7 +77,7 @@ impl<V: Countable> Summary<V> for Count {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Max(pub u64);
 
-impl Summary<u64> for Max {
+impl SubtreeSummary<u64> for Max {
     fn of(value: &u64) -> Self {
         Max(*value)
     }
@@ -100,25 +100,26 @@ pub enum Seek<'k> {
     Before(Option<&'k [u8]>),
 }
 
-/// A sorted map from keys to values of type `V`, with a [`Summary`] of type `S` for each subtree.
+/// A sorted map from keys to values of type `V`, with a [`SubtreeSummary`] of type `S` for each
+/// subtree.
 #[derive(Debug, Clone)]
 pub struct Tree<V, S = ()> {
-    root: Node<V, S>,
+    root: TreeNode<V, S>,
 }
 
-impl<V, S: Summary<V>> Default for Tree<V, S> {
+impl<V, S: SubtreeSummary<V>> Default for Tree<V, S> {
     fn default() -> Self {
-        Tree { root: Node::default() }
+        Tree { root: TreeNode::default() }
     }
 }
 
-impl<V: PartialEq, S: Summary<V>> PartialEq for Tree<V, S> {
+impl<V: PartialEq, S: SubtreeSummary<V>> PartialEq for Tree<V, S> {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len() && self.iter().eq(other.iter())
     }
 }
 
-impl<V, S: Summary<V>> Tree<V, S> {
+impl<V, S: SubtreeSummary<V>> Tree<V, S> {
     pub fn len(&self) -> usize {
         self.root.len
     }
@@ -245,8 +246,8 @@ impl<V, S: Summary<V>> Tree<V, S> {
                         levels.pop();
                     }
                     Some(node) if !is_wanted(node.summary) => {}
-                    Some(Node { slots: Slots::Leaf(next), .. }) => leaf = next.iter(),
-                    Some(Node { slots: Slots::Inner(inner), .. }) => levels.push(inner.iter()),
+                    Some(TreeNode { slots: Slots::Leaf(next), .. }) => leaf = next.iter(),
+                    Some(TreeNode { slots: Slots::Inner(inner), .. }) => levels.push(inner.iter()),
                 }
             }
         })
@@ -258,7 +259,7 @@ impl<V, S: Summary<V>> Tree<V, S> {
         let mut cursors = Vec::with_capacity(PREFETCHED_KEYS);
         keys.for_each(|key| cursors.push((key, &self.root)));
         // All leaves are equally deep, so all cursors reach them in the same round.
-        while let Some((_, Node { slots: Slots::Inner(_), .. })) = cursors.first() {
+        while let Some((_, TreeNode { slots: Slots::Inner(_), .. })) = cursors.first() {
             for (key, node) in &mut cursors {
                 if let Slots::Inner(inner) = &node.slots {
                     *node = &inner[child(inner, key)].1;
@@ -274,7 +275,7 @@ impl<V, S: Summary<V>> Tree<V, S> {
     }
 }
 
-impl<V: Clone, S: Summary<V>> Tree<V, S> {
+impl<V: Clone, S: SubtreeSummary<V>> Tree<V, S> {
     /// Returns a value to change. Its summary must stay the same, or [`Tree::update_count`] must
     /// follow.
     pub fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
@@ -289,7 +290,7 @@ impl<V: Clone, S: Summary<V>> Tree<V, S> {
         if let Some(upper) = self.root.insert((key, value), summary, is_rightmost) {
             // The root has split, so the tree grows by one level.
             let lower = (Key::from(&[][..]), std::mem::take(&mut self.root));
-            self.root = Node::inner([lower, upper].into_iter().collect());
+            self.root = TreeNode::inner([lower, upper].into_iter().collect());
         }
     }
 

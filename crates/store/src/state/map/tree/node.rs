@@ -4,15 +4,15 @@
 //! node, it is a separator key with a child. Clones of a tree share their nodes until
 //! `Arc::make_mut` copies a node for a write.
 //!
-//! Each node caches its key count and a [`Summary`]: an aggregate of its values, such as a count or
-//! a maximum. Inserts and removals update both along their path.
+//! Each node caches its key count and a [`SubtreeSummary`]: an aggregate of its values, such as a
+//! count or a maximum. Inserts and removals update both along their path.
 
 use std::hint::black_box;
 
 use arrayvec::ArrayVec;
 use triomphe::Arc;
 
-use super::{CACHE_LINE_BYTES, Summary};
+use super::{CACHE_LINE_BYTES, SubtreeSummary};
 use crate::state::map::key::Key;
 
 /// A leaf takes 1 KiB if a value is a pointer, and an inner node 1.5 KiB.
@@ -21,7 +21,7 @@ pub const INNER_SLOTS: usize = 27;
 
 /// A subtree. All leaves are equally deep.
 #[derive(Debug, Clone)]
-pub struct Node<V, S> {
+pub struct TreeNode<V, S> {
     pub slots: Slots<V, S>,
     /// The number of keys in the subtree, and the summary of their values.
     pub len: usize,
@@ -30,27 +30,27 @@ pub struct Node<V, S> {
 
 #[derive(Debug, Clone)]
 pub enum Slots<V, S> {
-    Leaf(Arc<Entries<V>>),
+    Leaf(Arc<LeafEntries<V>>),
     Inner(Arc<Children<V, S>>),
 }
 
-pub type Entries<V> = ArrayVec<(Key, V), LEAF_SLOTS>;
+pub type LeafEntries<V> = ArrayVec<(Key, V), LEAF_SLOTS>;
 
 /// Each child with its separator: a lower bound for its keys that is above all keys in earlier
 /// children. The first separator equals the node's own separator in its parent, and is empty in the
 /// root.
-pub type Children<V, S> = ArrayVec<(Key, Node<V, S>), INNER_SLOTS>;
+pub type Children<V, S> = ArrayVec<(Key, TreeNode<V, S>), INNER_SLOTS>;
 
-impl<V, S: Summary<V>> Default for Node<V, S> {
+impl<V, S: SubtreeSummary<V>> Default for TreeNode<V, S> {
     fn default() -> Self {
-        Node { slots: Slots::Leaf(Arc::new(ArrayVec::new())), len: 0, summary: S::default() }
+        TreeNode { slots: Slots::Leaf(Arc::new(ArrayVec::new())), len: 0, summary: S::default() }
     }
 }
 
-impl<V, S: Summary<V>> Node<V, S> {
+impl<V, S: SubtreeSummary<V>> TreeNode<V, S> {
     pub fn inner(children: Children<V, S>) -> Self {
         let (len, summary) = totals(&children);
-        Node { slots: Slots::Inner(Arc::new(children)), len, summary }
+        TreeNode { slots: Slots::Inner(Arc::new(children)), len, summary }
     }
 
     /// Returns the summary of some entries of this leaf.
@@ -106,7 +106,7 @@ impl<V, S: Summary<V>> Node<V, S> {
     }
 }
 
-impl<V: Clone, S: Summary<V>> Node<V, S> {
+impl<V: Clone, S: SubtreeSummary<V>> TreeNode<V, S> {
     /// Returns the value of a key, and passes the summary of each node on its path to `visit`.
     pub fn descend(&mut self, key: &[u8], visit: impl Fn(&mut S)) -> Option<&mut V> {
         let mut node = self;
@@ -145,7 +145,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                 let upper = insert_or_split(leaf, i, entry, is_rightmost)?;
                 let len = upper.len();
                 let summary = self.summary_of(&upper);
-                (separator(&upper), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })
+                (separator(&upper), TreeNode { slots: Slots::Leaf(Arc::new(upper)), len, summary })
             }
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
@@ -155,7 +155,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                 let (_, subtree) = &mut inner[i];
                 let new_sibling = subtree.insert(entry, summary, is_child_rightmost)?;
                 let upper = insert_or_split(inner, i + 1, new_sibling, is_child_rightmost)?;
-                (separator(&upper), Node::inner(upper))
+                (separator(&upper), TreeNode::inner(upper))
             }
         };
         self.subtract_from_totals(upper.len, upper.summary);
@@ -237,7 +237,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
 }
 
 /// Returns the number of keys below these children, and the summary of their values.
-fn totals<V, S: Summary<V>>(children: &Children<V, S>) -> (usize, S) {
+fn totals<V, S: SubtreeSummary<V>>(children: &Children<V, S>) -> (usize, S) {
     let mut summary = S::default();
     let mut len = 0;
     for (_, child) in children {
@@ -311,7 +311,7 @@ fn drop_empty_children<V, S>(children: &mut Children<V, S>) {
 }
 
 /// Merges the child at `i` and the next one, if they fit into one node.
-fn merge_with_next<V: Clone, S: Summary<V>>(inner: &mut Children<V, S>, i: usize) {
+fn merge_with_next<V: Clone, S: SubtreeSummary<V>>(inner: &mut Children<V, S>, i: usize) {
     if let [(_, one), (_, next), ..] = &inner[i..]
         && one.slot_count() + next.slot_count() <= one.slots_max()
     {

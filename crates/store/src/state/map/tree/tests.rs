@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::node::{Children, Entries, LEAF_SLOTS};
+use super::node::{Children, LEAF_SLOTS, LeafEntries};
 use super::*;
 
 /// With this number of keys, the tree has three levels.
@@ -19,7 +19,7 @@ impl Countable for usize {
 }
 
 /// Checks a node and those below it. Returns the depth of the leaves.
-fn check<V, S>(node: &Node<V, S>, range: (&[u8], Option<&[u8]>)) -> usize {
+fn check<V, S>(node: &TreeNode<V, S>, range: (&[u8], Option<&[u8]>)) -> usize {
     let holds = |key: &Key| range.0 <= &key[..] && range.1.is_none_or(|end| &key[..] < end);
     match &node.slots {
         Slots::Leaf(leaf) => {
@@ -37,7 +37,7 @@ fn check<V, S>(node: &Node<V, S>, range: (&[u8], Option<&[u8]>)) -> usize {
     }
 }
 
-fn leaves<V, S>(node: &Node<V, S>) -> usize {
+fn leaves<V, S>(node: &TreeNode<V, S>) -> usize {
     match &node.slots {
         Slots::Leaf(_) => 1,
         Slots::Inner(inner) => inner.iter().map(|(_, node)| leaves(node)).sum(),
@@ -180,6 +180,6 @@ fn values_are_prefetched() {
 
 #[test]
 fn nodes_fill_their_allocations() {
-    assert_eq!(size_of::<Entries<usize>>() + size_of::<usize>(), 1008);
+    assert_eq!(size_of::<LeafEntries<usize>>() + size_of::<usize>(), 1008);
     assert_eq!(size_of::<Children<usize, Count>>() + size_of::<usize>(), 1528);
 }

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use clap::Args;
 use raftkv_base::counted;
 use raftkv_client::{Client, Status};
-use raftkv_store::verdict::{MemberVerdict, Problem, Verdict};
+use raftkv_store::verdict::{ClusterProblem, MemberVerdict, Verdict};
 use serde_json::{Value, json};
 
 use self::wrap::wrap;
-use super::{CommandError, Output, Printer, Request, Result};
+use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
 use crate::error::{FAILED, warn};
 
 /// The width of the output in the table format.
@@ -39,14 +39,14 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 pub struct ShowStatus {}
 
 /// What an endpoint has responded.
-struct Response {
+struct EndpointResponse {
     status: Status,
     verdict: Verdict,
 }
 
-impl Request for ShowStatus {
-    fn default_output(&self) -> Output {
-        Output::Table
+impl ClientCommand for ShowStatus {
+    fn default_output(&self) -> OutputFormat {
+        OutputFormat::Table
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
@@ -70,7 +70,7 @@ impl Request for ShowStatus {
                  separately"
             ));
         } else if let Some(response) = response_to_show(&responses) {
-            if out.output() != Output::Json {
+            if out.output() != OutputFormat::Json {
                 print_verdict(response, out)?;
             }
             notes = notes::collect(&statuses);
@@ -79,8 +79,8 @@ impl Request for ShowStatus {
         out.flush()?;
         for message in notes.iter().chain(&errors) {
             match out.output() {
-                Output::Table => warn(wrap(message, LINE_CHARS_MAX - "raftkv: ".len())),
-                Output::Plain | Output::Json => warn(message),
+                OutputFormat::Table => warn(wrap(message, LINE_CHARS_MAX - "raftkv: ".len())),
+                OutputFormat::Plain | OutputFormat::Json => warn(message),
             }
         }
         let is_healthy = errors.is_empty() && responses.iter().all(|response| response.verdict.problems.is_empty());
@@ -89,7 +89,7 @@ impl Request for ShowStatus {
 }
 
 /// Asks all endpoints concurrently, and returns their responses. As JSON, it prints a line for each.
-async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<String>) -> Result<Vec<Response>> {
+async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<String>) -> Result<Vec<EndpointResponse>> {
     let mut requests = Vec::new();
     for index in 0..client.endpoints().len() {
         let client = client.clone();
@@ -101,7 +101,7 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
         let json = match request.await.expect("a request does not panic") {
             Ok((status, verdict)) => {
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
-                responses.push(Response { status, verdict });
+                responses.push(EndpointResponse { status, verdict });
                 json
             }
             Err(error) => {
@@ -110,7 +110,7 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
                 json!({ "endpoint": endpoint, "error": error })
             }
         };
-        if out.output() == Output::Json {
+        if out.output() == OutputFormat::Json {
             out.result(&json, "")?;
         }
     }
@@ -120,18 +120,18 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
 /// Returns the response to show. Responses that report a problem are preferred. Among those, it
 /// prefers one from the side of a partition that still works, because the other side cannot see the
 /// whole cluster.
-fn response_to_show(responses: &[Response]) -> Option<&Response> {
+fn response_to_show(responses: &[EndpointResponse]) -> Option<&EndpointResponse> {
     // Of equal elements, `max_by_key` returns the last.
-    responses.iter().rev().max_by_key(|Response { verdict, .. }| {
+    responses.iter().rev().max_by_key(|EndpointResponse { verdict, .. }| {
         (!verdict.problems.is_empty(), verdict.accepts_writes, verdict.problems.len())
     })
 }
 
-fn print_verdict(Response { status, verdict }: &Response, out: &mut Printer) -> Result<()> {
-    let is_table = out.output() == Output::Table;
+fn print_verdict(EndpointResponse { status, verdict }: &EndpointResponse, out: &mut Printer) -> Result<()> {
+    let is_table = out.output() == OutputFormat::Table;
     let fit = |text: &str| if is_table { wrap(text, LINE_CHARS_MAX) } else { text.to_owned() };
     out.line(&fit(&verdict.summary))?;
-    for Problem { name, cause, action, link, .. } in &verdict.problems {
+    for ClusterProblem { name, cause, action, link, .. } in &verdict.problems {
         let lines = [format!("{name}: {cause}."), format!("  Next: {action}."), format!("  See {link}")];
         out.line(&format!("\n{}", lines.map(|line| fit(&line)).join("\n")))?;
     }

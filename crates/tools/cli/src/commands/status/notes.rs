@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_backup::{BackupStatus, Record};
+use raftkv_backup::{BackupStatus, StatusRecord};
 use raftkv_base::counted;
 use raftkv_client::{Finding, SettingStatus, Status};
 use raftkv_store::moment::Time;
@@ -107,7 +107,7 @@ fn backup_target(backup: &BackupStatus) -> Option<String> {
 }
 
 /// Describes what the backups can restore.
-fn backups(record: &Record) -> Vec<String> {
+fn backups(record: &StatusRecord) -> Vec<String> {
     let mut notes = Vec::from_iter(record.spans().iter().map(|span| format!("backups are {span}")));
     notes.extend(record.gaps.iter().filter(|gap| !gap.is_open()).map(|gap| format!("the backups have a {gap}")));
     notes.extend(record.damaged.iter().map(ToString::to_string));

@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 
 use super::history::History;
 use super::list::List;
-use super::{Printer, Request};
+use super::{ClientCommand, Printer};
 
 /// The value and the lease of each key.
 type Keys = BTreeMap<String, (String, u64)>;
@@ -80,12 +80,12 @@ impl Member {
         }
     }
 
-    fn run<R: Request>(&self, arguments: &str) -> Outcome {
+    fn run<R: ClientCommand>(&self, arguments: &str) -> Outcome {
         self.run_disturbed::<R>(arguments, Vec::new())
     }
 
     /// Runs a command, and these operations while the user reads its preview.
-    fn run_disturbed<R: Request>(&self, arguments: &str, meanwhile: Vec<Value>) -> Outcome {
+    fn run_disturbed<R: ClientCommand>(&self, arguments: &str, meanwhile: Vec<Value>) -> Outcome {
         let definition = R::augment_args(clap::Command::new("raftkv").no_binary_name(true));
         let matches = definition.try_get_matches_from(arguments.split_whitespace()).unwrap();
         let request = R::from_arg_matches(&matches).unwrap();
