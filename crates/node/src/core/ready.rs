@@ -208,7 +208,11 @@ impl Core {
     pub(crate) fn apply_change(&mut self, data: &[u8]) -> Option<ConfChangeV2> {
         let mut change = ConfChangeV2::default();
         if let Err(error) = change.merge_from_bytes(data) {
-            tracing::error!(%error, "skipped a malformed membership change; the membership is unchanged");
+            tracing::error!(
+                %error,
+                "skipped a malformed membership change; the membership is unchanged. Check `raftkv status`, and \
+                 retry the change if it is still needed"
+            );
             return None;
         }
 
@@ -227,7 +231,11 @@ impl Core {
                 Some(change)
             }
             Err(error) => {
-                tracing::error!(%error, "skipped an invalid membership change; the membership is unchanged");
+                tracing::error!(
+                    %error,
+                    "skipped an invalid membership change; the membership is unchanged. Check `raftkv status`, and \
+                     retry the change if it is still needed"
+                );
                 None
             }
         }

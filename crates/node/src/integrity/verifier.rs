@@ -145,8 +145,8 @@ impl Verifier {
                 {
                     warn!(
                         %error,
-                        "cannot record on disk that the restart has repaired this member; retrying at the next \
-                         integrity check"
+                        "cannot clear the on-disk record of an earlier failed integrity check; retrying at the next \
+                         check. Make sure that the data directory is writable"
                     );
                 }
                 VerificationOutcome { memory, files: scrubber.verify(snapshot) }

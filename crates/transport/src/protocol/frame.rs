@@ -56,9 +56,9 @@ pub enum FrameError {
     Undecodable,
     #[error("the body is not exactly one frame")]
     Truncated,
-    #[error("the message is from member {0}, which is not the sender")]
+    #[error("the message names member {0} as its sender, but came from another member; please report this bug")]
     WrongSender(u64),
-    #[error("the message is for member {0}, which is not the receiver")]
+    #[error("the message is addressed to member {0}, but was sent to another member; please report this bug")]
     WrongReceiver(u64),
     #[error("the message is from before the sender's last restart (start number {0})")]
     OldBoot(u64),

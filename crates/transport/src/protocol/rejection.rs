@@ -27,7 +27,7 @@ pub fn needs_tls(headers: &HeaderMap) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, VariantArray)]
 pub enum PeerRejection {
     /// The members were bootstrapped with different initial members.
-    #[error("the members belong to different clusters")]
+    #[error("the members belong to different clusters; check --cluster and --data-dir on both")]
     BootstrapMismatch,
     /// The bootstrap hashes match, but the cluster IDs differ.
     #[error("the members have different cluster IDs: one of them belongs to an older cluster at the same addresses")]
@@ -36,7 +36,7 @@ pub enum PeerRejection {
     #[error("the sender's cluster was lost and recovered from another member's data, so the sender's data is obsolete")]
     ClusterReplaced,
     /// The request is addressed to a different member ID.
-    #[error("another member is listening at this address")]
+    #[error("another member is listening at this address; check the peer URL and its DNS record")]
     WrongReceiver,
     /// The receiver does not support the sender's protocol version.
     #[error(

@@ -164,8 +164,9 @@ impl Fetch<'_> {
             while let Some((name, file)) = files.try_next().await? {
                 let content = file.read(&self.identities)?;
                 let (_, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
-                Journal::visit_keys(records, &mut visit_if_later)
-                    .ok_or_else(|| file.unusable("it has an invalid record"))?;
+                Journal::visit_keys(records, &mut visit_if_later).ok_or_else(|| {
+                    file.unusable("it has an invalid record; try a newer raftkv or another copy of the file")
+                })?;
             }
         }
         Ok(catalog.listing.end(&base).revision.max(after))

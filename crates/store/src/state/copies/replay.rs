@@ -20,7 +20,7 @@ use crate::state::result::Output;
 pub enum ReplayError {
     #[error("it does not start where the previous file ends")]
     Discontinuity,
-    #[error("it has an invalid record")]
+    #[error("it has an invalid record; try a newer raftkv or another copy of the file")]
     InvalidRecord,
     #[error("the data after replaying it does not match the hash in its header")]
     StateMismatch,
