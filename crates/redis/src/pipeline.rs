@@ -2,8 +2,9 @@
 //!
 //! The [`Runner`] works in two phases. First it queues each command, and notes a [`PendingReply`]
 //! for it. A plain command goes into the service's [`Pipeline`], which decides on batches and read
-//! barriers. A command that runs as a script becomes a [`ScriptCall`]. Then the runner *drains*: it
-//! waits for the results, and encodes the replies.
+//! barriers. A script becomes a [`ScriptCall`]: an optimistic transaction that is retried after a
+//! conflict. So does a command that computes its write from a read, such as `EXPIRE … GT`. Then the
+//! runner *drains*: it waits for the results, and encodes the replies.
 //!
 //! Only one of the two queues is in use at a time, so that no command overtakes another. For
 //! example, `SET a 1, EVAL …` drains before it queues the script.
@@ -49,7 +50,7 @@ pub async fn run(
         let caller = client.caller.clone();
         let kv = port.api.session(&caller);
         let execs = rest.iter().filter(|arguments| is(&arguments[0], "EXEC"));
-        let mut transactions = Vec::from_iter(execs.map(|_| None));
+        let mut transaction_slots = Vec::from_iter(execs.map(|_| None));
         let mut runner = Runner {
             port,
             kv,
@@ -58,7 +59,7 @@ pub async fn run(
             pipeline: kv.pipeline(),
             pending: Vec::new(),
             calls: Vec::new(),
-            transactions: transactions.iter_mut(),
+            transaction_slots: transaction_slots.iter_mut(),
             exec_database: None,
             output: Replies::default(),
             is_login_checked: false,
@@ -85,11 +86,11 @@ struct Runner<'a> {
     pipeline: Pipeline<'a>,
     /// The commands without an encoded reply, in order, each with its latency measurement.
     pending: Vec<(PendingReply<'a>, RequestMeasurement<'a>)>,
-    /// Scripts that have not run. While there are any, the pipeline's queue is empty.
+    /// Calls that have not run. While there are any, the pipeline's queue is empty.
     calls: Vec<ScriptCall>,
     /// One empty slot for each `EXEC`. A queued operation borrows from its transaction, so the
     /// transaction must be stored outside the runner.
-    transactions: slice::IterMut<'a, Option<Transaction>>,
+    transaction_slots: slice::IterMut<'a, Option<Transaction>>,
     /// The database that the last pending command, an `EXEC`, selects if it succeeds.
     exec_database: Option<Database>,
     /// Encoded replies that have not been sent.
@@ -109,13 +110,13 @@ enum PendingReply<'a> {
     /// The same for an `EXEC`, with the reply function of each command.
     Transaction(Vec<ToReply<'a>>),
     /// Needs the reply of the next call.
-    Script,
+    Call,
     Ready(Frame),
 }
 
 impl<'a> Runner<'a> {
     /// Runs commands up to the first that may change the login, and sends the replies. Returns
-    /// their number.
+    /// the number of commands that ran.
     async fn run_all(&mut self, commands: &'a [Vec<Bytes>]) -> io::Result<usize> {
         // The commands have arrived together, so the latency of each includes those before it.
         let mut count = 0;
@@ -188,8 +189,6 @@ impl<'a> Runner<'a> {
         command: Result<&'static CommandSpec, Frame>,
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
-        // Any failed `SELECT` deselects the database, even one with the wrong number of arguments.
-        let is_select = || commands::named(&arguments[0]).is_some_and(|command| command.has(Flag::Selects));
         let is_watch = matches!(command, Ok(CommandSpec { run: Run::Standalone(Standalone::Watch), .. }));
         let reply = match command {
             Err(error) => Err(error),
@@ -232,17 +231,24 @@ impl<'a> Runner<'a> {
             queue.is_aborted = true;
         }
         let reply = reply.unwrap_or_else(|error| error);
-        let has_failed = matches!(reply, Frame::Error(..));
-        if has_failed && is_select() {
-            self.client.database.deselect();
-        }
-        if has_failed && is_watch && self.client.queue.is_none() {
-            self.client.watched.has_failed = true;
+        if matches!(reply, Frame::Error(..)) {
+            self.handle_failed_select(&arguments[0]);
+            if is_watch && self.client.queue.is_none() {
+                self.client.watched.has_failed = true;
+            }
         }
         Ok(PendingReply::Ready(reply))
     }
 
-    /// Queues a command on keys, as a call or as a step.
+    /// Deselects the database if the failed command is a `SELECT`. The check uses the name, so that
+    /// it also covers a `SELECT` with the wrong number of arguments.
+    fn handle_failed_select(&mut self, name: &Bytes) {
+        if commands::named(name).is_some_and(|command| command.has(Flag::Selects)) {
+            self.client.database.deselect();
+        }
+    }
+
+    /// Queues a command on keys, as a call or as an operation of the pipeline.
     async fn queue_command(
         &mut self,
         command: &'static CommandSpec,
@@ -282,7 +288,7 @@ impl<'a> Runner<'a> {
             if !self.calls.is_empty() {
                 self.drain().await?;
             }
-            let transaction = self.transactions.next().expect("each EXEC has a place").insert(transaction);
+            let transaction = self.transaction_slots.next().expect("each EXEC has a place").insert(transaction);
             match transaction.steps() {
                 Ok((blocks, replies)) => {
                     self.pipeline.push(blocks);
@@ -295,7 +301,7 @@ impl<'a> Runner<'a> {
         Ok(reply)
     }
 
-    /// Returns whether a plain transaction can share the commit of the scripts before it.
+    /// Returns whether a plain transaction can share the commit of the calls before it.
     fn joins_calls(&self, transaction: &Transaction) -> bool {
         !self.calls.is_empty()
             && transaction.watched.keys.is_empty()
@@ -311,9 +317,10 @@ impl<'a> Runner<'a> {
             self.drain().await?;
         }
         self.calls.push(call);
-        Ok(PendingReply::Script)
+        Ok(PendingReply::Call)
     }
 
+    /// Runs a command that cannot be pipelined, after sending the replies to all earlier commands.
     async fn run_standalone(&mut self, kind: Standalone, arguments: &[Bytes]) -> io::Result<Frame> {
         self.drain().await?;
         self.flush().await?;
@@ -344,20 +351,21 @@ impl<'a> Runner<'a> {
         let mut replied_calls = 0;
         let mut call_replies = Vec::new().into_iter();
         let mut all_pending = mem::take(&mut self.pending).into_iter();
-        while let Some((pending, mut measurement)) = all_pending.next() {
+        while let Some((pending, measurement)) = all_pending.next() {
             let reply = match pending {
                 PendingReply::Ready(reply) => reply,
                 PendingReply::Queued(to_reply) => {
                     self.next_result().await?.map_or_else(error_reply, |result| to_reply(context, result))
                 }
                 PendingReply::Transaction(replies) => transaction::reply(context, replies, self.next_result().await?),
-                PendingReply::Script => {
-                    // One run may finish only some of the calls.
+                PendingReply::Call => {
+                    // `script::run` may stop early, so resume it when its replies are used up.
                     if call_replies.len() == 0 {
                         self.flush().await?;
                         let calls = calls.as_ref().expect("a script has its call");
                         let replies = script::run(&mut self.pipeline, &self.port.scripts, calls, replied_calls).await;
-                        // A reply waits here while the client does not read the earlier ones.
+                        // Charge the replies to the memory budget, because a slow client can keep
+                        // them waiting here.
                         let charged = |reply: Frame| (self.kv.account().charge(reply.memory_bytes()), reply);
                         call_replies = Vec::from_iter(replies.into_iter().map(charged)).into_iter();
                     }
@@ -371,16 +379,21 @@ impl<'a> Runner<'a> {
                 self.select_after_exec(database, &reply);
             }
 
-            measurement.conclude(outcome(&reply));
-            measurement.exclude(self.send_time);
-            drop(measurement);
-            reply.write(self.client.protocol, &mut self.output);
+            self.encode_reply(reply, measurement);
             if self.output.len() > FLUSH_BYTES {
                 self.flush().await?;
             }
             self.yield_if_due().await;
         }
         Ok(())
+    }
+
+    /// Records a command's outcome and latency, and appends its reply to the output.
+    fn encode_reply(&mut self, reply: Frame, mut measurement: RequestMeasurement<'a>) {
+        measurement.conclude(outcome(&reply));
+        measurement.exclude(self.send_time);
+        drop(measurement);
+        reply.write(self.client.protocol, &mut self.output);
     }
 
     /// Applies the `SELECT` in a transaction, given the reply of its `EXEC`.

@@ -97,7 +97,7 @@ pub(crate) struct Extent {
     pub(crate) first_segment: u64,
     pub(crate) last_segment: u64,
     pub(crate) next_sequence: u64,
-    /// The position of that frame in the last segment.
+    /// The offset of the last durable frame in the last segment.
     pub(crate) last_frame: u64,
 }
 

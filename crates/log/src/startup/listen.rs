@@ -32,9 +32,9 @@ pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Resul
             listeners.push(bound.map_err(|source| StartError::Bind { address: address.to_owned(), source })?);
         }
     } else {
-        let mut ports = BTreeSet::new();
+        let mut wildcard_ports = BTreeSet::new();
         for url in own_urls.iter().filter(|url| url.has_name()) {
-            let is_new_port = ports.insert(url.port());
+            let is_new_port = wildcard_ports.insert(url.port());
             if !is_new_port {
                 continue;
             }

@@ -24,11 +24,12 @@ use crate::timer::ticks;
 const RETRY_TICKS_MIN: u32 = 10;
 const RETRY_TICKS_MAX: u32 = RETRY_TICKS_MIN << 16;
 
-/// A member that has restarted because of a corrupt state must run for this many verification
-/// intervals before that restart is forgotten. Until then, a corrupt state counts as a recurrence.
+/// A member that finds its state corrupt restarts to reload it, and records that restart on disk.
+/// After this many intervals, a successful memory check clears the record. Until then, another
+/// corruption counts as a recurrence.
 const RELOADED_INTERVALS: u64 = 2;
 
-/// Runs one verification at a time. They are numbered from 1.
+/// Runs one verification at a time. Verifications are numbered from 1, and times are in ticks.
 pub struct Verifier {
     /// Reads and checks the log and snapshot files.
     scrubber: Scrubber,
@@ -46,15 +47,16 @@ pub struct Verifier {
     pub file_failures: u32,
     /// Whether the last verification has set bad files aside, so that new ones may replace them.
     pub may_repair: bool,
-    /// Why the last attempt could not read the files. Such an attempt is not a verification.
+    /// Why the last attempt could not read the files. It does not count as completed.
     pub error: Option<String>,
     bad_file_backoff: Backoff,
+    /// Delays the retry after an attempt that was aborted or could not read the files.
     inconclusive_backoff: Backoff,
 }
 
-/// A member's request that this member verifies itself.
+/// A request to run a verification on this member.
 struct VerificationRequest {
-    /// The number that the requesting member has given it.
+    /// The requester's sequence number, which identifies duplicates.
     number: u64,
     /// The number of the first verification that begins after the request.
     served_by: u64,
@@ -102,7 +104,7 @@ impl Verifier {
         self.due_at = 0;
     }
 
-    /// Accepts the request with this number from a member, unless it is a repetition.
+    /// Schedules a verification at the request of `member`. Ignores duplicate and stale requests.
     pub fn request(&mut self, member: u64, number: u64) {
         if self.requests.get(&member).is_none_or(|known| known.number < number) {
             // A running verification began before the request, so it does not count.
@@ -133,13 +135,14 @@ impl Verifier {
         commits.request_snapshot(reply);
 
         let scrubber = self.scrubber.clone();
-        let has_run_long = now >= RELOADED_INTERVALS * self.interval_ticks;
+        let may_clear_reloaded = now >= RELOADED_INTERVALS * self.interval_ticks;
         self.running.spawn(async move {
             // The service only drops the request when the process exits.
             let Ok(write_state) = copy.await else { return std::future::pending().await };
             let verify = move || {
+                // `Throttle` is the sink that discards the snapshot.
                 let memory = write_state(&mut blocking::Throttle::default());
-                if has_run_long
+                if may_clear_reloaded
                     && memory.is_ok()
                     && let Err(error) = scrubber.clear_reloaded()
                 {
@@ -155,7 +158,8 @@ impl Verifier {
         });
     }
 
-    /// Collects the result of a verification. Returns whether one is complete.
+    /// Records the result of a finished verification. Returns `false` if none has finished, or if
+    /// the attempt was inconclusive and will be retried.
     pub fn collect(&mut self, now: u64) -> bool {
         let Some(VerificationOutcome { memory, files }) = self.running.try_join_next().and_then(blocking::outcome)
         else {

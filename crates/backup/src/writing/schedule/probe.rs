@@ -1,4 +1,4 @@
-//! Each voter's check that it could continue the backups if it became the leader.
+//! Checks periodically that this voter could continue the backups if it became the leader.
 //!
 //! Comparing `--backup-to` is not enough: the same path may be a local directory on each machine,
 //! or a mount that is missing on one. So a voter looks for the leader's newest file in its own
@@ -11,7 +11,6 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::Scheduler;
-use crate::writing::status::WrittenFile;
 use crate::{Error, FileName};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -22,6 +21,13 @@ const PROBES_PER_WRITE_TEST: u64 = 60;
 /// A problem is reported after this many consecutive errors. Fewer may be a short outage.
 const ERRORS_MIN: u32 = 3;
 
+/// Whether this member's backup target has a file.
+enum Lookup {
+    Found,
+    Missing,
+}
+
+/// The task that probes this member's backup target.
 pub struct TargetProbe<'a> {
     scheduler: &'a Scheduler,
     /// The successful probes since the last problem.
@@ -34,6 +40,7 @@ impl<'a> TargetProbe<'a> {
         TargetProbe { scheduler, successes: 0, consecutive_errors: 0 }
     }
 
+    /// Probes forever, and publishes each result. Logs a problem only when it first appears.
     pub async fn run(mut self) {
         loop {
             sleep(INTERVAL).await;
@@ -51,27 +58,29 @@ impl<'a> TargetProbe<'a> {
         let Scheduler { source, schedule, needs_check, .. } = self.scheduler;
         let id = source.member();
         let record = self.scheduler.read_record();
-        let is_one_of_several = source.read_settings(|all| all.voters.len() > 1 && all.voters.contains_key(&id));
-        // While the leader's own backups fail, the verdict already has a problem.
-        if !record.is_working() || !is_one_of_several {
+        let is_voter_with_peers = source.read_settings(|all| all.voters.len() > 1 && all.voters.contains_key(&id));
+        // If the leader's own backups fail, the cluster status already reports that problem.
+        if !record.is_working() || !is_voter_with_peers {
             return None;
         }
 
-        let newest @ WrittenFile { member: writer, .. } = record.newest_file()?;
+        let newest = record.newest_file()?;
+        let writer = newest.member;
         let outcome = self.look_for(newest.name()?).await;
         self.consecutive_errors = if outcome.is_err() { self.consecutive_errors + 1 } else { 0 };
         if source.is_leader() {
-            // If the target has lost the file, a check replaces it. The followers then stop
-            // reporting it.
-            if matches!(outcome, Ok(false)) {
+            // Ask the scheduler to check the target and replace the lost file. The followers then
+            // stop reporting it as missing.
+            if matches!(outcome, Ok(Lookup::Missing)) {
                 needs_check.set();
             }
             return None;
         }
         let (cause, action) = match outcome {
-            Ok(true) => return None,
-            Ok(false) => {
-                // A member that lags may have looked for a file that has expired.
+            Ok(Lookup::Found) => return None,
+            Ok(Lookup::Missing) => {
+                // A lagging member may have looked for a file that retention has since deleted.
+                // Catch up, and report the file only if it should still exist.
                 source.caught_up().await.ok()?;
                 if !newest.name()?.is_retained(self.scheduler.read_record().oldest_backup()) {
                     return None;
@@ -89,17 +98,17 @@ impl<'a> TargetProbe<'a> {
         Some(ProblemKind::BackupMisconfigured.problem(Some(id), cause, action))
     }
 
-    /// Returns whether this member's target has a file. Fails if this member would be unable to
+    /// Looks for a file in this member's target. Fails if this member would be unable to
     /// write the next file.
-    async fn look_for(&mut self, name: FileName) -> Result<bool, Error> {
+    async fn look_for(&mut self, name: FileName) -> Result<Lookup, Error> {
         let target = self.scheduler.target().await?;
         if target.size(name).await?.is_none() {
-            return Ok(false);
+            return Ok(Lookup::Missing);
         }
         if self.successes.is_multiple_of(PROBES_PER_WRITE_TEST) {
             target.check_writable().await?;
         }
         self.successes += 1;
-        Ok(true)
+        Ok(Lookup::Found)
     }
 }

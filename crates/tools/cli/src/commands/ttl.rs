@@ -39,7 +39,7 @@ impl Ttl {
             }
             match client.time_left(entry.lease).await {
                 Ok(left) => return Ok((entry.lease, Some(left))),
-                // The key has just expired, or has got another TTL.
+                // The key has just expired, or has a new lease. Read the key again.
                 Err(Error::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
             }

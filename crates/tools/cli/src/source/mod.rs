@@ -47,7 +47,9 @@ pub struct Contents {
     pub scope: Scope,
 }
 
-/// Where a source provably has all keys. Elsewhere, a key that it lacks may have existed.
+/// The key ranges that a source covers completely.
+///
+/// Only within these ranges does a missing key prove that the key did not exist.
 #[derive(Debug)]
 pub enum Scope {
     /// The source has all keys of these ranges.
@@ -57,7 +59,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Returns the ranges of which the source has all keys.
+    /// Returns the ranges that the source covers completely.
     pub fn ranges(&self) -> &[Range] {
         match self {
             Scope::Complete(ranges) => ranges,
@@ -86,7 +88,7 @@ impl Contents {
         }
     }
 
-    fn of(state: &State, is_wanted: impl Fn(&[u8]) -> bool) -> Self {
+    fn from_state(state: &State, is_wanted: impl Fn(&[u8]) -> bool) -> Self {
         let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
         Contents::whole(entries.collect(), state.revision())
     }
@@ -163,7 +165,7 @@ impl BackupAccess {
         Ok(self.prepare(until, directory)?.run(location).await?)
     }
 
-    /// Returns a fetch with these flags.
+    /// Configures a [`Fetch`] from these flags, without starting it.
     pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
         let until = until.map(|until| until.moment);
         Ok(Fetch { until, timeline: self.timeline, identities: self.identities()?, directory, notify: warn })
@@ -212,34 +214,11 @@ impl BackupAccess {
         }
         let location = Location::parse(url).map_err(CommandError::Usage)?;
         if let Some(state) = self.read_if_data_directory(&location, at)? {
-            return Ok(Contents::of(&state, is_wanted));
+            return Ok(Contents::from_state(&state, is_wanted));
         }
 
         let fetched = self.load(&location, at).await?;
-        let Fetched::File(chain) = &fetched else { return Ok(Contents::of(&into_state(fetched)?, is_wanted)) };
-        let local = &chain.backup;
-        let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
-        let mut file = File::open(local.path()).map_err(unreadable)?;
-        // The file may be a pipe, so its start can be read only once.
-        let mut start = Vec::new();
-        file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
-        if start == SNAPSHOT_MAGIC {
-            Ok(Contents::of(&into_state(fetched)?, is_wanted))
-        } else if etcd_snapshot::is_snapshot(local.path()) {
-            let etcd_snapshot::SnapshotKeys { revision, keys, has_checksum } =
-                etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
-            if !has_checksum {
-                warn(format_args!(
-                    "warning: {} has no checksum, so corrupt values would go unnoticed; prefer a file from `etcdctl \
-                     snapshot save`",
-                    local.url()
-                ));
-            }
-            let entries = keys.into_iter().map(etcd_entry).collect();
-            Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
-        } else {
-            json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
-        }
+        read_fetched(fetched, is_wanted)
     }
 
     /// Reads the whole state from backups or a data directory.
@@ -266,7 +245,36 @@ impl BackupAccess {
     }
 }
 
-/// Returns the state, and tells the operator its moment. A file must be a backup of raftkv.
+/// Reads the wanted keys from a fetched source. For a single file, this detects the format: a
+/// raftkv backup, an etcd snapshot, or JSON lines.
+fn read_fetched(fetched: Fetched, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Contents> {
+    let Fetched::File(chain) = &fetched else { return Ok(Contents::from_state(&into_state(fetched)?, is_wanted)) };
+    let local = &chain.backup;
+    let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
+    let mut file = File::open(local.path()).map_err(unreadable)?;
+    // The file may be a pipe, so its start can be read only once.
+    let mut start = Vec::new();
+    file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
+    if start == SNAPSHOT_MAGIC {
+        Ok(Contents::from_state(&into_state(fetched)?, is_wanted))
+    } else if etcd_snapshot::is_snapshot(local.path()) {
+        let etcd_snapshot::SnapshotKeys { revision, keys, has_checksum } =
+            etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
+        if !has_checksum {
+            warn(format_args!(
+                "warning: {} has no checksum, so corrupt values would go unnoticed; prefer a file from `etcdctl \
+                 snapshot save`",
+                local.url()
+            ));
+        }
+        let entries = keys.into_iter().map(etcd_entry).collect();
+        Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
+    } else {
+        json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
+    }
+}
+
+/// Loads the state from raftkv backups, and prints the point in time that it represents.
 fn into_state(fetched: Fetched) -> Result<State> {
     let state = match fetched {
         Fetched::State(state) => *state,
@@ -276,7 +284,9 @@ fn into_state(fetched: Fetched) -> Result<State> {
     Ok(state)
 }
 
-/// Returns the state after all entries, committed or not. It ignores marks, and changes no file.
+/// Replays all log entries of a data directory, committed or not, and returns the state.
+///
+/// This ignores the directory's `mark.*` files, and writes nothing.
 fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
     let name = path.display();
     if at.is_some() {
@@ -325,20 +335,20 @@ impl SourceArgs {
         collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
     }
 
-    /// Warns about each `empty` range. Fails if all of the `selected` ranges are empty.
+    /// Warns about the `empty` ranges, which matched no key. Fails if no selected range matched.
     pub async fn check_empty(
         &self,
         client: &Client,
         at: Option<&MomentArg>,
         empty: &[Range],
-        selected: usize,
+        selected_count: usize,
     ) -> Result<()> {
         for range in empty {
             match range {
                 Range::Key(key) => {
                     // The user may have forgotten --prefix.
-                    let longer = self.read(client, at, &[Range::Prefix(key.clone())]).await;
-                    let was_prefix = longer.is_ok_and(|longer| !longer.entries.is_empty());
+                    let under_prefix = self.read(client, at, &[Range::Prefix(key.clone())]).await;
+                    let was_prefix = under_prefix.is_ok_and(|found| !found.entries.is_empty());
                     let is_prefix = self.from.is_none() && keys::is_prefix(client, key).await;
                     keys::warn_no_match(key, was_prefix || is_prefix);
                 }
@@ -347,7 +357,7 @@ impl SourceArgs {
                 Range::Prefix(_) | Range::Between { .. } => return Ok(()),
             }
         }
-        if empty.len() == selected { Err(CommandError::failed("no keys are selected")) } else { Ok(()) }
+        if empty.len() == selected_count { Err(CommandError::failed("no keys are selected")) } else { Ok(()) }
     }
 }
 

@@ -40,7 +40,7 @@ pub enum InvalidSnapshot {
     Read(#[from] io::Error),
 }
 
-/// What the decoder does with the parts that grow with the store, once it has verified them.
+/// Whether the decoder keeps the bulk data, such as keys and history, after verifying it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Load,
@@ -101,14 +101,13 @@ fn read_before_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> R
     Ok(content_hash)
 }
 
+/// Reads all sections of a snapshot. After an error, `state` keeps what was read before it.
 fn read_into(state: &mut State, data: impl Read, mode: Mode) -> Result<(), InvalidSnapshot> {
     let mut input = HashedReader::new(data);
     let content_hash = read_before_keys(&mut input, state)?;
     let used_leases = read_keys(&mut input, state, mode)?;
 
-    state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
-    [state.time_term, state.history_start_millis] = input.numbers()?;
-    ensure(state.clock_millis <= state.log_time.clock_millis, "its clock is ahead of the log")?;
+    read_clocks(&mut input, state)?;
     let [has_alarm, alarm_member] = input.numbers()?;
     state.alarm = (has_alarm != 0).then_some(alarm_member);
     state.backup_record = input.text()?.into();
@@ -125,6 +124,12 @@ fn read_into(state: &mut State, data: impl Read, mode: Mode) -> Result<(), Inval
 /// Reports a corruption unless `is_valid`.
 fn ensure(is_valid: bool, why: &'static str) -> Result<(), InvalidSnapshot> {
     if is_valid { Ok(()) } else { Err(InvalidSnapshot::Corrupt(why)) }
+}
+
+fn read_clocks(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
+    [state.time_term, state.history_start_millis] = input.numbers()?;
+    ensure(state.clock_millis <= state.log_time.clock_millis, "its clock is ahead of the log")
 }
 
 fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
@@ -154,8 +159,8 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mode)
     let mut used_leases = Vec::new();
     // Counts may be corrupt, so they are never used to preallocate.
     for _ in 0..input.number()? {
-        let key_len = input.len()?;
-        let value_len = input.len()?;
+        let key_len = input.length_prefix()?;
+        let value_len = input.length_prefix()?;
         let pair_len = key_len.saturating_add(value_len);
         ensure(pair_len <= PAIR_BYTES_MAX, "a key and its value exceed the maximum size")?;
         let [create, modify, version, lease] = input.numbers()?;
@@ -204,7 +209,8 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
         let first = input.bytes()?;
         let last = input.bytes()?;
         let revision = input.number()?;
-        ensure(first <= last && state.deletions.range(&first).next().is_none(), "its deletions are not in order")?;
+        let follows_earlier_spans = state.deletions.range(&first).next().is_none();
+        ensure(first <= last && follows_earlier_spans, "its deletions are not in order")?;
         state.deletions.insert(DeletedSpan { first: &first, last: &last, revision });
     }
     Ok(())
@@ -229,28 +235,33 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mo
     if mode == Mode::Discard {
         return Ok(());
     }
+    index_deleted_keys(state);
+    Ok(())
+}
+
+/// Records each key whose latest change in the history is a deletion.
+fn index_deleted_keys(state: &mut State) {
     for change in state.history.since(0, 0) {
         state.deleted.remove(change.key);
         if !change.after.exists() {
             state.deleted.insert(change.key.into(), change.revision);
         }
     }
-    Ok(())
 }
 
 fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, InvalidSnapshot> {
     let mut chunk = Chunk::default();
     chunk.first = input.number()?;
-    let [changes, large] = input.numbers()?;
-    for _ in 0..changes {
-        let revision = u32::from_le_bytes(input.array()?);
-        let offset = u32::from_le_bytes(input.array()?);
+    let [change_count, large_value_count] = input.numbers()?;
+    for _ in 0..change_count {
+        let revision = input.number_u32()?;
+        let offset = input.number_u32()?;
         chunk.starts.push(ChangeStart { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
     }
     // `Mode::Discard` stores placeholders to save memory. After a large deletion, a single chunk
     // can hold all values of the store.
     let placeholder = Value::new(&[], Revisions::first(1));
-    for _ in 0..large {
+    for _ in 0..large_value_count {
         let packed = input.bytes()?;
         let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT_HISTORY)?;
         chunk.large.push(if mode == Mode::Load { Value::new(value, revisions) } else { placeholder.clone() });
@@ -265,6 +276,8 @@ fn read_chunk(input: &mut HashedReader<impl Read>, mode: Mode) -> Result<Chunk, 
 }
 
 /// Reads the leases, and attaches their keys.
+///
+/// `used_leases` has the sorted lease IDs that the keys refer to. Each of these leases must exist.
 fn read_leases(
     input: &mut HashedReader<impl Read>,
     state: &mut State,
@@ -277,7 +290,7 @@ fn read_leases(
     leases.generated_ids = input.number()?;
     for _ in 0..input.number()? {
         let term = input.number()?;
-        let grace_millis = u32::from_le_bytes(input.array()?);
+        let grace_millis = input.number_u32()?;
         leases.elections.push(UnplannedElection { term, grace_millis });
     }
     for _ in 0..input.number()? {
@@ -286,7 +299,7 @@ fn read_leases(
         ensure(id > last, "its leases are not in order")?;
         last = id;
         let term = input.number()?;
-        let grace_millis = u32::from_le_bytes(input.array()?);
+        let grace_millis = input.number_u32()?;
         let lease = Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis };
         let owner = input.text()?;
         // Both lists are sorted by ID, so only the first missing lease can match.
@@ -364,14 +377,18 @@ impl<R: Read> HashedReader<R> {
         self.array().map(u64::from_le_bytes)
     }
 
+    fn number_u32(&mut self) -> Result<u32, InvalidSnapshot> {
+        self.array().map(u32::from_le_bytes)
+    }
+
     fn numbers<const N: usize>(&mut self) -> Result<[u64; N], InvalidSnapshot> {
         let mut numbers = [[0u8; 8]; N];
         self.fill(numbers.as_flattened_mut())?;
         Ok(numbers.map(u64::from_le_bytes))
     }
 
-    fn len(&mut self) -> Result<usize, InvalidSnapshot> {
-        Ok(u32::from_le_bytes(self.array()?) as usize)
+    fn length_prefix(&mut self) -> Result<usize, InvalidSnapshot> {
+        Ok(self.number_u32()? as usize)
     }
 
     fn text(&mut self) -> Result<String, InvalidSnapshot> {
@@ -381,7 +398,7 @@ impl<R: Read> HashedReader<R> {
     /// Reads a length and that many bytes. The length may be corrupt, so the buffer grows only as
     /// bytes arrive.
     fn bytes(&mut self) -> Result<Bytes, InvalidSnapshot> {
-        let len = self.len()?;
+        let len = self.length_prefix()?;
         let mut bytes = Vec::new();
         while bytes.len() < len {
             let start = bytes.len();
@@ -389,8 +406,8 @@ impl<R: Read> HashedReader<R> {
             if bytes.capacity() < start + step {
                 // A reallocation briefly needs both the old and the new buffer. So grow to the full
                 // length early, at 1/16 of it, while the old buffer is still small.
-                let is_near_end = len <= 16 * (start + step);
-                bytes.reserve_exact(if is_near_end { len - start } else { start.max(step) });
+                let reserves_all = len <= 16 * (start + step);
+                bytes.reserve_exact(if reserves_all { len - start } else { start.max(step) });
             }
             bytes.resize(start + step, 0);
             self.fill(&mut bytes[start..])?;
