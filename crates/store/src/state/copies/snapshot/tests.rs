@@ -116,7 +116,7 @@ fn check_rejects_exactly_what_loading_rejects() {
         assert_eq!(check_snapshot(&data[..]).map_err(|error| error.to_string()), loaded, "flipped at {at}");
         errors.extend(loaded.err());
     }
-    for part in ["lease of a key is missing", "journal", "history", "content hash"] {
+    for part in ["lease of a key is missing", "continuous backup", "history", "content hash"] {
         assert!(errors.iter().any(|error| error.contains(part)), "{part}");
     }
 }
