@@ -95,7 +95,7 @@ impl BackupDirectory {
         let mut last_seen = self.last_seen.lock();
         let why = match (presence, *last_seen) {
             (Presence::Missing | Presence::Empty, Some(seen)) if seen.device != device => {
-                "its file system is no longer mounted; mount it again"
+                "its file system is no longer mounted; mount it again, or restart this member if that is intended"
             }
             (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => {
                 "the directory has disappeared; check that its volume is mounted"

@@ -44,7 +44,7 @@ Examples:
   raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
 const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
-    data directories, and check that `raftkv status` lists them all.";
+    data directories. First read the steps in `raftkv restore --help`, so that none starts a cluster of its own.";
 
 /// With etcd's flags, a machine may list only itself, and would bootstrap in an empty directory.
 const ETCD_WARNING: &str = "With etcd's flags, an empty data directory may start a new, empty cluster. So on the \

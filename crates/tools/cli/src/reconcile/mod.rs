@@ -291,8 +291,8 @@ impl Plan<'_> {
 
     /// Fails if the source is not complete for a key that the command should delete.
     fn check_proven(&self) -> Result<()> {
-        let advice = "they were not deleted, because the source is not a complete export of their range. Use `raftkv \
-                      del` to delete them";
+        let advice = "they were not deleted, because the source is not a complete export of their range. Select fewer \
+                      keys, or use `raftkv del` if they are obsolete";
         check_equal(self.unproven.len(), advice)
     }
 }
