@@ -79,14 +79,7 @@ pub async fn http(
             measurement.operation = Operation::Status;
             resource.respond(builder)
         }
-        (None, Err(rejection)) if uri.path().starts_with(rest::V1_PREFIX) => {
-            let writes = !rest::headers::is_read(&method);
-            // An idempotency key matters only for an unknown outcome, which these checks never
-            // have.
-            let is_idempotent = false;
-            builder.problem(&rejection, writes, is_idempotent)
-        }
-        (None, Err(rejection)) => builder.rejection(&rejection),
+        (None, Err(rejection)) => reject(builder, &rejection, &method, &uri),
         (None, Ok(Some(origin))) if is_preflight => builder.preflight(origin),
         (None, Ok(origin)) => {
             let builder = if let Some(origin) = origin { builder.readable_by(origin) } else { builder };
@@ -104,32 +97,62 @@ pub async fn http(
         }
     };
 
-    // A browser responds to a Basic challenge with its own prompt, and the script never sees the
-    // 401.
-    if is_from_javascript && response.status() == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Bearer realm="raftkv""#));
+    if is_from_javascript {
+        avoid_login_prompt(&mut response);
     }
     measurement.conclude(rest::outcome(measurement.operation, response.status()));
     drop(measurement);
     let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
     let response = response.map(|body| body.charged(client.account(), free_bytes));
 
-    if client.is_http2 {
-        body::read_rest(&client.api, &method, &mut body).await;
+    let closes_connection = response.headers().contains_key(CONNECTION);
+    let may_be_sending = finish_body(client, &method, &mut body, closes_connection, waits_for_continue).await;
+    (response, may_be_sending)
+}
+
+/// Returns the response to a request that has failed a check, in the error format of its path.
+fn reject(builder: ResponseBuilder, rejection: &ApiError, method: &Method, uri: &Uri) -> HttpResponse {
+    if !uri.path().starts_with(rest::V1_PREFIX) {
+        return builder.rejection(rejection);
     }
-    if response.headers().contains_key(CONNECTION) {
-        // The response closes the connection, because the body is malformed.
-        return (response, true);
+    let writes = !rest::headers::is_read(method);
+    // An idempotency key matters only for an unknown outcome, which these checks never have.
+    let is_idempotent = false;
+    builder.problem(rejection, writes, is_idempotent)
+}
+
+/// Replaces the challenge of a 401. A browser responds to a Basic challenge with its own prompt,
+/// and the script never sees the response.
+fn avoid_login_prompt(response: &mut HttpResponse) {
+    if response.status() == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Bearer realm="raftkv""#));
+    }
+}
+
+/// Tries to discard the rest of the body. Returns whether the client may still be sending.
+async fn finish_body(
+    client: &ConnectedClient,
+    method: &Method,
+    body: &mut RequestBody,
+    closes_connection: bool,
+    waits_for_continue: bool,
+) -> bool {
+    if client.is_http2 {
+        body::read_rest(&client.api, method, body).await;
+    }
+    if closes_connection {
+        // The body is malformed.
+        return true;
     }
     if body.is_end_stream() {
-        return (response, false);
+        return false;
     }
     if waits_for_continue {
         // Polling the body would send `100 Continue`, and so ask the client for the upload.
-        return (response, true);
+        return true;
     }
-    let is_drained = body::drain(&mut body).await;
-    (response, !is_drained)
+    let is_drained = body::drain(body).await;
+    !is_drained
 }
 
 /// Serves a gRPC call. A stream is counted when it opens.

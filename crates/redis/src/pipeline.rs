@@ -11,10 +11,11 @@
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{io, mem, slice};
+use std::{io, mem, slice, vec};
 
 use bytes::Bytes;
 use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestMeasurement};
+use raftkv_memory_budget::Charge;
 use raftkv_store::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
 use super::client::{ClientState, Transaction};
@@ -114,6 +115,25 @@ enum PendingReply<'a> {
     Ready(Frame),
 }
 
+/// How the runner handles a command.
+enum Route {
+    Reject(Frame),
+    LargeDelete,
+    AddToTransaction(&'static CommandSpec),
+    Run(&'static CommandSpec),
+}
+
+/// The calls of one drain, and how far they have run.
+struct CallBatch {
+    /// `None` if there are no calls, which saves an allocation.
+    calls: Option<Arc<[ScriptCall]>>,
+    /// The number of calls whose reply has been taken.
+    replied: usize,
+    /// Replies that have not been taken. They are charged to the memory budget, because a slow
+    /// client can keep them waiting here.
+    replies: vec::IntoIter<(Charge, Frame)>,
+}
+
 impl<'a> Runner<'a> {
     /// Runs commands up to the first that may change the login, and sends the replies. Returns
     /// the number of commands that ran.
@@ -190,21 +210,11 @@ impl<'a> Runner<'a> {
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
         let is_watch = matches!(command, Ok(CommandSpec { run: Run::Standalone(Standalone::Watch), .. }));
-        let reply = match command {
-            Err(error) => Err(error),
-            Ok(CommandSpec { run: Run::Script(_), .. }) if !self.port.scripts.is_enabled => {
-                Err(Frame::unsupported("scripts are disabled by --redis-scripts false"))
-            }
-            Ok(command) if self.client.queue.is_none() && large_delete::is_needed(command, arguments) => {
-                Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?)
-            }
-            Ok(CommandSpec { name, .. }) if arguments.len() > ATOMIC_ARGUMENTS_MAX => {
-                Err(Frame::unsupported(format!("{name} has more than {ATOMIC_ARGUMENTS_MAX} arguments; split it")))
-            }
-            Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
-                self.add_to_transaction(command, arguments).await
-            }
-            Ok(command) => match command.run {
+        let reply = match self.route(command, arguments) {
+            Route::Reject(error) => Err(error),
+            Route::LargeDelete => Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?),
+            Route::AddToTransaction(command) => self.add_to_transaction(command, arguments).await,
+            Route::Run(command) => match command.run {
                 Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Script(_) => {
                     return self.queue_command(command, arguments).await;
                 }
@@ -224,7 +234,35 @@ impl<'a> Runner<'a> {
                 Run::Standalone(kind) => Ok(self.run_standalone(kind, arguments).await?),
             },
         };
+        Ok(PendingReply::Ready(self.finish_command(reply, &arguments[0], is_watch)))
+    }
 
+    /// Decides how to handle a command. The first rule that applies wins.
+    fn route(&self, command: Result<&'static CommandSpec, Frame>, arguments: &[Bytes]) -> Route {
+        let command = match command {
+            Ok(command) => command,
+            Err(error) => return Route::Reject(error),
+        };
+        let is_in_transaction = self.client.queue.is_some();
+        if matches!(command.run, Run::Script(_)) && !self.port.scripts.is_enabled {
+            return Route::Reject(Frame::unsupported("scripts are disabled by --redis-scripts false"));
+        }
+        if !is_in_transaction && large_delete::is_needed(command, arguments) {
+            return Route::LargeDelete;
+        }
+        if arguments.len() > ATOMIC_ARGUMENTS_MAX {
+            let reason = format!("{} has more than {ATOMIC_ARGUMENTS_MAX} arguments; split it", command.name);
+            return Route::Reject(Frame::unsupported(reason));
+        }
+        if is_in_transaction && !command.has(Flag::Unqueued) {
+            return Route::AddToTransaction(command);
+        }
+        Route::Run(command)
+    }
+
+    /// Records a command's failure, if any, in the client's state, and returns the reply. Only a
+    /// rejection (`Err`) aborts the open transaction.
+    fn finish_command(&mut self, reply: Result<Frame, Frame>, name: &Bytes, is_watch: bool) -> Frame {
         if reply.is_err()
             && let Some(queue) = &mut self.client.queue
         {
@@ -232,12 +270,12 @@ impl<'a> Runner<'a> {
         }
         let reply = reply.unwrap_or_else(|error| error);
         if matches!(reply, Frame::Error(..)) {
-            self.handle_failed_select(&arguments[0]);
+            self.handle_failed_select(name);
             if is_watch && self.client.queue.is_none() {
                 self.client.watched.has_failed = true;
             }
         }
-        Ok(PendingReply::Ready(reply))
+        reply
     }
 
     /// Deselects the database if the failed command is a `SELECT`. The check uses the name, so that
@@ -348,8 +386,7 @@ impl<'a> Runner<'a> {
     async fn drain(&mut self) -> io::Result<()> {
         let context = ReplyContext { kv: self.kv, script_time: None };
         let calls = if self.calls.is_empty() { None } else { Some(Arc::from(mem::take(&mut self.calls))) };
-        let mut replied_calls = 0;
-        let mut call_replies = Vec::new().into_iter();
+        let mut batch = CallBatch { calls, replied: 0, replies: Vec::new().into_iter() };
         let mut all_pending = mem::take(&mut self.pending).into_iter();
         while let Some((pending, measurement)) = all_pending.next() {
             let reply = match pending {
@@ -358,21 +395,7 @@ impl<'a> Runner<'a> {
                     self.next_result().await?.map_or_else(error_reply, |result| to_reply(context, result))
                 }
                 PendingReply::Transaction(replies) => transaction::reply(context, replies, self.next_result().await?),
-                PendingReply::Call => {
-                    // `script::run` may stop early, so resume it when its replies are used up.
-                    if call_replies.len() == 0 {
-                        self.flush().await?;
-                        let calls = calls.as_ref().expect("a script has its call");
-                        let replies = script::run(&mut self.pipeline, &self.port.scripts, calls, replied_calls).await;
-                        // Charge the replies to the memory budget, because a slow client can keep
-                        // them waiting here.
-                        let charged = |reply: Frame| (self.kv.account().charge(reply.memory_bytes()), reply);
-                        call_replies = Vec::from_iter(replies.into_iter().map(charged)).into_iter();
-                    }
-                    replied_calls += 1;
-                    let (_charge, reply) = call_replies.next().expect("at least one call has run");
-                    reply
-                }
+                PendingReply::Call => self.next_call_reply(&mut batch).await?,
             };
             let is_last = all_pending.len() == 0;
             if is_last && let Some(database) = self.exec_database.take() {
@@ -386,6 +409,21 @@ impl<'a> Runner<'a> {
             self.yield_if_due().await;
         }
         Ok(())
+    }
+
+    /// Returns the reply to the next call of a batch.
+    async fn next_call_reply(&mut self, batch: &mut CallBatch) -> io::Result<Frame> {
+        // `script::run` may stop early, so resume it when its replies are used up.
+        if batch.replies.len() == 0 {
+            self.flush().await?;
+            let calls = batch.calls.as_ref().expect("a script has its call");
+            let replies = script::run(&mut self.pipeline, &self.port.scripts, calls, batch.replied).await;
+            let charged = |reply: Frame| (self.kv.account().charge(reply.memory_bytes()), reply);
+            batch.replies = Vec::from_iter(replies.into_iter().map(charged)).into_iter();
+        }
+        batch.replied += 1;
+        let (_charge, reply) = batch.replies.next().expect("at least one call has run");
+        Ok(reply)
     }
 
     /// Records a command's outcome and latency, and appends its reply to the output.

@@ -17,7 +17,7 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper::{HeaderMap, Method, Request, StatusCode};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use raftkv_etcd as etcd;
 use raftkv_etcd::{gateway, grpc};
@@ -25,7 +25,7 @@ use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::{ApiError, X_ERROR_CODE};
 use raftkv_front_end::http::request_body::{Consumption, RequestBody};
-use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
+use raftkv_front_end::http::response::{HttpResponse, ResponseBody, ResponseBuilder};
 use raftkv_front_end::{Api, Limits};
 use raftkv_memory_budget::{Account, Charge};
 use raftkv_net::{Connection, ConnectionRejection};
@@ -95,36 +95,57 @@ pub async fn serve(client: Arc<ConnectedClient>, events: Arc<SharedEvents>, mut 
     // `ConnectionActivity` enforces the short `write_timeout` for all other responses.
     connection.set_write_timeout(limits.pause_timeout);
     let connection = Http2Connection::new(connection);
-    let Http2Connection { socket, activity, .. } = &connection;
     let service = service_fn(|request: Request<Incoming>| {
-        let client = client.clone();
-        let events = events.clone();
         let (request, stream) = connection.begin_request(request);
-        let is_grpc = grpc::is_grpc(request.headers());
-        // Boxed, because hyper and tokio move this large future several times.
-        Box::pin(async move {
-            let (may_stay_unread, response) = if request.method() == Method::CONNECT {
-                // hyper buffers the body of a CONNECT outside the memory budget, so the request is
-                // rejected before anything can make it wait.
-                let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
-                (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
-            } else if is_grpc {
-                let method = etcd::Method::of_grpc(request.uri().path());
-                (method.is_some_and(etcd::Method::may_stay_unread), dispatch::grpc(&client, method, request).await)
-            } else {
-                let may_stay_unread = gateway::may_stay_unread(&request);
-                // Boxed, or the task of every gRPC call would be as large as this future.
-                // An unread request body needs no action here: it affects only its own stream.
-                let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
-                // HTTP/2 forbids this header.
-                response.headers_mut().remove(CONNECTION);
-                (may_stay_unread, response)
-            };
-            Ok::<_, Infallible>(response.map(|body| ChunkedBody { body, rest: Bytes::new(), stream, may_stay_unread }))
-        })
+        respond(client.clone(), events.clone(), request, stream)
     });
-    let mut served = pin!(builder(limits).serve_connection(socket.io(), service));
+    let served = pin!(builder(limits).serve_connection(connection.socket.io(), service));
+    drive_until_closed(&client, &connection, served, |served| served.graceful_shutdown()).await;
+}
 
+/// Passes a request to the gRPC or the HTTP handler.
+fn respond(
+    client: Arc<ConnectedClient>,
+    events: Arc<SharedEvents>,
+    request: Request<RequestBody>,
+    stream: ActiveStream,
+) -> impl Future<Output = Result<Response<ChunkedBody<ResponseBody>>, Infallible>> {
+    let is_grpc = grpc::is_grpc(request.headers());
+    // Boxed, because hyper and tokio move this large future several times.
+    Box::pin(async move {
+        let (may_stay_unread, response) = if request.method() == Method::CONNECT {
+            // hyper buffers the body of a CONNECT outside the memory budget, so the request is
+            // rejected before anything can make it wait.
+            let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
+            (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
+        } else if is_grpc {
+            let method = etcd::Method::of_grpc(request.uri().path());
+            (method.is_some_and(etcd::Method::may_stay_unread), dispatch::grpc(&client, method, request).await)
+        } else {
+            let may_stay_unread = gateway::may_stay_unread(&request);
+            // Boxed, or the task of every gRPC call would be as large as this future.
+            // An unread request body needs no action here: it affects only its own stream.
+            let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
+            // HTTP/2 forbids this header.
+            response.headers_mut().remove(CONNECTION);
+            (may_stay_unread, response)
+        };
+        Ok(response.map(|body| ChunkedBody { body, rest: Bytes::new(), stream, may_stay_unread }))
+    })
+}
+
+/// Drives a connection, and enforces the timeouts. An idle connection or a stopping server starts a
+/// graceful shutdown. A client that does not read is disconnected at once.
+async fn drive_until_closed<S>(
+    client: &ConnectedClient,
+    connection: &Http2Connection,
+    mut served: Pin<&mut S>,
+    shut_down: impl Fn(Pin<&mut S>),
+) where
+    S: Future<Output = hyper::Result<()>>,
+{
+    let limits = &client.api.limits;
+    let Http2Connection { socket, activity, .. } = connection;
     let every = |time| interval_at(Instant::now() + time, time);
     let mut idle_check = every(limits.header_timeout);
     let mut stuck_check = every(limits.net.write_timeout);
@@ -134,10 +155,7 @@ pub async fn serve(client: Arc<ConnectedClient>, events: Arc<SharedEvents>, mut 
             biased;
             outcome = connection.drive(served.as_mut()) => {
                 if let Err(error) = outcome {
-                    debug!(%error, "client connection failed");
-                    if error.downcast::<hyper::Error>().is_ok_and(|error| error.is_timeout()) {
-                        socket.discard_unsent();
-                    }
+                    handle_failure(socket, error);
                 }
                 return;
             }
@@ -160,12 +178,20 @@ pub async fn serve(client: Arc<ConnectedClient>, events: Arc<SharedEvents>, mut 
             debug!("idle client did not close its connection; disconnecting");
             return;
         }
-        served.as_mut().graceful_shutdown();
+        shut_down(served.as_mut());
         is_closing = true;
         // hyper waits for a ping acknowledgement, which some clients never send.
         idle_check = every(limits.net.linger_timeout);
         // Requests that ended before the shutdown must not prolong the wait.
         activity.has_ended.store(false, Ordering::Relaxed);
+    }
+}
+
+/// Logs why a connection has failed. After a timeout, discards its unsent data.
+fn handle_failure(socket: &Http2Socket, error: io::Error) {
+    debug!(%error, "client connection failed");
+    if error.downcast::<hyper::Error>().is_ok_and(|error| error.is_timeout()) {
+        socket.discard_unsent();
     }
 }
 

@@ -567,27 +567,37 @@ impl Startup {
             }
         }
 
-        let mut former_peers = empty.iter().flat_map(|empty| &empty.former_peers);
-        if let Some(url) = former_peers.find(|url| !survey.is_reachable(url, &own.urls)) {
-            let why = format!(
-                "{url} has data from an existing cluster, but is unreachable; start that member. If that cluster \
-                 is obsolete, restart this member instead"
-            );
-            return wait(PeerWithData, why);
-        }
-        if empty.iter().any(|empty| empty.has_seen_cluster) {
-            let why = if listed.len() == 1 {
-                "this address belongs to an existing cluster; join through one of its members. If that cluster is \
-                 obsolete, use a new data directory"
-            } else {
-                "these members had a cluster, but no reachable member has its data; check that their volumes are \
-                 mounted. If the data is lost, restore a backup. To start over with an empty store, stop all members \
-                 and move their data directories aside"
-            };
-            return wait(PeerWithData, why);
-        }
-        Ok(())
+        check_no_earlier_cluster(own, &empty, listed, survey)
     }
+}
+
+/// Checks that none of the members with an `empty` data directory knows of an earlier cluster.
+fn check_no_earlier_cluster(
+    own: &Member,
+    empty: &[&EmptyDirectory],
+    listed: &[Member],
+    survey: &Survey,
+) -> Result<(), Blocked> {
+    let mut former_peers = empty.iter().flat_map(|empty| &empty.former_peers);
+    if let Some(url) = former_peers.find(|url| !survey.is_reachable(url, &own.urls)) {
+        let why = format!(
+            "{url} has data from an existing cluster, but is unreachable; start that member. If that cluster \
+             is obsolete, restart this member instead"
+        );
+        return wait(PeerWithData, why);
+    }
+    if empty.iter().any(|empty| empty.has_seen_cluster) {
+        let why = if listed.len() == 1 {
+            "this address belongs to an existing cluster; join through one of its members. If that cluster is \
+             obsolete, use a new data directory"
+        } else {
+            "these members had a cluster, but no reachable member has its data; check that their volumes are \
+             mounted. If the data is lost, restore a backup. To start over with an empty store, stop all members \
+             and move their data directories aside"
+        };
+        return wait(PeerWithData, why);
+    }
+    Ok(())
 }
 
 /// Whether any of the `views` knows member `id` by a data directory other than `directory_id`.

@@ -13,13 +13,13 @@ use raftkv_store::backup::{Journal, PastChange};
 use raftkv_store::moment::Moment;
 
 use super::{Catalog, Fetch, RestorePlan, take_through};
-use crate::files::name::{FileKind, FileName};
+use crate::files::name::{FileKind, FileName, Hash};
 use crate::formats::archive;
 use crate::listing::file_run::FileRun;
 use crate::reading::timelines;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{Error, Retries};
+use crate::{Error, Listing, Retries};
 
 /// A part of the archive's history.
 pub enum Archived {
@@ -53,15 +53,12 @@ impl Fetch<'_> {
             let target = Target::open(location, Retries::Long(self.notify)).await?;
             let mut catalog = timelines::choose(&target, self.timeline).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
-            let listing = &catalog.listing;
-            let newest = listing.archives_in_order().pop();
-            let revisions = newest.iter().chain(listing.damaged.last()).map(|run| run.last.name.revision);
             // The newest revision that has not been returned yet.
-            let mut next = revisions.max().unwrap_or(0);
+            let mut next = newest_revision(&catalog.listing);
             // The hashes of the backups whose chains are done. An older chain stops at them.
             let mut replayed = Vec::new();
 
-            let mut bases = Vec::from_iter(listing.backup_names());
+            let mut bases = Vec::from_iter(catalog.listing.backup_names());
             while limit > 0 && let Some(base) = bases.pop() {
                 if base.kind == FileKind::Manual {
                     // A manual backup has no archive, but proves that its revision has existed.
@@ -70,16 +67,12 @@ impl Fetch<'_> {
                     }
                     continue;
                 }
-                let chain = catalog.listing.chain(&base).take_while(|run| !replayed.contains(&run.previous()));
-                let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
-                let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
-                let plan = RestorePlan { base, archives };
+                let plan = plan_interval(&catalog, base, &replayed).await?;
+                let reached = plan.archives.last().map_or(base, |file| file.name).revision.max(after);
                 let changes = match self.last_changes(&catalog, plan, after, limit, is_wanted).await {
                     Ok(changes) => changes,
                     Err(error) => {
-                        self.avoid_damage(&mut catalog, error).await?;
-                        self.list_since(&mut catalog, Moment::Revision(after)).await?;
-                        bases = catalog.listing.backup_names().filter(|name| name.index <= base.index).collect();
+                        bases = self.bases_after_damage(&mut catalog, error, base, after).await?;
                         continue;
                     }
                 };
@@ -100,6 +93,20 @@ impl Fetch<'_> {
                 yield Archived::Gap { first: after + 1, last: next };
             }
         }
+    }
+
+    /// Updates the catalog after the replay from `base` has failed. Returns the backups that remain
+    /// to be replayed, or the error if it cannot be avoided.
+    async fn bases_after_damage(
+        &self,
+        catalog: &mut Catalog<'_>,
+        error: Error,
+        base: FileName,
+        after: u64,
+    ) -> Result<Vec<FileName>, Error> {
+        self.avoid_damage(catalog, error).await?;
+        self.list_since(catalog, Moment::Revision(after)).await?;
+        Ok(catalog.listing.backup_names().filter(|name| name.index <= base.index).collect())
     }
 
     /// Replays a plan, and returns its last `limit` changes of the wanted keys after a revision,
@@ -277,4 +284,18 @@ impl Fetch<'_> {
         }
         Ok(None)
     }
+}
+
+/// Returns the revision of the newest archive file or damaged file, or 0 if there is none.
+fn newest_revision(listing: &Listing) -> u64 {
+    let newest = listing.archives_in_order().pop();
+    let revisions = newest.iter().chain(listing.damaged.last()).map(|run| run.last.name.revision);
+    revisions.max().unwrap_or(0)
+}
+
+/// Plans the replay from `base` to the end of its chain, or to a backup that is already `replayed`.
+async fn plan_interval(catalog: &Catalog<'_>, base: FileName, replayed: &[Option<Hash>]) -> Result<RestorePlan, Error> {
+    let chain = catalog.listing.chain(&base).take_while(|run| !replayed.contains(&run.previous()));
+    let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
+    Ok(RestorePlan { base, archives })
 }

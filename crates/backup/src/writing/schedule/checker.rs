@@ -19,9 +19,12 @@ use super::{Leader, Poller};
 use crate::files::file::FileCondition;
 use crate::files::name::Hash;
 use crate::listing::file_run::{FileRun, count_files};
+use crate::listing::timeline::{Head, Timelines};
 use crate::writing::retention::Retention;
 use crate::writing::status::StatusRecord;
-use crate::{BackupPolicy, Coverage, Damage, Error, FileKind, FileName, ListedFile, Listing, Target, TargetScan};
+use crate::{
+    BackupPolicy, Coverage, Damage, Error, FileKind, FileName, ListedFile, Listing, Target, TargetScan, TimelineId,
+};
 
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -99,43 +102,21 @@ impl Checker<'_> {
         // The journal holds the unarchived changes, so the archive must reach its start.
         let archived = if journal.is_recording { Some(Hash::of(journal.start)) } else { None };
         let time = leader.now();
-        // The timelines that are marked as deleted. `select` removes one from this set if it finds
-        // a file of it that this timeline has not inherited. In that case, the deletion has not
-        // happened yet, or the files were put back.
-        let mut deleted = BTreeSet::from_iter(timelines.claims.iter().map(|claim| claim.timeline.id));
-        deleted.retain(|id| timelines.is_deleted(*id));
-        // This set starts with all timelines that are no longer written. `select` removes those
-        // that have a file.
-        let idle = before.other_timelines.iter().filter(|other| !other.is_live).filter_map(|other| other.id.timeline);
-        let mut empty_timelines = BTreeSet::from_iter(idle);
-        let select = |mut file: ListedFile| {
+        let mut filter = FileFilter::new(&before, head, &timelines);
+        let select = |file| {
             *files += 1;
-            empty_timelines.remove(&file.name.timeline);
-            if file.name.kind == FileKind::Manual {
-                return None;
-            }
-            if file.condition == FileCondition::Absent && before.has_receipt(file.name) {
-                file.condition = FileCondition::Damaged(Damage::Missing);
-            }
-            let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
-            if !is_own {
-                deleted.remove(&file.name.timeline);
-            }
-            (is_own || file.condition == FileCondition::Unfinished).then_some(file)
+            filter.select(file)
         };
         let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
-        self.writer.forget(empty_timelines).await;
+        self.writer.forget(filter.empty_timelines).await;
         // A later leader may have deleted files.
         leader.confirm().await?;
         if leader.timeline_id() != head.id {
             return Ok(());
         }
 
-        // Nothing expires until a previous writer of the timeline has had time to notice this
-        // leader, and the policies of all voters are known.
-        let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
-        let policy = if is_settled { source.read_settings(BackupPolicy::agreed) } else { None };
-        let retention = Retention::new(&listing, deleted.into_iter().chain([head.id]).collect());
+        let policy = self.settled_policy().await;
+        let retention = Retention::new(&listing, filter.deleted_timelines.into_iter().chain([head.id]).collect());
         let first_kept = policy.and_then(|policy| {
             retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
         });
@@ -145,6 +126,13 @@ impl Checker<'_> {
             Some(first_kept) => self.expire(target, &retention, first_kept, policy).await,
             None => Ok(()),
         }
+    }
+
+    /// Returns the policy by which files expire. There is none until a previous writer of the
+    /// timeline has had time to notice this leader, and the policies of all voters are known.
+    async fn settled_policy(&self) -> Option<BackupPolicy> {
+        let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
+        if is_settled { self.leader.scheduler.source.read_settings(BackupPolicy::agreed) } else { None }
     }
 
     /// Records what a listing can restore. When the listing began, the record was `before`, and the
@@ -203,6 +191,44 @@ impl Checker<'_> {
         let files = count_files(&runs);
         info!(files, before = %first_kept.time, "deleting backups older than --backup-retention");
         delete(leader.scan(target), &runs).await
+    }
+}
+
+/// Selects the files that a check covers, and notes which timelines still have files.
+struct FileFilter<'a> {
+    /// The record when the listing began.
+    before: &'a StatusRecord,
+    head: Head,
+    /// The timelines that are marked as deleted. One is removed if it has a file that this timeline
+    /// has not inherited: its deletion has not happened yet, or the files were put back.
+    deleted_timelines: BTreeSet<TimelineId>,
+    /// The timelines that are no longer written, and have had no file in the listing so far.
+    empty_timelines: BTreeSet<TimelineId>,
+}
+
+impl<'a> FileFilter<'a> {
+    fn new(before: &'a StatusRecord, head: Head, timelines: &Timelines) -> Self {
+        let claimed = timelines.claims.iter().map(|claim| claim.timeline.id);
+        let deleted_timelines = claimed.filter(|id| timelines.is_deleted(*id)).collect();
+        let idle = before.other_timelines.iter().filter(|other| !other.is_live);
+        let empty_timelines = idle.filter_map(|other| other.id.timeline).collect();
+        FileFilter { before, head, deleted_timelines, empty_timelines }
+    }
+
+    /// Returns the file if the check covers it. An absent file with a receipt counts as damaged.
+    fn select(&mut self, mut file: ListedFile) -> Option<ListedFile> {
+        self.empty_timelines.remove(&file.name.timeline);
+        if file.name.kind == FileKind::Manual {
+            return None;
+        }
+        if file.condition == FileCondition::Absent && self.before.has_receipt(file.name) {
+            file.condition = FileCondition::Damaged(Damage::Missing);
+        }
+        let is_own = self.head.includes(&file.name) || self.before.timeline.inherits(&file.name);
+        if !is_own {
+            self.deleted_timelines.remove(&file.name.timeline);
+        }
+        (is_own || file.condition == FileCondition::Unfinished).then_some(file)
     }
 }
 

@@ -140,6 +140,11 @@ impl BrowseParameters {
         Some(key.slice(..=self.prefix.len() + delimiter))
     }
 
+    /// Returns whether the page lists this key, or its group if it has one.
+    fn wants(&self, key: &[u8], has_group: bool) -> bool {
+        if has_group { self.wants_groups } else { self.wants_keys && self.matches_search(key) }
+    }
+
     fn matches_search(&self, key: &[u8]) -> bool {
         match &self.search {
             Some(search) => lowercase(&key[self.folder_bytes..]).contains(search),
@@ -177,32 +182,23 @@ async fn scan(kv: Session<'_>, options: &BrowseParameters) -> Result<Scanned, Ap
                 continue;
             }
             let group = options.group_of(&entry.key);
-            let is_wanted = match group {
-                Some(_) => options.wants_groups,
-                None => options.wants_keys && options.matches_search(&entry.key),
-            };
+            let is_wanted = options.wants(&entry.key, group.is_some());
             let is_full = (groups.len() + entries.len()) as u64 == options.limit;
             if is_wanted && is_full {
                 return Ok(Scanned { header, groups, entries, next_key: Some(start) });
             }
 
-            if let Some(group) = group {
-                let group_end = KeyRange::Prefix(group[..].into()).end();
-                if is_wanted {
-                    groups.push(group);
-                }
-                match group_end {
-                    Some(group_end) => start = group_end,
-                    // The group consists of 0xff bytes, so no key can follow it.
-                    None => return Ok(Scanned { header, groups, entries, next_key: None }),
-                }
-            } else {
-                // Appending a zero byte gives the next possible key.
-                start = [&entry.key[..], &[0]].concat();
-                if is_wanted {
-                    entries.push(entry);
+            let next_start = start_after(&entry.key, group.as_deref());
+            if is_wanted {
+                match group {
+                    Some(group) => groups.push(group),
+                    None => entries.push(entry),
                 }
             }
+            let Some(next_start) = next_start else {
+                return Ok(Scanned { header, groups, entries, next_key: None });
+            };
+            start = next_start;
         }
 
         let has_more = batch.value.page.more && options.end.as_ref().is_none_or(|end| start < *end);
@@ -215,6 +211,15 @@ async fn scan(kv: Session<'_>, options: &BrowseParameters) -> Result<Scanned, Ap
         }
         // Stale reads rarely wait, so a long search must yield to other tasks.
         tokio::task::consume_budget().await;
+    }
+}
+
+/// Returns the first possible key after a key, or after its whole group if it has one. No key can
+/// follow a group that consists of 0xff bytes.
+fn start_after(key: &[u8], group: Option<&[u8]>) -> Option<Vec<u8>> {
+    match group {
+        Some(group) => KeyRange::Prefix(group.into()).end(),
+        None => Some([key, &[0]].concat()),
     }
 }
 

@@ -26,7 +26,7 @@ use raftkv_store::{
     self as store, ApplyError, ClusterId, Consistency, Header, KeyRange, ListParts, Query, Rejection, Revisioned,
     WatchPosition, Watcher,
 };
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout_at};
 
 use super::events::{Encoded, EventFormat, SharedEvents, encode_poll, id, put, write_end_of, write_message};
 use super::{ApiRequest, HandlerResult, ResponseContent, Success};
@@ -295,13 +295,7 @@ fn events(mut stream: EventStream, first: Bytes) -> impl Stream<Item = Bytes> {
                 }
             }
 
-            // A new watcher counts as changed until its first read, so a list does not wait here.
-            let wakeup = tokio::select! {
-                biased;
-                is_changed = stream.reader.changed() => if is_changed { Wakeup::Changed } else { Wakeup::Ended },
-                _ = progress.tick() => Wakeup::ProgressDue,
-            };
-            match wakeup {
+            match wait(&mut stream, &mut progress).await {
                 Wakeup::Changed => {}
                 Wakeup::ProgressDue => if let Some(text) = stream.progress() {
                     yield text;
@@ -316,6 +310,16 @@ fn events(mut stream: EventStream, first: Bytes) -> impl Stream<Item = Bytes> {
             }
             found = stream.next().await;
         }
+    }
+}
+
+/// Waits for a change, for the next progress event, or for the end of the stream.
+async fn wait(stream: &mut EventStream, progress: &mut Interval) -> Wakeup {
+    // A new watcher counts as changed until its first read, so a list does not wait here.
+    tokio::select! {
+        biased;
+        is_changed = stream.reader.changed() => if is_changed { Wakeup::Changed } else { Wakeup::Ended },
+        _ = progress.tick() => Wakeup::ProgressDue,
     }
 }
 

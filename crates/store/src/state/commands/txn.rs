@@ -248,27 +248,8 @@ impl<'s> Draft<'s> {
 
     fn run(&mut self, txn: &EvaluatedTxn<'_>, op: &Op<'_>) -> Result<OpResult, ApplyError> {
         match op {
-            Op::Put { key, value, lease, prev } => {
-                // `prev` asks for the previous version. A put without a value keeps the old one.
-                let found = if *prev || value.is_none() { self.state.get(key) } else { None };
-                txn.work_limit.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
-                let value = match (value, &found) {
-                    (Some(value), _) => &value[..],
-                    (None, Some(found)) => &found.value,
-                    (None, None) => return Err(ApplyError::KeyNotFound),
-                };
-                self.put(key, value, *lease)?;
-                Ok(OpResult::Put { prev: if *prev { found } else { None } })
-            }
-            Op::Delete { keys, prev } => {
-                let mut page = Page::default();
-                if *prev {
-                    page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.work_limit)?;
-                } else if !txn.has_unlimited_deletions && !matches!(keys, KeyRange::One(_)) {
-                    txn.work_limit.visit(self.state.count(keys).keys)?;
-                }
-                Ok(OpResult::Deleted { count: self.delete(keys), prev: page.entries })
-            }
+            Op::Put { key, value, lease, prev } => self.run_put(txn, key, value.as_deref(), *lease, *prev),
+            Op::Delete { keys, prev } => self.run_delete(txn, keys, *prev),
             Op::Get(query) => {
                 // A historical read must not see the changes of this transaction.
                 let state = match &txn.before {
@@ -277,29 +258,8 @@ impl<'s> Draft<'s> {
                 };
                 state.read(query, usize::MAX, txn.work_limit).map(OpResult::Got)
             }
-            Op::Add { key, by } => {
-                let number = match self.state.keys.get(key).map(Value::parts) {
-                    Some((_, value)) => {
-                        txn.work_limit.scan(value.len())?;
-                        parse_number(value).ok_or(ApplyError::NotANumber)?
-                    }
-                    None => 0,
-                };
-                let number = number.checked_add(*by).ok_or(ApplyError::Overflow)?;
-                self.put(key, number.to_string().as_bytes(), LeaseOption::Keep { must_exist: false })?;
-                Ok(OpResult::Added { number })
-            }
-            Op::Append { key, value } => {
-                let found = self.state.keys.get(key).map_or(&[][..], |found| found.parts().1);
-                let length = found.len() + value.len();
-                if length > VALUE_BYTES_MAX {
-                    return Err(ApplyError::ValueTooLarge);
-                }
-                txn.work_limit.copy(found.len())?;
-                let value = [found, value].concat();
-                self.put(key, &value, LeaseOption::Keep { must_exist: false })?;
-                Ok(OpResult::Appended { length: length as u64 })
-            }
+            Op::Add { key, by } => self.run_add(txn, key, *by),
+            Op::Append { key, value } => self.run_append(txn, key, value),
             Op::Txn(later) | Op::Step(later) => {
                 let nth = *later as usize;
                 let succeeded = if let Op::Step(_) = op {
@@ -310,6 +270,61 @@ impl<'s> Draft<'s> {
                 Ok(OpResult::Txn(TxnResult { succeeded, results: self.run_block(txn, nth, succeeded)? }))
             }
         }
+    }
+
+    fn run_put(
+        &mut self,
+        txn: &EvaluatedTxn<'_>,
+        key: &[u8],
+        value: Option<&[u8]>,
+        lease: LeaseOption,
+        prev: bool,
+    ) -> Result<OpResult, ApplyError> {
+        // `prev` asks for the previous version. A put without a value keeps the old one.
+        let found = if prev || value.is_none() { self.state.get(key) } else { None };
+        txn.work_limit.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
+        let value = match (value, &found) {
+            (Some(value), _) => value,
+            (None, Some(found)) => &found.value,
+            (None, None) => return Err(ApplyError::KeyNotFound),
+        };
+        self.put(key, value, lease)?;
+        Ok(OpResult::Put { prev: if prev { found } else { None } })
+    }
+
+    fn run_delete(&mut self, txn: &EvaluatedTxn<'_>, keys: &KeyRange<'_>, prev: bool) -> Result<OpResult, ApplyError> {
+        let mut page = Page::default();
+        if prev {
+            page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.work_limit)?;
+        } else if !txn.has_unlimited_deletions && !matches!(keys, KeyRange::One(_)) {
+            txn.work_limit.visit(self.state.count(keys).keys)?;
+        }
+        Ok(OpResult::Deleted { count: self.delete(keys), prev: page.entries })
+    }
+
+    fn run_add(&mut self, txn: &EvaluatedTxn<'_>, key: &[u8], by: i64) -> Result<OpResult, ApplyError> {
+        let number = match self.state.keys.get(key).map(Value::parts) {
+            Some((_, value)) => {
+                txn.work_limit.scan(value.len())?;
+                parse_number(value).ok_or(ApplyError::NotANumber)?
+            }
+            None => 0,
+        };
+        let number = number.checked_add(by).ok_or(ApplyError::Overflow)?;
+        self.put(key, number.to_string().as_bytes(), LeaseOption::Keep { must_exist: false })?;
+        Ok(OpResult::Added { number })
+    }
+
+    fn run_append(&mut self, txn: &EvaluatedTxn<'_>, key: &[u8], value: &[u8]) -> Result<OpResult, ApplyError> {
+        let found = self.state.keys.get(key).map_or(&[][..], |found| found.parts().1);
+        let length = found.len() + value.len();
+        if length > VALUE_BYTES_MAX {
+            return Err(ApplyError::ValueTooLarge);
+        }
+        txn.work_limit.copy(found.len())?;
+        let value = [found, value].concat();
+        self.put(key, &value, LeaseOption::Keep { must_exist: false })?;
+        Ok(OpResult::Appended { length: length as u64 })
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseOption) -> Result<(), ApplyError> {

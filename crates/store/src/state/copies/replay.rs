@@ -215,19 +215,7 @@ impl State {
                 self.history = History::default();
                 self.deleted = Default::default();
             }
-            JournalRecord::Key { key, packed } => {
-                let mut after = None;
-                if let Some(packed) = packed {
-                    let (revisions, value) = try_unpack(packed)?;
-                    let is_lease_valid = revisions.lease == 0 || self.leases.get(revisions.lease).is_some();
-                    if !is_lease_valid || revisions.modify != self.revision {
-                        return None;
-                    }
-                    after = Some(Value::new(value, revisions));
-                }
-                let before = self.keys.replace(key, after.clone());
-                self.record(&key.into(), before.as_ref(), after.as_ref());
-            }
+            JournalRecord::Key { key, packed } => self.replay_key(key, packed)?,
             JournalRecord::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
             JournalRecord::Lease { id, lease, owner } => {
                 self.leases.add(id, lease);
@@ -244,6 +232,22 @@ impl State {
             }
             JournalRecord::Auth(change) => self.auth.change(*change).ok()?,
         }
+        Some(())
+    }
+
+    /// Writes a key, or deletes it if `packed` is `None`. Returns `None` if the value is invalid.
+    fn replay_key(&mut self, key: &[u8], packed: Option<&[u8]>) -> Option<()> {
+        let mut after = None;
+        if let Some(packed) = packed {
+            let (revisions, value) = try_unpack(packed)?;
+            let is_lease_valid = revisions.lease == 0 || self.leases.get(revisions.lease).is_some();
+            if !is_lease_valid || revisions.modify != self.revision {
+                return None;
+            }
+            after = Some(Value::new(value, revisions));
+        }
+        let before = self.keys.replace(key, after.clone());
+        self.record(&key.into(), before.as_ref(), after.as_ref());
         Some(())
     }
 }

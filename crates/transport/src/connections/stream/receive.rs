@@ -226,17 +226,9 @@ pub async fn read_frames(
 
         peer.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);
-        loop {
-            let delivered = match decoder.next() {
-                Ok(None) => break,
-                Ok(Some(frame)) => shared.deliver(peer, frame).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = delivered {
-                shared.count_rejected(error.code());
-                return format!("closed the raft stream: {error}");
-            }
-            last_event = Instant::now();
+        if let Err(error) = deliver_frames(shared, peer, &mut decoder, &mut last_event).await {
+            shared.count_rejected(error.code());
+            return format!("closed the raft stream: {error}");
         }
 
         if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
@@ -246,4 +238,18 @@ pub async fn read_frames(
         // Set after delivery, so that a slow node does not make the peer time out.
         last_read = Instant::now();
     }
+}
+
+/// Delivers the complete frames in the decoder, and sets `last_event` after each.
+async fn deliver_frames(
+    shared: &Shared,
+    peer: &Peer,
+    decoder: &mut FrameDecoder,
+    last_event: &mut Instant,
+) -> Result<(), FrameError> {
+    while let Some(frame) = decoder.next()? {
+        shared.deliver(peer, frame).await?;
+        *last_event = Instant::now();
+    }
+    Ok(())
 }
