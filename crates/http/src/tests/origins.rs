@@ -72,7 +72,7 @@ async fn allowed_page_can_write_and_read() {
     server
         .ask(request_with("PUT", "/k", &page.replace("kv.", "other.")))
         .await
-        .rejects(403, "--allow-origin https://other.example permits");
+        .rejects(403, "--allow-origin https://other.example");
 }
 
 #[tokio::test]

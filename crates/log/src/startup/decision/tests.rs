@@ -321,7 +321,7 @@ fn sign_of_data_blocks_bootstrap() {
     let unusable = Err(DiscoveryError::Unusable("412".to_owned()));
     check(majority().response("kv3", unusable).decide(), Waits("already has data: 412"));
     check(majority().response("kv3", Ok(Report::Loading { directory_id: 33, boot: 1 })).decide(), Waits("is loading"));
-    check(majority().just_started().decide(), Waits("listening"));
+    check(majority().just_started().decide(), Waits("checking for an existing cluster"));
     check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data from an existing cluster"));
     check(majority().called_by("kv4").running(view(4, 4)).decide(), Waits("kv4:9021 belongs to an existing"));
     check(majority().has_seen_cluster().decide(), Waits("had a cluster"));
@@ -354,7 +354,7 @@ fn interrupted_bootstrap_completes() {
 #[test]
 fn single_node_listens_for_former_peers() {
     check(Facts::new(list("")).just_started().decide(), bootstraps("127.0.0.1"));
-    check(single().just_started().decide(), Waits("listening"));
+    check(single().just_started().decide(), Waits("checking for an existing cluster"));
     check(single().decide(), bootstraps("kv1"));
     check(single().called_by("kv2").running(view(2, 2)).decide(), replaces("kv2", "kv1"));
     check(single().called_by("kv2").decide(), Waits("has data from an existing cluster"));
@@ -472,7 +472,7 @@ fn restored_member_waits_while_a_cluster_claims_it() {
     check(check_restored(loading("kv2").just_started()), Waits("restore only one"));
     check(check_restored(loading("kv2")), Is(()));
     check(check_restored(loading("kv0")), Waits("restore only one"));
-    check(check_restored(single().just_started()), Waits("listening"));
+    check(check_restored(single().just_started()), Waits("checking for an existing cluster"));
     check(check_restored(single().running(view(2, 2))), Waits("working cluster"));
     check(check_restored(single().running(without_member_1(2))), Is(()));
 }
