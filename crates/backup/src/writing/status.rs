@@ -2,6 +2,10 @@
 //!
 //! The leader keeps a [`StatusRecord`] in the store. So every member can report on the backups, and
 //! a new leader continues where the last one stopped.
+//!
+//! The *target* is the directory or bucket in `--backup-to`. A [`Gap`] is a period that cannot be
+//! restored, and stays *open* until a full backup ends it. A [`Timeline`] is the series of backups
+//! that one cluster writes. A cloned or rolled back cluster starts a new one, as in PostgreSQL.
 
 use std::fmt;
 
@@ -56,16 +60,18 @@ pub struct StatusRecord {
     pub other_timelines: Vec<OtherTimeline>,
 
     // The status omits the following fields.
-    /// The proofs of this cluster's backups, from old to new. The retention needs them.
+    /// Records of this cluster's verified backups, oldest first. The retention policy uses them to
+    /// decide which files to delete.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) receipts: Vec<Receipt>,
-    /// Identify this cluster, as opposed to a clone, as the writer of its timeline.
+    /// The writer tokens that this cluster has issued recently. They let the leader detect that a
+    /// clone has written to its timeline.
     #[serde(skip_serializing_if = "WriterTokens::is_empty")]
     pub(crate) tokens: WriterTokens,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) round: Option<VerificationRound>,
-    /// Whether a clone or a rollback continues the chain, so that the next backup must start a new
-    /// one.
+    /// Whether the cluster has diverged from its backups, because it was cloned or rolled back.
+    /// The next full backup must then start a new chain of archive files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_diverged: bool,
 }
@@ -178,36 +184,36 @@ impl StatusRecord {
         Gap::limit(&mut self.gaps);
     }
 
-    /// Replaces the gaps and the damaged files by those that a check of the target has found. So a
-    /// gap disappears if its files are back. Returns a sentence for each new loss.
+    /// Replaces the gaps and the damaged files with those that a check of the target has found.
+    ///
+    /// Returns a message for each new gap or damaged file. A gap disappears if its files are back.
     ///
     /// `before` is the record as of the start of the check.
     pub(crate) fn apply_check(
         &mut self,
         before: &StatusRecord,
-        Coverage { spans, mut gaps, damaged }: Coverage,
+        Coverage { spans, gaps: mut found_gaps, damaged }: Coverage,
     ) -> Vec<String> {
         let mut losses = self.set_damaged(damaged);
 
-        // Keep the gaps that are open or have changed during the check, which cannot have seen
-        // their end.
-        let mut later = self.gaps.clone();
-        later.retain(|gap| gap.is_open() || !before.gaps.contains(gap));
-        // An open gap that the check has found is merged into the first kept gap, and supplies its
-        // start.
-        if let Some(next) = later.first_mut()
-            && let Some(open) = gaps.pop_if(|gap| gap.is_open())
+        // Backups continue during a check, so its result may be stale. Keep the recorded gaps that
+        // are still open, or that have changed since the check began.
+        let mut kept_gaps = self.gaps.clone();
+        kept_gaps.retain(|gap| gap.is_open() || !before.gaps.contains(gap));
+        // If the check has found an open gap, merge it into the first kept gap.
+        if let Some(first_kept) = kept_gaps.first_mut()
+            && let Some(open) = found_gaps.pop_if(|gap| gap.is_open())
         {
-            next.after = open.after;
+            first_kept.after = open.after;
         }
 
-        for gap in &mut gaps {
+        for gap in &mut found_gaps {
             match self.gaps.iter().find(|known| known.contains(gap)) {
                 Some(known) => gap.inherit_reason(known),
                 None => losses.push(gap.to_string()),
             }
         }
-        self.gaps = [gaps, later].concat();
+        self.gaps = [found_gaps, kept_gaps].concat();
         Gap::limit(&mut self.gaps);
 
         self.oldest = spans.first().map(|span| span.from);
@@ -217,7 +223,7 @@ impl StatusRecord {
         losses
     }
 
-    /// Returns a sentence for each new damaged file.
+    /// Replaces the list of damaged files. Returns a message for each new entry.
     fn set_damaged(&mut self, mut damaged: Vec<DamagedFiles>) -> Vec<String> {
         let files = damaged.iter().map(|damaged| damaged.files).sum();
         damaged.drain(..damaged.len().saturating_sub(NAMED_MAX));
@@ -231,6 +237,8 @@ impl StatusRecord {
         losses
     }
 
+    /// Replaces this cluster's other timelines, listing the live ones first. Keeps the entries for
+    /// other clusters, which have no timeline ID.
     pub(crate) fn set_other_timelines(&mut self, mut others: Vec<OtherTimeline>) {
         others.sort_by_key(|other| (!other.is_live, other.id.timeline));
         others.truncate(NAMED_MAX);
@@ -238,6 +246,7 @@ impl StatusRecord {
         self.other_timelines = others;
     }
 
+    /// Replaces the entries for other clusters, and keeps this cluster's other timelines.
     pub(crate) fn set_other_clusters(&mut self, clusters: impl Iterator<Item = ClusterId>) {
         self.other_timelines.retain(|other| other.id.timeline.is_some());
         for cluster_id in clusters.take(NAMED_MAX) {
@@ -245,7 +254,7 @@ impl StatusRecord {
         }
     }
 
-    /// Returns the first backup that the retention keeps. The target may have lost it.
+    /// Returns the oldest retained backup. Its file may be missing from the target.
     pub(crate) fn oldest_backup(&self) -> Option<FileName> {
         self.receipts.first()?.name()
     }
@@ -285,7 +294,7 @@ pub struct BackupStatus {
     pub encrypted: bool,
     /// The size of the changes that are not archived yet.
     pub unarchived_bytes: u64,
-    /// Whether this member has backups on the disk of its log, and the log may outgrow the rest.
+    /// Whether backups share this member's data disk, and too little space is left for the WAL.
     pub log_lacks_space: bool,
     /// The moments that can be restored, from old to new.
     pub spans: Vec<Span>,

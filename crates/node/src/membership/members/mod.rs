@@ -10,6 +10,9 @@
 //!
 //! A *removed* member has left the cluster for any reason. It is also *replaced* if an empty data
 //! directory at its address has taken its place. Its machine may then rejoin under a new ID.
+//!
+//! An *older cluster* is one that ran earlier at the same addresses. Its leftover processes can use
+//! the same member IDs, so a new cluster must ignore them while it bootstraps.
 
 mod address_book;
 mod vote_guard;
@@ -49,8 +52,8 @@ pub struct Members {
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     replaced: Vec<ReplacedMember>,
-    /// The members from before a restore or a recovery. Each is forgotten once a current member at
-    /// its URLs moves away or is removed.
+    /// The members from before a restore or a recovery. An entry is dropped when the member that
+    /// now uses its URLs moves or is removed.
     pub former_members: Vec<Member>,
     /// Each member's process, from a handshake or else from the log. The first directory ID wins.
     processes: BTreeMap<u64, Process>,
@@ -60,7 +63,7 @@ pub struct Members {
     unwritten_directory_ids: BTreeMap<u64, u64>,
     /// The newest command format that the log may contain. It is 0 before the bootstrap.
     command_format: u32,
-    /// The settings of the current voters, which the handles read.
+    /// The settings of the current voters, published through [`Members::watch_settings`].
     settings: watch::Sender<SharedSettings>,
     /// The size of the state, which the applier keeps current.
     pub usage: Arc<Usage>,
@@ -175,7 +178,7 @@ impl Members {
         self.members.get(&id)
     }
 
-    /// Whether the entry that adds this member is still to come.
+    /// Whether this node has yet to apply the entry that adds it to the cluster.
     pub fn is_joining(&self) -> bool {
         !self.members.contains_key(&self.id) && !self.is_removed(self.id)
     }
@@ -434,7 +437,7 @@ impl Members {
         self.usage.requirements(&self.settings())
     }
 
-    /// Passes the current settings of the voters and of this member on to the handles.
+    /// Publishes the current settings of the voters and of this member to all subscribers.
     fn publish_settings(&self) {
         let voters = self.members.keys().copied().filter(|id| self.counts_as_voter(*id));
         let voters = voters.map(|id| (id, self.settings_of(id))).collect();
@@ -467,7 +470,7 @@ impl Members {
         self.command_format = self.command_format.max(common);
     }
 
-    /// Applies a committed change that raft has applied too.
+    /// Applies a committed membership change. `conf_state` is raft's configuration after it.
     pub fn apply(&mut self, change: &ClusterChange, conf_state: &ConfState) {
         let before = self.list();
         match change {
@@ -478,12 +481,7 @@ impl Members {
             ClusterChange::Promote(id) => {
                 self.learner_reasons.remove(id);
             }
-            ClusterChange::Remove(id) => {
-                // The machine must not rejoin with the directory of an earlier member at its URLs.
-                if let Some(removed) = self.get(*id).or(self.replaced(*id)).cloned() {
-                    self.replaced.retain(|replaced| !replaced.member.is_at(&removed.urls));
-                }
-            }
+            ClusterChange::Remove(id) => self.forbid_rejoin(*id),
             ClusterChange::Lead(_) => {}
         }
         if let Some(id) = change.removed() {
@@ -493,14 +491,28 @@ impl Members {
             }
             self.remove(id);
         }
-        // Once a member has left an address, a machine there must be added like any new one.
-        self.former_members.retain(|former| {
-            let is_there = |member: &Member| member.is_at(&former.urls);
-            !before.iter().any(is_there) || self.members.values().any(is_there)
-        });
+        self.prune_former_members(&before);
         self.address_book.on_members_changed(self.id, &self.members);
         self.voters = conf_state.voters.iter().copied().collect();
         self.publish_settings();
+    }
+
+    /// Drops the former members whose URLs were in use `before` a change, and are now unused.
+    /// From then on, a machine at those URLs must be added as a new member.
+    fn prune_former_members(&mut self, before: &[Member]) {
+        self.former_members.retain(|former| {
+            let has_same_address = |member: &Member| member.is_at(&former.urls);
+            let was_in_use = before.iter().any(has_same_address);
+            let is_vacated = was_in_use && !self.members.values().any(has_same_address);
+            !is_vacated
+        });
+    }
+
+    /// Forgets all replaced members at the URLs of member `id`, which an operator is removing.
+    /// Otherwise its machine could rejoin with the data directory of one of them.
+    fn forbid_rejoin(&mut self, id: u64) {
+        let Some(removed) = self.get(id).or(self.replaced(id)).cloned() else { return };
+        self.replaced.retain(|replaced| !replaced.member.is_at(&removed.urls));
     }
 
     /// Records that the machine of member `id`, which is being removed, may rejoin under a new ID.
@@ -533,8 +545,8 @@ impl Members {
             && self.counts_as_voter(old)
         {
             self.learner_reasons.insert(id, LearnerReason::ReplacesVoter);
-            // A lost disk must change no setting. So the voter's values stay in effect while its
-            // replacement catches up.
+            // Losing a disk must not change the cluster's settings. So the old voter's values stay
+            // in effect while its replacement catches up.
             settings = self.logged.get(&old).map(|process| process.profile.settings.clone()).unwrap_or_default();
         }
         if let Some(JoinerDirectory { directory_id, command_format }) = request.directory {
