@@ -86,8 +86,7 @@ const PARTIAL: &str = ".partial";
 const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes);
 
 /// Why only the full backups of version 0.2 restore, and how to get the moments between them.
-const ARCHIVE_OF_0_2: &str = "this version restores only the full backups of version 0.2, not the changes between \
-                              them; \
+const ARCHIVE_OF_0_2: &str = "raftkv restores only the full backups of version 0.2, not the changes between them; \
                               see docs/upgrade-from-0.2.md";
 
 const READ_BYTES: u64 = 256 << 10;
@@ -98,7 +97,7 @@ const FLAT_TARGET: &str = "the backup files are not in their hourly subdirectori
 
 /// Explains a flat target from the names of its files, which do not tell their version.
 fn explain_flat_target() -> String {
-    format!("{FLAT_TARGET}. If version 0.2 wrote them: {ARCHIVE_OF_0_2}")
+    format!("{FLAT_TARGET}. Otherwise, the files may be too old: {ARCHIVE_OF_0_2}")
 }
 
 /// The content of a backup. An error ends it.

@@ -44,17 +44,17 @@ pub struct PeerFrame {
 /// Why a frame is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("the frame has {0} bytes, but the limit is {FRAME_BYTES_MAX}")]
+    #[error("a message has {0} bytes, but the limit is {FRAME_BYTES_MAX}")]
     TooLong(u64),
-    #[error("the frame has {0} bytes, less than its header")]
+    #[error("a message has {0} bytes, less than its header")]
     TooShort(u64),
-    #[error("the frame has more than {FRAME_ENTRIES_MAX} entries")]
+    #[error("a message has more than {FRAME_ENTRIES_MAX} entries; please report this bug")]
     TooManyEntries,
-    #[error("the frame checksum does not match")]
+    #[error("a message has a wrong checksum; check the network between the members")]
     Checksum,
-    #[error("the frame contains no raft message")]
+    #[error("cannot decode a raft message")]
     Undecodable,
-    #[error("the body is not exactly one frame")]
+    #[error("a message is incomplete or has extra bytes")]
     Truncated,
     #[error("the message names member {0} as its sender, but came from another member; please report this bug")]
     WrongSender(u64),

@@ -33,7 +33,7 @@ pub enum PeerRejection {
     #[error("the members have different cluster IDs: one of them belongs to an older cluster at the same addresses")]
     AnotherCluster,
     /// Disaster recovery has replaced the sender's cluster.
-    #[error("the sender's cluster was lost and recovered from another member's data, so the sender's data is obsolete")]
+    #[error("the cluster was rebuilt by disaster recovery, so the rejected member's data is obsolete")]
     ClusterReplaced,
     /// The request is addressed to a different member ID.
     #[error("another member is listening at this address; check the peer URL and its DNS record")]
@@ -44,22 +44,22 @@ pub enum PeerRejection {
     )]
     Version,
     /// The receiver has a different directory ID on record for the sender.
-    #[error("the sender's member ID was used with a different data directory before")]
+    #[error("the rejected member's ID was used with a different data directory before")]
     OtherDirectory,
     /// Another process with the same data directory responds at the sender's logged address, or has
     /// a higher boot number.
-    #[error("another process runs with the sender's data directory; check for a copy or a leftover process")]
+    #[error("another process runs with the rejected member's data directory; check for a copy or a leftover process")]
     Superseded,
     /// The receiver's log does not list the sender.
-    #[error("the sender is not a member, as far as the receiver knows")]
+    #[error("the rejected member is not in the other one's member list")]
     NotAMember,
     /// The sender's ID belongs to a removed member.
-    #[error("the sender was removed from the cluster")]
+    #[error("the rejected member was removed from the cluster")]
     Removed,
     /// The sender was removed automatically, and may rejoin under a new ID.
-    #[error("the sender was replaced by a new member")]
+    #[error("the rejected member was replaced by a new member")]
     MemberReplaced,
-    #[error("the sender was replaced, and its log has diverged from the cluster's")]
+    #[error("the rejected member was replaced, and its log has diverged from the cluster's")]
     /// The sender was replaced, and its log contradicts the cluster's. It must keep its files,
     /// which may hold the only copy of acknowledged writes.
     Diverged,
@@ -145,7 +145,7 @@ pub(crate) enum RequestError {
     SnapshotMismatch,
     #[error("the snapshot could not be stored")]
     SnapshotNotStored,
-    #[error("too busy, try again")]
+    #[error("the peer is too busy, try again")]
     Busy,
     #[error("timed out; the request may still take effect")]
     Timeout,

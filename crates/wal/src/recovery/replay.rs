@@ -61,7 +61,7 @@ impl RecordReplay {
         };
         let next = first.saturating_add(self.entries.len());
         if !(first..=next).contains(&index) {
-            return Err(format!("found entry {index}, expected at most {next}"));
+            return Err(format!("found entry {index}, expected {first} to {next}"));
         }
         self.entries.truncate_from(index);
         self.entries.push(index, term);
