@@ -116,7 +116,7 @@ enum PendingReply<'a> {
 }
 
 /// How the runner handles a command.
-enum Route {
+enum CommandRoute {
     Reject(Frame),
     LargeDelete,
     AddToTransaction(&'static CommandSpec),
@@ -211,10 +211,10 @@ impl<'a> Runner<'a> {
     ) -> io::Result<PendingReply<'a>> {
         let is_watch = matches!(command, Ok(CommandSpec { run: Run::Standalone(Standalone::Watch), .. }));
         let reply = match self.route(command, arguments) {
-            Route::Reject(error) => Err(error),
-            Route::LargeDelete => Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?),
-            Route::AddToTransaction(command) => self.add_to_transaction(command, arguments).await,
-            Route::Run(command) => match command.run {
+            CommandRoute::Reject(error) => Err(error),
+            CommandRoute::LargeDelete => Ok(self.run_standalone(Standalone::LargeDelete, arguments).await?),
+            CommandRoute::AddToTransaction(command) => self.add_to_transaction(command, arguments).await,
+            CommandRoute::Run(command) => match command.run {
                 Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Script(_) => {
                     return self.queue_command(command, arguments).await;
                 }
@@ -238,26 +238,26 @@ impl<'a> Runner<'a> {
     }
 
     /// Decides how to handle a command. The first rule that applies wins.
-    fn route(&self, command: Result<&'static CommandSpec, Frame>, arguments: &[Bytes]) -> Route {
+    fn route(&self, command: Result<&'static CommandSpec, Frame>, arguments: &[Bytes]) -> CommandRoute {
         let command = match command {
             Ok(command) => command,
-            Err(error) => return Route::Reject(error),
+            Err(error) => return CommandRoute::Reject(error),
         };
         let is_in_transaction = self.client.queue.is_some();
         if matches!(command.run, Run::Script(_)) && !self.port.scripts.is_enabled {
-            return Route::Reject(Frame::unsupported("scripts are disabled by --redis-scripts false"));
+            return CommandRoute::Reject(Frame::unsupported("scripts are disabled by --redis-scripts false"));
         }
         if !is_in_transaction && large_delete::is_needed(command, arguments) {
-            return Route::LargeDelete;
+            return CommandRoute::LargeDelete;
         }
         if arguments.len() > ATOMIC_ARGUMENTS_MAX {
             let reason = format!("{} has more than {ATOMIC_ARGUMENTS_MAX} arguments; split it", command.name);
-            return Route::Reject(Frame::unsupported(reason));
+            return CommandRoute::Reject(Frame::unsupported(reason));
         }
         if is_in_transaction && !command.has(Flag::Unqueued) {
-            return Route::AddToTransaction(command);
+            return CommandRoute::AddToTransaction(command);
         }
-        Route::Run(command)
+        CommandRoute::Run(command)
     }
 
     /// Records a command's failure, if any, in the client's state, and returns the reply. Only a
