@@ -147,7 +147,7 @@ pub fn release_reserved_space(disk: &dyn Disk, dir: &Path) {
     if let Err(error) = trim_log(disk, dir) {
         warn!(
             %error,
-            "cannot free the preallocated disk space of the old WAL files; delete them once you no longer need them"
+            "cannot free the preallocated disk space of the old WAL files; their data is unaffected"
         );
     }
 }

@@ -25,7 +25,7 @@ pub fn enforce(usage: LimitUsage, budget: &Budget, log_throttle: &LogThrottle) {
         let remedy = if clients_bytes > allowed_bytes {
             "closing connections"
         } else {
-            "clients are not the cause; give this member more memory"
+            "clients are not the cause; check other processes, or give this member more memory"
         };
         warn!(limit_bytes, used_bytes, clients_bytes, others_bytes, "memory is nearly exhausted: {remedy}");
     }

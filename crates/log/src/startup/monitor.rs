@@ -304,7 +304,7 @@ async fn invite_former_member(url: PeerUrl, environment: impl Environment, node:
     let urls = [url.clone()];
     let is_missing = |own: &ClusterView| awaits(own, &urls);
     if describe(&node).await.as_ref().is_some_and(is_missing) {
-        info!("{} was a member before the restore; to let it rejoin, see `raftkv restore --help`", url.authority());
+        info!("{} was a member before the restore; see \"Rejoining\" in `raftkv restore --help`", url.authority());
     }
     invite_while(is_missing, url, environment, node).await;
 }

@@ -210,7 +210,7 @@ impl Core {
         if let Err(error) = change.merge_from_bytes(data) {
             tracing::error!(
                 %error,
-                "skipped a malformed membership change; the membership is unchanged. Check `raftkv status`, and \
+                "skipped a malformed membership change; the membership is unchanged. Check the member list, and \
                  retry the change if it is still needed"
             );
             return None;
@@ -233,7 +233,7 @@ impl Core {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "skipped an invalid membership change; the membership is unchanged. Check `raftkv status`, and \
+                    "skipped an invalid membership change; the membership is unchanged. Check the member list, and \
                      retry the change if it is still needed"
                 );
                 None

@@ -20,7 +20,8 @@ use crate::source::{BackupAccess, MomentArg};
 
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
-  1. Stop all members, and move their data directories aside. With etcd's flags, see below.
+  1. Stop all members, and move their data directories aside.
+     With etcd's flags, treat each directory as under Rejoining instead.
   2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.
 
@@ -32,10 +33,11 @@ An etcd snapshot is restored with its revisions, leases, users and roles. If a l
 data that raftkv cannot hold, the command lists it and changes nothing. etcd's own data in
 DIR/member is renamed to DIR/member.etcd, and etcd no longer starts there.
 
-With etcd's flags, an empty data directory may start a new, empty cluster. So in step 1:
+Rejoining: the other members start with empty data directories, and copy the restored member's data.
+But with etcd's flags, an empty data directory may start a new, empty cluster. So on each of them:
   - Rename the directory DIR/member to DIR/member.old instead.
   - If DIR/member is a plain file, as in 0.3, keep it and move everything else out of DIR.
-  - If there is no DIR/member, empty DIR. In step 3, use --initial-cluster-state existing, and list
+  - If there is no DIR/member, empty DIR. Start with --initial-cluster-state existing, and list
     the restored member in --initial-cluster.
 
 Examples:
@@ -44,7 +46,7 @@ Examples:
   raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
 const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
-    data directories. First read the steps in `raftkv restore --help`, so that none starts a cluster of its own.";
+    data directories. Before that, read \"Rejoining\" in `raftkv restore --help`.";
 
 /// With etcd's flags, a machine may list only itself, and would bootstrap in an empty directory.
 const ETCD_WARNING: &str = "With etcd's flags, an empty data directory may start a new, empty cluster. So on the \
