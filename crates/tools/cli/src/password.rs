@@ -43,7 +43,7 @@ impl PasswordSource<'_> {
         let invalid = |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, file.display()));
         let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
         match text.lines().next() {
-            None | Some("") => Err(invalid("the first line is empty".to_owned())),
+            None | Some("") => Err(invalid("the first line is empty; put the password there".to_owned())),
             Some(line) => Ok(Some(line.to_owned())),
         }
     }

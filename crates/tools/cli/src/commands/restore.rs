@@ -266,7 +266,9 @@ impl Restore {
             Ok(etcd_snapshot::SnapshotKeys { revision: newest, .. }) if newest > revision => {
                 let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");
                 if self.keep_revision {
-                    return Err(CommandError::Failed(format!("{problem}; restore that file, or omit --keep-revision")));
+                    return Err(CommandError::Failed(format!(
+                        "{problem}; to keep the later writes, restore that database instead of the snapshot"
+                    )));
                 }
                 warn(format_args!("warning: {problem}; the later writes are not copied"));
             }
@@ -282,7 +284,7 @@ fn reject_etcd_directory(source: &Path) -> Result<()> {
     let Some(member) = etcd_directory::find(source) else { return Ok(()) };
     if member == source || member.parent() == Some(source) {
         return Err(CommandError::Usage(format!(
-            "{} is an etcd data directory; restore a snapshot, or {}",
+            "{} is an etcd data directory; specify a snapshot file instead, or the database file {}",
             source.display(),
             etcd_directory::database(&member).display()
         )));

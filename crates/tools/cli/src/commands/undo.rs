@@ -49,7 +49,10 @@ impl ClientCommand for Undo {
             }
         };
         if revision.keys.is_empty() {
-            return Err(CommandError::Failed(format!("no key matches in revision {}", self.revision)));
+            return Err(CommandError::Failed(format!(
+                "no key matches in revision {}; check the revision and any --prefix with `raftkv history`",
+                self.revision
+            )));
         }
         undo::run(client, out, revision, &self.options).await
     }

@@ -65,7 +65,11 @@ impl ClientCommand for Watch {
         loop {
             let update = watch.next_unbuffered().await?;
             if update.is_reset && !is_first {
-                warn(format_args!("the member cannot resume the watch; starting over at revision {}", update.revision));
+                warn(format_args!(
+                    "the watch cannot resume, and may have missed changes; reporting all watched keys again as of \
+                     revision {}",
+                    update.revision
+                ));
             }
             is_first = false;
             update.events.iter().try_for_each(&mut handle)?;
@@ -89,7 +93,10 @@ fn run(command: &mut Command, event: &Event) -> Result<()> {
     child.stdin.take().expect("stdin is piped").write_all(value).ok();
     let status = child.wait().map_err(failed)?;
     if !status.success() {
-        warn(format_args!("{program} has failed for revision {}: {status}", event.revision));
+        warn(format_args!(
+            "{program} has failed for revision {} ({status}); the watch continues without a retry",
+            event.revision
+        ));
     }
     Ok(())
 }

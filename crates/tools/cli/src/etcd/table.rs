@@ -63,9 +63,10 @@ pub const SETTINGS: &[EtcdSetting] = &[
     reject("auto-tls", AUTO_TLS).boolean().security(),
     reject("peer-auto-tls", AUTO_TLS).boolean().security(),
     ignore("self-signed-cert-validity", "raftkv does not support auto TLS"),
-    reject("client-crl-file", "raftkv has no revocation lists; replace the CA").security(),
-    reject("peer-crl-file", "raftkv has no revocation lists; replace the CA").security(),
-    reject("client-cert-allowed-hostname", "use a separate CA for the allowed clients").security(),
+    reject("client-crl-file", "raftkv has no revocation lists; replace the CA, and remove this setting").security(),
+    reject("peer-crl-file", "raftkv has no revocation lists; replace the CA, and remove this setting").security(),
+    reject("client-cert-allowed-hostname", "use a separate CA for the allowed clients, and remove this setting")
+        .security(),
     reject("peer-cert-allowed-cn", PEER_NAMES).security(),
     reject("peer-cert-allowed-hostname", PEER_NAMES).security(),
     translate("peer-skip-client-san-verification", "turns off the check of a peer's address").boolean(),
@@ -157,7 +158,7 @@ const NO_DISCOVERY: &str = "there is no discovery service";
 const OWN_TIMEOUTS: &str = "raftkv has its own timeouts";
 const AUTO_TLS: &str = "remove it, and use certificate files or RAFTKV_SECRET_FILE";
 const PEER_NAMES: &str = "remove it; a peer's certificate must name a member's host, or a name in RAFTKV_PEER_TLS_NAME";
-const ONE_PEER_CERTIFICATE: &str = "use one --peer-cert-file for both server and client authentication";
+const ONE_PEER_CERTIFICATE: &str = "remove it, and use one --peer-cert-file for both server and client authentication";
 const OWN_RETENTION: &str = "raftkv deletes old WAL and snapshot files automatically";
 const HISTORY: &str = "raftkv compacts automatically, by size; see RAFTKV_HISTORY_BYTES";
 const NO_BBOLT: &str = "raftkv does not use bbolt";

@@ -73,8 +73,9 @@ impl Translation<'_> {
             && !*has_store
         {
             return Err(wal.invalid(format!(
-                "it has etcd's WAL, but {} has no data; mount that directory, or migrate with `raftkv restore`. If you \
-                 have already restored another member, move the WAL aside",
+                "it has etcd's WAL, but the data directory {} has no data; mount the data directory, or migrate with \
+                 `raftkv restore`. If you have already restored another member, rename the WAL directory and start \
+                 again",
                 data_dir.display()
             )));
         }
@@ -136,7 +137,9 @@ impl Translation<'_> {
         if let Some(value) = values.get("listen-metrics-urls")
             && metrics.iter().any(|url| url.is_https)
         {
-            return Err(value.invalid("this port has no TLS; use http://, or read /metrics from the client port"));
+            return Err(
+                value.invalid("the metrics port has no TLS; use http://, or read /metrics from the client port")
+            );
         }
         self.set("listen-metrics", addresses(&metrics));
 
@@ -250,8 +253,9 @@ impl Translation<'_> {
         let Some(number) = self.values.number(name)? else { return Ok(()) };
         let max = *range.end();
         if number > max {
-            self.notices
-                .push(DeferredLogLine::Warning(format!("--{name} is {number}, but raftkv accepts at most {max}")));
+            self.notices.push(DeferredLogLine::Warning(format!(
+                "--{name} is {number}, but raftkv accepts at most {max}; using {max}"
+            )));
         }
         self.set(flag, number.min(max));
         Ok(())

@@ -55,7 +55,8 @@ fn settings(status: &Status) -> Vec<String> {
 /// Names the members that keep the cluster from using the newest formats.
 fn upgrade(status: &Status) -> Option<String> {
     let outdated = Vec::from_iter(status.node.upgrade_waits_for.iter().map(|id| format!("member {id}")));
-    (!outdated.is_empty()).then(|| format!("the upgrade is waiting for {}", outdated.join(" and ")))
+    (!outdated.is_empty())
+        .then(|| format!("the upgrade is waiting for {} to run the new version", outdated.join(" and ")))
 }
 
 /// Returns a breakdown of a member's memory use. Embedded members do not report it.
@@ -103,7 +104,10 @@ fn backup_target(backup: &BackupStatus) -> Option<String> {
         None => (backup.to.as_str(), backup.encrypted),
     };
     let encryption = if is_encrypted { "encrypted" } else { "not encrypted" };
-    Some(format!("backups go to {target}, {encryption}, as timeline {}", backup.timeline?))
+    Some(format!(
+        "backups go to {target}, {encryption}; `raftkv list-backups` shows them under the ID {}",
+        backup.timeline?
+    ))
 }
 
 /// Describes what the backups can restore.
