@@ -143,9 +143,9 @@ pub enum Conflict {
     Separated(String),
     #[error("member {0} is the last voter, and a cluster needs at least one")]
     LastVoter(u64),
-    #[error("member {0} is not a learner")]
+    #[error("member {0} is not a learner, so it cannot be promoted")]
     NotALearner(u64),
-    #[error("member {0} is a learner, and only a voter can lead")]
+    #[error("member {0} is a learner, and only a voter can lead; choose a voter")]
     CannotLead(u64),
     #[error("member {0} is behind the leader; try again when it has caught up")]
     Behind(u64),

@@ -64,7 +64,11 @@ pub enum Error {
     /// A full backup cannot be loaded. The message names it.
     #[error("{0}")]
     Unreadable(String),
-    #[error("{} is a single backup; to choose a revision or a time, pass the URL of --backup-to", .0.display())]
+    #[error(
+        "{} is a single backup; to choose a revision or a time, pass the \
+         directory or URL in the cluster's --backup-to instead",
+        .0.display()
+    )]
     OneMoment(PathBuf),
     #[error("{} is not encrypted, but --identity is set; if you trust the file, add --allow-plaintext", .0.display())]
     Plaintext(PathBuf),
@@ -94,7 +98,9 @@ pub enum Error {
     RolledBack { earlier: String, later: String },
     #[error("{url} does not cover {moment}: {why}")]
     NotCovered { url: String, moment: String, why: String },
-    #[error("{problem}. Put back an intact copy, or choose a point in time up to {covered} (based on {base})")]
+    #[error(
+        "{problem}. Put back an intact copy, or choose a point in time up to {covered} (from the full backup {base})"
+    )]
     BrokenChain { problem: String, covered: String, base: String },
 }
 

@@ -101,8 +101,8 @@ impl fmt::Display for OtherTimeline {
         } else {
             write!(
                 f,
-                "the backup location also has backups of another timeline, {id}; they stay until you run `raftkv \
-                 delete-backups`"
+                "the backup location also has backups of another timeline, {id} (from another cluster, or from \
+                 before a restore or rollback); they stay until you run `raftkv delete-backups`"
             )
         }
     }

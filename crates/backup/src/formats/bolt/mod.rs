@@ -92,7 +92,7 @@ impl BoltDatabase {
         let mut last = Vec::new();
         let visit = &mut |key: &[u8], value: &[u8]| {
             if *key <= *last {
-                return Err(corrupt("its keys are out of order"));
+                return Err(corrupt("it is corrupt: its keys are out of order"));
             }
             key.clone_into(&mut last);
             visit(key, value)
@@ -126,7 +126,7 @@ impl BoltDatabase {
                     let value = slice(page, key_start + key_len, value_len)?;
                     visit(key, value)?;
                 }
-                _ => return Err(corrupt("it has an invalid bbolt page")),
+                _ => return Err(corrupt("it is corrupt: a bbolt page is invalid")),
             }
         }
         Ok(())
@@ -139,7 +139,7 @@ impl BoltDatabase {
         self.file.read_exact_at(&mut header, offset).map_err(|_| corrupt("it is truncated"))?;
         let pages = 1 + number(&header, 12, 4)?;
         if number(&header, 0, 8)? != id || pages > self.pages_left.get() {
-            return Err(corrupt("it has a bbolt page at the wrong offset"));
+            return Err(corrupt("it is corrupt: a bbolt page is at the wrong offset"));
         }
         self.pages_left.set(self.pages_left.get() - pages);
         let mut page = vec![0; (pages * self.page_bytes) as usize];
@@ -170,7 +170,7 @@ fn is_valid(meta: &MetaPage) -> bool {
 }
 
 fn slice(bytes: &[u8], start: usize, len: usize) -> io::Result<&[u8]> {
-    bytes.get(start..start + len).ok_or_else(|| corrupt("it has an entry that extends beyond its bbolt page"))
+    bytes.get(start..start + len).ok_or_else(|| corrupt("it is corrupt: an entry extends beyond its bbolt page"))
 }
 
 /// Reads a number of `len` bytes, at most 8. The callers take `start` and `len` from the layout at

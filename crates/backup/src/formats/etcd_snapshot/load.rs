@@ -152,7 +152,7 @@ impl Loader {
 
     fn add_lease(&mut self, id: &[u8], lease: Lease) -> io::Result<()> {
         if lease.id == 0 || id != lease.id.to_be_bytes() {
-            return Err(corrupt("a lease ID is invalid"));
+            return Err(corrupt("it is corrupt: a lease ID is invalid"));
         }
         self.builder.add_lease(lease.id, lease.ttl_seconds.saturating_mul(1000));
         Ok(())
@@ -229,7 +229,7 @@ impl Loader {
             AlarmType::None => {}
             AlarmType::Nospace => {
                 self.is_full = true;
-                self.warnings.push(format!("the NOSPACE alarm of member {member:x} is not copied"));
+                self.warnings.push(format!("the NOSPACE alarm of member {member:x} is not copied from etcd to raftkv"));
             }
             AlarmType::Corrupt => {
                 self.problems

@@ -127,7 +127,7 @@ impl EtcdSnapshot {
         match size % 512 {
             0 => lock(&file)?,
             SHA256_BYTES => verify(&file, size - SHA256_BYTES)?,
-            _ => return Err(corrupt("it is truncated, or has extra bytes at its end")),
+            _ => return Err(corrupt("it is truncated, or has extra bytes at its end; use another copy")),
         }
         Ok(EtcdSnapshot { database: BoltDatabase::open(file)?, has_checksum: size % 512 == SHA256_BYTES })
     }
@@ -166,14 +166,14 @@ impl EtcdSnapshot {
         let mut last = (compacted, 0);
         let has_keys = self.database.visit_if_exists(KEYS, &mut |name, value| {
             let revision = leading_number(name)?;
-            let change = KeyValue::decode(value).map_err(|_| corrupt("a key is invalid"))?;
+            let change = KeyValue::decode(value).map_err(|_| corrupt("it is corrupt: a key is invalid"))?;
             let exists = name.get(REVISION_BYTES) != Some(&TOMBSTONE) && !change.key.is_empty();
             let is_valid = revision > 1
                 && change.mod_revision == revision.cast_signed()
                 && (1..=change.mod_revision).contains(&change.create_revision)
                 && change.version > 0;
             if exists && !is_valid {
-                return Err(corrupt("the revisions of a key are invalid"));
+                return Err(corrupt("it is corrupt: the revisions of a key are invalid"));
             }
             if revision > compacted {
                 let next = (revision, leading_number(name.get(POSITION_OFFSET..).unwrap_or_default())?);
@@ -205,7 +205,7 @@ fn check_successor((revision, position): (u64, u64), next: (u64, u64)) -> io::Re
 /// Parses the first 8 bytes as a revision or an index, which must not be negative.
 fn leading_number(bytes: &[u8]) -> io::Result<u64> {
     let revision = bytes.first_chunk().and_then(|bytes| u64::try_from(i64::from_be_bytes(*bytes)).ok());
-    revision.ok_or_else(|| corrupt("a revision is invalid"))
+    revision.ok_or_else(|| corrupt("it is corrupt: a revision is invalid"))
 }
 
 /// Fails if etcd has the database open, and keeps it from starting while the file is open here.
@@ -220,7 +220,7 @@ fn verify(file: &File, database_bytes: u64) -> io::Result<()> {
     let mut expected = [0; SHA256_BYTES as usize];
     file.read_exact_at(&mut expected, database_bytes)?;
     if sha256(file, database_bytes)? != expected {
-        return Err(corrupt("it is corrupt: its SHA-256 does not match"));
+        return Err(corrupt("it is corrupt: its SHA-256 does not match; use another copy or a new snapshot"));
     }
     Ok(())
 }

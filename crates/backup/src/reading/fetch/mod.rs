@@ -224,7 +224,9 @@ impl Fetch<'_> {
             && self.until.is_none()
         {
             let url = scan.target.url_of(later);
-            (self.notify)(format!("warning: {url} had later writes, but is missing or was never completed"));
+            (self.notify)(format!(
+                "warning: {url} had later writes, but is missing or was never completed; continuing without them"
+            ));
         }
         let is_abandoned = |old: &FileName| old.index < base.index && old.revision > base.revision;
         if let Some(abandoned) = listing.backup_names().rfind(is_abandoned) {
