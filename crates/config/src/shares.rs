@@ -86,7 +86,10 @@ impl Shares {
             && wanted_bytes > quota_bytes
         {
             let [wanted, quota, memory] = [wanted_bytes, quota_bytes, memory_bytes].map(format_bytes);
-            warn!("--quota-bytes is {wanted}, but the quota is {quota}, because {memory} of memory cannot hold more");
+            warn!(
+                "--quota-bytes is {wanted}, but the quota is {quota}, because {memory} of memory cannot hold more; \
+                 add memory or lower --quota-bytes"
+            );
         }
         if memory_bytes < MEMORY_BYTES_MIN {
             warn!("this member may run out of memory when the store fills up; give it more memory");

@@ -198,7 +198,7 @@ impl Encoding {
             Encoding::Json => buffer.trim_ascii(),
         };
         if !rest.is_empty() {
-            return Err(Status::invalid_argument("the last request is incomplete"));
+            return Err(Status::invalid_argument("the stream ended with an incomplete request"));
         }
         Ok(())
     }

@@ -186,7 +186,9 @@ fn check_head(
     check_host: bool,
 ) -> Result<Option<HeaderValue>, ApiError> {
     if headers.len() > HEADERS_MAX || header_bytes(headers) > HEADER_BYTES_MAX {
-        let reason = format!("more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers");
+        let reason = format!(
+            "the request has more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers"
+        );
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));
     }
     match client.options.origins.check(headers, uri, check_host && !client.is_tls) {

@@ -362,7 +362,8 @@ impl DataDir {
         }
         Ok(self.mount_point().map(|dir| {
             format!(
-                "{} is a mount point; move the member's files aside yourself, including the mark.* files",
+                "{} is a mount point, so this member cannot move it aside. Stop the member, move the contents of \
+                 wal/ and snap/, the file `identity` and the mark.* files out of the data directory, and start again",
                 dir.display()
             )
         }))

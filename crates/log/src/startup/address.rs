@@ -146,14 +146,17 @@ impl Startup {
                 let list = format_members(&self.members);
                 let why = format!(
                     "no entry of {list} matches the host name {name} or an address of this machine; correct the \
-                     list, or set the member ID"
+                     list, or set the member ID (--id)"
                 );
                 return wait(Address, why);
             }
             (None, None, _) if self.join.is_none() => vec![PeerUrl::default()],
             (None, None, Some(routed)) => vec![routed.clone()],
             (None, None, None) => {
-                return wait(Address, "there is no route to the cluster yet, or its name cannot be resolved");
+                return wait(
+                    Address,
+                    "there is no route to the cluster yet, or its name cannot be resolved; check the --join URL",
+                );
             }
         };
         Ok(Member { id, urls: self.check_bindable(&urls, machine)? })
@@ -221,7 +224,9 @@ impl Startup {
         if self.listen.is_none()
             && let Some(url) = machine.find_nonlocal(urls)
         {
-            let why = format!("this machine does not have the address of {url} yet; behind NAT, set a listen address");
+            let why = format!(
+                "this machine does not have the address of {url} yet; behind NAT, set a listen address (--listen-peer)"
+            );
             return wait(Address, why);
         }
         Ok(urls.to_vec())

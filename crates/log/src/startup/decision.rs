@@ -223,7 +223,10 @@ impl Startup {
         }
         let recover = "If a majority of the disks is lost, recover the cluster from the newest data directory";
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
-            return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
+            return wait(
+                OwnCluster,
+                format!("{marked}. No other member responds; start the others, or check the network. {recover}"),
+            );
         };
 
         let standing = old.standing(own, view);
@@ -545,7 +548,7 @@ impl Startup {
                 {
                     let why = format!(
                         "{url} reports that member {} used a different data directory before; the member cannot \
-                         rejoin while that cluster has no leader",
+                         rejoin while that cluster has no leader, so start the other members",
                         own.id
                     );
                     return wait(PeerWithData, why);
@@ -626,7 +629,8 @@ fn join_hint(survey: &Survey) -> &'static str {
             }
         }
     }
-    ". A member on another machine must advertise a peer URL other than loopback"
+    ". Check that each URL names a running member of the intended cluster. To be reachable from other machines, a \
+     member must advertise a peer URL other than loopback"
 }
 
 /// Returns the peer URL of a member that knows the leader. A seed may be a client URL.
@@ -644,8 +648,8 @@ fn choose_join_url(url: &PeerUrl, view: &ClusterView, views: &[(&PeerUrl, &Clust
         None => wait(
             Leader,
             format!(
-                "the member at {url} advertises {}, which this machine cannot reach; restart it with a reachable peer \
-                 URL",
+                "the member at {url} advertises {}, which this machine cannot reach; check the network, or restart \
+                 that member with a reachable peer URL",
                 format_urls(&view.urls)
             ),
         ),

@@ -40,7 +40,7 @@ pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Resul
             }
             info!(
                 %url,
-                "listening for peers on all interfaces, because the peer URL has a host name; set a listen address to \
+                "listening for peers on all interfaces, because the peer URL has a host name; set --listen-peer to \
                  use only one"
             );
             let bound = raftkv_net::bind_all(url.port()).await;

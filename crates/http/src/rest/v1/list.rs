@@ -62,7 +62,9 @@ pub async fn get(mut request: ApiRequest<'_>) -> HandlerResult {
         let ([cluster_id, first_revision, count], last_key) = cursor::decode(&cursor)?;
         let cluster_id = ClusterId::new(cluster_id).ok_or_else(cursor::invalid)?;
         if revision.is_some_and(|revision| revision != first_revision) {
-            return Err(ApiError::bad_request("the cursor belongs to another revision"));
+            return Err(ApiError::bad_request(
+                "the cursor belongs to another revision; omit revision= when you pass a cursor",
+            ));
         }
         request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
         let rest = if order.descending { keys.before(&last_key) } else { keys.after(&last_key) };
