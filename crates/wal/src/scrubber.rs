@@ -139,7 +139,7 @@ impl Scrubber {
         let file = dir.join(IDENTITY);
         self.drop_from_page_cache(&file)?;
         if DirectoryIdentity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
-            return Err(Error::Corrupt { file, offset: 0, why: "it is outdated".to_owned() });
+            return Err(Error::Corrupt { file, offset: 0, why: "it does not match the running member".to_owned() });
         }
         Ok(())
     }

@@ -118,7 +118,9 @@ fn read_content(
 /// This is durable when it returns.
 pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(), DiskError> {
     if let Some(dir) = mount_point(disk, data_dir) {
-        return Err(failed("move", &dir)(io::Error::other("it is a mount point; move the files aside yourself")));
+        return Err(failed("move", &dir)(io::Error::other(
+            "it is a mount point; move its files into an ordinary directory of the same name, and try again",
+        )));
     }
 
     disk.create_dir(target)?;

@@ -98,7 +98,7 @@ where
 async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
     let addresses = match timeout(CONNECT_TIMEOUT, resolve(&url.authority())).await {
         Ok(resolved) => resolved.map_err(DialError::Connect)?,
-        Err(_) => return Err(DialError::Connect(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup is slow"))),
+        Err(_) => return Err(DialError::Connect(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out"))),
     };
 
     let mut failure = None;

@@ -60,7 +60,7 @@ pub enum FrameError {
     WrongSender(u64),
     #[error("the message is addressed to member {0}, but was sent to another member; please report this bug")]
     WrongReceiver(u64),
-    #[error("the message is from before the sender's last restart (start number {0})")]
+    #[error("the message is stale: the member that sent it has since restarted (start number {0})")]
     OldBoot(u64),
 }
 

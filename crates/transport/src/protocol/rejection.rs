@@ -51,7 +51,7 @@ pub enum PeerRejection {
     #[error("another process runs with the rejected member's data directory; check for a copy or a leftover process")]
     Superseded,
     /// The receiver's log does not list the sender.
-    #[error("the rejected member is not in the other one's member list")]
+    #[error("the rejected member is not in its peer's member list; check `raftkv member list`")]
     NotAMember,
     /// The sender's ID belongs to a removed member.
     #[error("the rejected member was removed from the cluster")]

@@ -42,7 +42,7 @@ pub async fn receive_snapshot(
     let receiving = peer.unless_restarted(receive_file(shared, peer, request));
     let received = match peer.stop.run_until_cancelled(receiving).await {
         Some(Ok(received)) => received,
-        Some(Err(_)) => Err(RequestError::Malformed("the sender has restarted")),
+        Some(Err(_)) => Err(RequestError::Malformed("the sending member restarted during the transfer")),
         // The peer was removed. It learns the reason at its next attempt.
         None => Err(RequestError::Busy),
     };

@@ -72,7 +72,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     match header.is_full(&header_block) {
         Ok(false) => {}
         Ok(true) => {
-            let why = format!("this segment is missing, with frame {} and all later ones", scan.next_sequence);
+            let why = format!("this segment is missing, with WAL write {} and all later ones", scan.next_sequence);
             return Err(corrupt(&segment::path(dir, last.saturating_add(1)), 0, why));
         }
         Err(_) => return Err(corrupt(&path, 0, "the end marker in the segment header is invalid")),
@@ -84,9 +84,9 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     let corrupt_sector = frames.find_corrupt_sector()?;
     let file = frames.into_file();
     let invalid =
-        |why: String| corrupt(&path, sector::offset(scan.tail), format!("frame {} {why}", scan.next_sequence));
+        |why: String| corrupt(&path, sector::offset(scan.tail), format!("WAL write {} {why}", scan.next_sequence));
     if let Some((offset, FrameHeader { sequence, .. })) = find_later_frame(file.as_ref(), &header, scan.tail)? {
-        return Err(invalid(format!("is invalid, but frame {sequence} follows at byte {offset}")));
+        return Err(invalid(format!("is invalid, but write {sequence} follows at byte {offset}")));
     }
     if let Some(offset) = corrupt_sector {
         return Err(invalid(format!("is unreadable, because the sector at byte {offset} fails its checksum")));
@@ -135,7 +135,7 @@ pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result
     for sequence in header.first_sequence..end {
         throttle.pause();
         if frames.next()?.is_none_or(|frame| frame.sequence != sequence) {
-            return Err(corrupt(path, sector::offset(frames.tail()), format!("frame {sequence} is invalid")));
+            return Err(corrupt(path, sector::offset(frames.tail()), format!("WAL write {sequence} is invalid")));
         }
     }
     Ok(header.first_sequence)
@@ -216,7 +216,7 @@ impl Scanner {
         {
             let expected = scan.next_sequence;
             let found = header.first_sequence;
-            let why = format!("frame {expected} should follow, but the next segment begins with frame {found}");
+            let why = format!("WAL write {expected} should follow, but the next segment begins with write {found}");
             return Err(corrupt(path, sector::offset(scan.tail), why));
         }
         let scan = self.scan_frames(path, &mut segment)?;
@@ -239,7 +239,7 @@ impl Scanner {
         while let Some(frame) = frames.next()? {
             let offset = sector::offset(scan.tail);
             if frame.sequence != scan.next_sequence {
-                let why = format!("found frame {}, expected frame {}", frame.sequence, scan.next_sequence);
+                let why = format!("found WAL write {}, expected write {}", frame.sequence, scan.next_sequence);
                 return Err(corrupt(path, offset, why));
             }
             for record in record::records(frame.payload) {

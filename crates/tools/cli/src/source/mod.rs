@@ -357,7 +357,11 @@ impl SourceArgs {
                 Range::Prefix(_) | Range::Between { .. } => return Ok(()),
             }
         }
-        if empty.len() == selected_count { Err(CommandError::failed("no keys are selected")) } else { Ok(()) }
+        if empty.len() == selected_count {
+            Err(CommandError::failed("no keys match; check the key names and prefixes"))
+        } else {
+            Ok(())
+        }
     }
 }
 
