@@ -109,7 +109,7 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
     }
     if words > WORDS_MAX || branches > BRANCHES_MAX {
         return Err(format!(
-            "UNSUPPORTED the script has more than {WORDS_MAX} names and literals or {BRANCHES_MAX} branches"
+            "UNSUPPORTED the script has more than {WORDS_MAX} names and literals or {BRANCHES_MAX} branches; shorten it"
         ));
     }
     Ok(output)

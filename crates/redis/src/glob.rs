@@ -39,7 +39,7 @@ pub fn filter(pattern: &[u8], entries: Vec<KeyEntry>, account: &Account) -> Resu
     // less than reading the keys did.
     let is_long = bytes > INLINE_BYTES_MAX && pattern[prefix(pattern).len()..] != *b"*";
     let _waiting = if is_long {
-        let busy = |_| ErrorCode::TryAgain.reply("too many patterns are being matched");
+        let busy = |_| ErrorCode::TryAgain.reply("too many KEYS or SCAN commands are running; retry later");
         Some(WAITING_MATCHES.try_acquire().map_err(busy)?)
     } else {
         None

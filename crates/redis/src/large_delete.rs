@@ -42,7 +42,12 @@ pub async fn run(kv: &Session<'_>, database: Database, keys: &[Bytes]) -> Result
             Ok(result) => deleted += deleted_count(&result.value),
             Err(error) if nth == 0 => return Err(error),
             Err(error) => {
-                info!(%error, "a Redis client's DEL stopped after {} of {} keys", nth * BATCH_KEYS, keys.len());
+                info!(
+                    %error,
+                    "a Redis client's DEL stopped after {} of {} keys; the rest may still exist",
+                    nth * BATCH_KEYS,
+                    keys.len()
+                );
                 return Err(Error::Unknown);
             }
         }

@@ -137,7 +137,7 @@ fn run_all(context: &mut CommandContext<'_, '_>, commands: &[(Database, Vec<Byte
         // The Lua sandbox enforces these limits, but plain commands do not.
         if context.txn.time_left().is_zero() || context.txn.memory_left_bytes() == 0 {
             context.txn.ask_for_higher_limits();
-            return Err(Frame::unsupported("the transaction exceeded its time or memory limit"));
+            return Err(Frame::unsupported("the transaction exceeded its time or memory limit; split it"));
         }
         replies.push(reply);
     }

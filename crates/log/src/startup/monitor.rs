@@ -158,8 +158,8 @@ impl Monitor {
         let found = self.foreign_members(own, survey);
         for url in found.difference(reported) {
             warn!(
-                "{url} belongs to another cluster. Check which of the two is current before you stop or \
-                 delete anything"
+                "{url} belongs to another cluster. Check that this peer URL is correct, and which cluster has your \
+                 current data, before you stop or delete anything"
             );
         }
         if found != *reported {

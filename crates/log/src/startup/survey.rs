@@ -106,7 +106,9 @@ impl Survey {
             Some(match self.responses.get(url)? {
                 Ok(Report::Loading { .. }) => format!("{url} is loading its data"),
                 Ok(Report::Empty(_)) => format!("{url} has no data"),
-                Ok(Report::Member(view)) if view.cluster_id.is_some() => format!("{url} belongs to another cluster"),
+                Ok(Report::Member(view)) if view.cluster_id.is_some() => {
+                    format!("{url} belongs to another cluster, so check that URL")
+                }
                 Ok(Report::Member(_)) => format!("{url} is bootstrapping"),
                 Err(error) => error.to_string(),
             })

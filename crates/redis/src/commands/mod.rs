@@ -287,11 +287,14 @@ const MISSING: &[(&str, &[&str])] = &[
     ("search indexes", &["FT."]),
     ("vector sets", &["VADD", "VCARD", "VDIM", "VEMB", "VGET", "VINFO", "VIS", "VLINKS", "VRAN", "VREM", "VS"]),
     ("sorting", &["SORT"]),
-    ("more string commands", &["DELEX", "DELIFEQ", "DIGEST", "LCS", "MSETEX", "SETRANGE", "SUBSTR"]),
-    ("more key commands", &["COPY", "DUMP", "MIGRATE", "MOVE", "OBJECT", "RESTORE", "SWAPDB", "TOUCH"]),
+    ("the full set of string commands", &["DELEX", "DELIFEQ", "DIGEST", "LCS", "MSETEX", "SETRANGE", "SUBSTR"]),
+    ("the full set of key commands", &["COPY", "DUMP", "MIGRATE", "MOVE", "OBJECT", "RESTORE", "SWAPDB", "TOUCH"]),
     ("Redis persistence", &["BGREWRITEAOF", "BGSAVE", "LASTSAVE", "SAVE", "WAITAOF"]),
     ("Redis replication", &["FAILOVER", "PSYNC", "REPLCONF", "REPLICAOF", "SLAVEOF", "SYNC"]),
-    ("more server commands", &["ACL", "LATENCY", "LOLWUT", "MEMORY", "MODULE", "MONITOR", "SHUTDOWN", "SLOWLOG"]),
+    (
+        "the full set of server commands",
+        &["ACL", "LATENCY", "LOLWUT", "MEMORY", "MODULE", "MONITOR", "SHUTDOWN", "SLOWLOG"],
+    ),
 ];
 
 /// What to use instead, for the end of a sentence.

@@ -23,7 +23,7 @@ pub enum Error {
     ValueTooLarge { max: usize },
     #[error(
         "the transaction is larger than 4 MiB, or has more than {OPS_MAX} conditions or operations, \
-         {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} levels of nesting"
+         {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} levels of nesting; split it"
     )]
     TxnTooLarge,
     /// The store is larger than its quota.

@@ -155,7 +155,7 @@ pub enum ApplyError {
     Compacted { revision: u64, oldest: u64 },
     #[error("revision {revision} is in the future; the newest one is {newest}")]
     FutureRevision { revision: u64, newest: u64 },
-    #[error("this Idempotency-Key was already used for a different request")]
+    #[error("this Idempotency-Key was already used for a different request; use a new key for a new request")]
     OtherCommand,
     #[error("too many recent requests have an Idempotency-Key; try again in a minute")]
     TooManyResults,
@@ -204,7 +204,7 @@ pub enum AuthError {
     RoleNotFound,
     #[error("the user does not have this role")]
     RoleNotGranted,
-    #[error("the role has no permission for exactly these keys")]
+    #[error("the role has no permission for exactly these keys; give the key, prefix or range as it was granted")]
     PermissionNotGranted,
     #[error("there is no user root; add it, and grant it the role root")]
     NoRootUser,
@@ -212,7 +212,7 @@ pub enum AuthError {
     NoRootRole,
     #[error("the user root must keep the role root while authentication is on")]
     RootRequired,
-    #[error("cannot log in, because authentication is off")]
+    #[error("cannot log in, because authentication is off; connect without a user name and password")]
     NotEnabled,
     #[error("the user has too many tokens in use; reuse a token, or retry in a few seconds")]
     TooManyTokens,

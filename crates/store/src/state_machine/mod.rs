@@ -240,7 +240,7 @@ fn check_index(applied: u64, index: u64) -> Result<(), Error> {
     if applied == index {
         Ok(())
     } else {
-        Err(format!("the snapshot's data is from a different log index, {applied}").into())
+        Err(format!("the snapshot's data is from log index {applied}, but index {index} was expected").into())
     }
 }
 

@@ -86,7 +86,7 @@ fn snapshot_action(state_error: Option<ErrorKind>) -> &'static str {
     match state_error {
         None => "run `df` on its machine, and check the space and the permissions of its data directory",
         // The store aborts a snapshot when it needs the memory of its copy.
-        Some(ErrorKind::ConnectionAborted) => "give it more memory",
+        Some(ErrorKind::ConnectionAborted) => "give that member more memory",
         Some(_) => "read its log, and run `raftkv verify`",
     }
 }
