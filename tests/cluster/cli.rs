@@ -32,7 +32,7 @@ fn commands_neither_mislead_nor_destroy() {
     }
     assert_eq!((&*shell.must_run("del --all"), &*shell.must_run("compact 0s")), ("3\n", "compacted to revision 5\n"));
     for line in ["compact 0s", "compact 1h"] {
-        assert_eq!(shell.must_run(line), "there is no earlier history\n");
+        assert_eq!(shell.must_run(line), "nothing to compact: there is no earlier history\n");
     }
     shell.must_fail("get a/c --at 4", 3, &["does not go back that far"]);
 }

@@ -114,7 +114,8 @@ mod tests {
         let retentions = [90 * 24 * 60, 3].map(|minutes| Setting::millis(Duration::from_mins(minutes)));
         assert_eq!(
             status(BACKUP_RETENTION, retentions).describe_disagreement().unwrap(),
-            "the voters disagree on --backup-retention: 90d on member 1, 3m on member 2; in effect: 90d"
+            "the voters disagree on --backup-retention: 90d on member 1, 3m on member 2; in effect: 90d. Set the same \
+             value on all voters"
         );
     }
 

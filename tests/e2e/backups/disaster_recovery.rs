@@ -272,7 +272,7 @@ fn backup_replaces_only_files() {
     let endpoint = format!("--endpoints=http://127.0.0.1:{}", cluster.nodes[0].port);
     let (link, file) = (cluster.root.path().join("link"), cluster.root.path().join("file"));
     let rejected = run(&["backup", "/dev/null", &endpoint]);
-    assert!(rejected.0 == Some(3) && rejected.2.contains("is not a file"), "{rejected:?}");
+    assert!(rejected.0 == Some(3) && rejected.2.contains("is not a regular file"), "{rejected:?}");
     fs::write(&file, "notes").unwrap();
     let rejected = run(&["backup", text(&file), &endpoint]);
     assert!(rejected.0 == Some(3) && rejected.2.contains("is not a backup"), "{rejected:?}");

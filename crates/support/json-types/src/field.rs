@@ -20,7 +20,7 @@ pub struct Field<'a> {
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum FieldError {
-    #[error("use either {0} or {0}_base64")]
+    #[error("both {0} and {0}_base64 are set; use only one of them")]
     GivenTwice(&'static str),
     #[error("{0}_base64 is not valid base64")]
     InvalidBase64(&'static str),

@@ -120,7 +120,7 @@ impl SettingStatus {
             return None;
         }
         let voters = Vec::from_iter(disagreement.iter().map(|(id, own)| format!("{own} on member {id}"))).join(", ");
-        Some(format!("the voters disagree on --{name}: {voters}; in effect: {value}"))
+        Some(format!("the voters disagree on --{name}: {voters}; in effect: {value}. Set the same value on all voters"))
     }
 }
 

@@ -125,6 +125,6 @@ fn why_plain_is_rejected(port: Port) -> &'static str {
             "it sent plain text; if it is a member, start it with the secret or its certificates (while you migrate to \
              TLS, start this member with --allow-plain)"
         }
-        Port::Client | Port::Redis => "it sent plain text, and the port requires TLS",
+        Port::Client | Port::Redis => "the client sent plain text, and the port requires TLS; enable TLS in the client",
     }
 }

@@ -61,7 +61,7 @@ fn describe(error: &rustls::Error, remote: Option<Remote>) -> String {
         }
         rustls::Error::AlertReceived(
             Alert::BadCertificate | Alert::CertificateUnknown | Alert::UnsupportedCertificate,
-        ) => format!("{remote} rejected {local}'s certificate; its log or its error message says why"),
+        ) => format!("{remote} rejected {local}'s certificate; see {remote}'s log for the reason"),
         error => format!("TLS failed: {error}"),
     }
 }

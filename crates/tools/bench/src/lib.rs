@@ -87,7 +87,7 @@ pub struct Settings {
 pub enum Error {
     #[error("{endpoint}: cannot connect: {why}")]
     Unreachable { endpoint: String, why: String },
-    #[error("--preload: {written} of {} written; {failures}", counted(keys, "key"))]
+    #[error("--preload failed: {written} of {} written; {failures}", counted(keys, "key"))]
     Preload { written: u64, keys: u64, failures: String },
     #[error("cannot start a thread: {0}")]
     Start(#[from] io::Error),

@@ -81,7 +81,7 @@ fn bench_with_only_failures_exits_1() {
     );
     let output = bench(&[&short[..], &["--preload", "--keys", "50"]].concat());
     let stderr = String::from_utf8(output.stderr).unwrap();
-    assert!(stderr.starts_with("raftkv: --preload: 0 of 50 keys written; status 413: "), "{stderr}");
+    assert!(stderr.starts_with("raftkv: --preload failed: 0 of 50 keys written; status 413: "), "{stderr}");
     assert_eq!(output.status.code(), Some(1));
 
     let free = format!("http://127.0.0.1:{}", free_port());

@@ -103,7 +103,10 @@ impl Backup {
             shown.push(&name);
             (file, header)
         } else if resolved.exists() && !resolved.is_file() {
-            return Err(CommandError::File(format!("{} is not a file; use - for stdout", typed.display())));
+            return Err(CommandError::File(format!(
+                "{} is not a regular file; name one, or use - for stdout",
+                typed.display()
+            )));
         } else {
             download(client, Some(directory), recipients).await?
         };

@@ -29,7 +29,9 @@ impl ClientCommand for Compact {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         match compact(client, &self.moment).await {
             Ok(revision) => out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}")),
-            Err(Error::Compacted(_)) => out.result(&json!({ "revision": null }), "there is no earlier history"),
+            Err(Error::Compacted(_)) => {
+                out.result(&json!({ "revision": null }), "nothing to compact: there is no earlier history")
+            }
             Err(error) => Err(error.into()),
         }
     }

@@ -65,7 +65,10 @@ impl ClientCommand for Import {
         if source.entries.is_empty() && !self.delete {
             return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
         } else if source.entries.is_empty() {
-            warn("warning: no key matches in the source, so --delete applies to all selected keys");
+            warn(
+                "warning: no key matches in the source, so --delete deletes the cluster's keys under --prefix, or \
+                 in the whole store without --prefix",
+            );
         }
         warn(
             "an import copies only keys and values, without versions, revisions, creation order, leases, leased keys, \

@@ -115,7 +115,9 @@ impl Inspect {
         let newest = match newest {
             Some(Ok(findings)) => findings,
             Some(Err(error)) => without_state(format!("cannot restore the newest state: {error}"), true),
-            None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
+            None => {
+                without_state("the files are encrypted; add --identity to read their contents".to_owned(), self.keys)
+            }
         };
         lines.extend(newest.lines);
         InspectionReport { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt }

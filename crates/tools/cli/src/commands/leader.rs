@@ -39,7 +39,9 @@ async fn transfer_to_any(client: &Client) -> Result<u64, Error> {
     followers.retain(|member| member.votes && !member.leads && member.up == Some(true));
     followers.sort_by_key(|member| member.behind);
 
-    let mut refusal = Error::NotApplied("not applied: no other voter is reachable; see `raftkv status`".to_owned());
+    let mut refusal = Error::NotApplied(
+        "not applied: no other voter is reachable to take over as leader; see `raftkv status`".to_owned(),
+    );
     for follower in followers {
         match client.transfer_leadership(follower.id).await {
             Ok(()) => return Ok(follower.id),

@@ -85,7 +85,10 @@ fn print(target: &Target, catalog: &Catalog<'_>, out: &mut Printer) -> Result<()
 
 fn warn_of_problems(target: &Target, Catalog { listing, suspect, .. }: &Catalog<'_>) {
     for orphan in listing.orphans() {
-        warn(format_args!("the file before {} is missing", target.url_of(orphan.first)));
+        warn(format_args!(
+            "the backup file before {} is missing; `raftkv inspect` shows which time spans can still be restored",
+            target.url_of(orphan.first)
+        ));
     }
     for damaged in listing.damaged.iter().map(DamagedFiles::of) {
         warn(damaged);

@@ -97,7 +97,9 @@ impl ClientCommand for Lock {
             // As in a shell, the exit code for a signal is 128 plus its number.
             signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
             lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {
-                Err(Error::Condition(format!("the cluster did not grant the lock {:?} in time", self.name)).into())
+                Err(Error::Condition(format!(
+                    "the cluster did not grant the lock {:?} within --wait; check `raftkv status`", self.name
+                )).into())
             }),
         };
 
@@ -149,9 +151,11 @@ impl Lock {
                     has_waited = true;
                 }
                 Err(Error::NotFound(_)) => {
-                    return Err(
-                        Error::NotApplied("this client's key was deleted from the lock's queue".to_owned()).into()
-                    );
+                    return Err(Error::NotApplied(
+                        "this client's key was deleted from the lock's queue, so the command did not run; try again"
+                            .to_owned(),
+                    )
+                    .into());
                 }
                 // The request is safe to repeat. If the cluster stays unavailable, the lease is
                 // lost.
