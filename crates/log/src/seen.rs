@@ -74,8 +74,7 @@ impl SeenRequests {
             // The window has one bit per write, in words of 64 bits.
             let bits = (0..WINDOW_SIZE.get() / 64).map(|_| read_u64()).collect::<io::Result<Vec<u64>>>()?;
             let window = Window::from_parts(highest, bits);
-            let window =
-                window.ok_or_else(|| io::Error::other("the snapshot's list of applied requests is corrupt"))?;
+            let window = window.ok_or_else(|| io::Error::other("the snapshot's record of recent writes is corrupt"))?;
             members.insert(member, NewestBoot { boot, window });
         }
         Ok(SeenRequests { members })

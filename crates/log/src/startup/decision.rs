@@ -456,8 +456,8 @@ impl Startup {
         // only be stopped, and still have its data.
         if self.join.is_some() && self.members.is_empty() && self.advertise.is_none() && own.urls[0].is_loopback() {
             let why = format!(
-                "{} belongs to member {id}; set --advertise-peer to a URL with another port, or to this URL to replace \
-                 that member",
+                "the default peer URL {} belongs to member {id}; set --advertise-peer to a URL with another port. To \
+                 replace that member instead, set it to this URL",
                 own.urls[0]
             );
             return wait(FreeUrl, why);

@@ -203,7 +203,7 @@ impl Loader {
 
     fn check_password(&mut self, name: &str, hash: &PasswordHash) {
         match hash.bcrypt_cost() {
-            None => self.problems.push(format!("user {name:?}: the password hash is invalid; set a password")),
+            None => self.problems.push(format!("user {name:?}: the password hash is invalid; set a password in etcd")),
             Some(cost) if cost > QUICK_COST_MAX => self.warnings.push(format!(
                 "the password of user {name:?} has the high bcrypt cost {cost}, which slows down other logins; set the \
                  password again"

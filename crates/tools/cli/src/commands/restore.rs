@@ -267,7 +267,7 @@ impl Restore {
                 let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");
                 if self.keep_revision {
                     return Err(CommandError::Failed(format!(
-                        "{problem}; to keep the later writes, restore that database instead of the snapshot"
+                        "{problem}; to keep the later writes, restore that database instead. To drop them, omit --keep-revision"
                     )));
                 }
                 warn(format_args!("warning: {problem}; the later writes are not copied"));
