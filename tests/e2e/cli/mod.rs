@@ -205,5 +205,5 @@ fn help_to_full_disk_exits_1() {
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("open /dev/full");
     let output = command(&["--help"], &[], &directory).stdout(full).stderr(Stdio::piped()).output().expect("run");
     assert_eq!(output.status.code(), Some(1));
-    assert!(output.stderr.starts_with(b"raftkv: write to stdout: "), "{output:?}");
+    assert!(output.stderr.starts_with(b"raftkv: cannot write to stdout: "), "{output:?}");
 }

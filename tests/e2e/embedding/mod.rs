@@ -169,7 +169,7 @@ async fn invalid_setting_is_an_error_and_no_panic() {
     check("--backup-interval is 0ns", |config| config.backups.backup_interval = Duration::ZERO).await;
     check("--advertise-client has 0 URLs", |config| config.advertise_client = Some(Vec::new())).await;
     check("--listen \"9121\"", |config| config.listen = Some(vec!["9121".into()])).await;
-    check("reads raftkv.toml", |config| config.file = Some("raftkv.toml".into())).await;
+    check("configuration file raftkv.toml", |config| config.file = Some("raftkv.toml".into())).await;
     check("--tls-key", |config| config.tls.tls_cert = Some("server.crt".into())).await;
     check("--peer-tls-ca", |config| config.tls.peer_tls_cert = Some("peer.crt".into())).await;
 
