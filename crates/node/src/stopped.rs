@@ -68,7 +68,8 @@ pub enum Stopped {
     Preempted { by: PeerUrl },
     #[error(
         "this member was restored, but has stopped because {at} belongs to a working cluster, which may have newer \
-         data. Check that cluster's keys before you stop or delete anything"
+         data. Check that cluster's keys before you stop or delete anything. To keep the restored data instead, stop \
+         that cluster, and start this member before the others rejoin"
     )]
     OtherCluster { at: PeerUrl },
     /// This member was removed. This is a normal shutdown, not a failure.

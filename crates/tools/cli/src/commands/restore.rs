@@ -34,7 +34,8 @@ data that raftkv cannot hold, the command lists it and changes nothing. etcd's o
 DIR/member is renamed to DIR/member.etcd, and etcd no longer starts there.
 
 Rejoining: the other members start with empty data directories, and copy the restored member's data.
-But with etcd's flags, an empty data directory may start a new, empty cluster. So on each of them:
+The restored member must be running first, or they may form a new, empty cluster. With etcd's flags,
+an empty data directory may start one even then. So with those flags, on each of the others:
   - Rename the directory DIR/member to DIR/member.old instead.
   - If DIR/member is a plain file, as in 0.3, keep it and move everything else out of DIR.
   - If there is no DIR/member, empty DIR. Start with --initial-cluster-state existing, and list
