@@ -561,5 +561,5 @@ fn own_name_on_loopback_serves_all_interfaces() {
     node.start();
     node.wait_ready();
     TcpStream::connect(("127.0.0.1", peer_port)).expect("the peer port is open on all interfaces");
-    node.wait_logged("set a listen address", 1);
+    node.wait_logged("set --listen-peer", 1);
 }

@@ -156,9 +156,10 @@ async fn invalid_snapshot_stops_store() {
     // The log writes its own part before that of the store: no requests.
     let mut data = vec![0; 8];
     write_snapshot(&State::bootstrapped(5), &mut data).unwrap();
-    for (index, cut, why) in
-        [(5, 1, "cannot load the snapshot at entry 5: the snapshot data is corrupt"), (6, 0, "log index, 5")]
-    {
+    for (index, cut, why) in [
+        (5, 1, "cannot load the snapshot at entry 5: the snapshot data is corrupt"),
+        (6, 0, "log index 5, but index 6 was expected"),
+    ] {
         let store = Applier::new(Store::initial(1));
         let (view, (sender, receiver)) = (store.view(), commit_channel());
         let data = Box::new(std::io::Cursor::new(data[..data.len() - cut].to_vec()));
