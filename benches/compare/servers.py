@@ -320,7 +320,7 @@ class ApiServer:
     TOKEN = "token"
 
     def __init__(self, binary, cluster):
-        self.node = Node("kube-apiserver", free_port_block(), [])
+        self.node = Node("api-server", free_port_block(), [])
         home = self.node.dir
         shutil.rmtree(home, ignore_errors=True)
         home.mkdir(parents=True)
