@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_log::{Conflict, DiskError, Mark, Marked, StartError, Stopped, WalError};
+use raftkv_log::{ApplyStopped, Conflict, DiskError, Mark, Marked, NodeStopped, StartError, Stopped, WalError};
 use tracing::info;
 
 /// The exit code of a removed member. A service manager must not restart it.
@@ -14,7 +14,11 @@ const FAULT: u8 = 1;
 /// The exit code for settings that the operator must correct.
 const USAGE: u8 = 2;
 
-const RECOVER: &str = ". To recover a cluster, see `raftkv recover --help`";
+const REJOIN: &str =
+    ". If the other members have a quorum, restart this member: it will move its files aside and rejoin";
+const RECOVER: &str = ". If there is no quorum, restore a backup, or see `raftkv recover --help` to continue without \
+                       the damaged writes";
+const INSPECT: &str = ". Run `raftkv inspect` on the data directory";
 const UNMARK: &str = ". If the directory is in fact up to date and intact, see `raftkv unmark --help`";
 const SAVE_WRITES: &str = ". To save the writes, use `raftkv export` or `raftkv revert --from`";
 
@@ -96,10 +100,6 @@ fn hint(error: &StartError) -> String {
         StartError::OwnUrls(Conflict::Separated(_)) => {
             ": restart it with --advertise-peer, for example http://10.0.0.1:9021".to_owned()
         }
-        StartError::Wal(WalError::Locked(_)) => {
-            ". To run a second server for tests, start it with only --temporary".to_owned()
-        }
-        StartError::Wal(WalError::Disk(error)) => disk_hint(error).to_owned(),
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
             Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::MemberReplaced => String::new(),
@@ -109,7 +109,8 @@ fn hint(error: &StartError) -> String {
                 UNMARK.to_owned()
             }
         },
-        StartError::Wal(error) if error.mark() == Some(Mark::Corrupt) => RECOVER.to_owned(),
+        StartError::Wal(error) | StartError::Replay(NodeStopped::Wal(error)) => wal_hint(error),
+        StartError::Apply(ApplyStopped::Restore { .. }) => INSPECT.to_owned(),
         _ => String::new(),
     }
 }
@@ -120,11 +121,21 @@ fn unused_data_dir() -> String {
     names.find(|name| !Path::new(name).exists()).expect("the names never end")
 }
 
-fn stop_hint(stopped: &Stopped) -> &'static str {
+fn stop_hint(stopped: &Stopped) -> String {
     match stopped {
-        Stopped::Node(node) if node.mark() == Some(Mark::Diverged) => SAVE_WRITES,
-        Stopped::Node(node) if node.mark() == Some(Mark::Corrupt) => RECOVER,
-        _ => "",
+        Stopped::Node(NodeStopped::Wal(error)) => wal_hint(error),
+        Stopped::Node(NodeStopped::Diverged { .. }) => SAVE_WRITES.to_owned(),
+        Stopped::Apply(ApplyStopped::Restore { .. }) => INSPECT.to_owned(),
+        _ => String::new(),
+    }
+}
+
+fn wal_hint(error: &WalError) -> String {
+    match error {
+        WalError::Locked(_) => ". To run a second server for tests, start it with only --temporary".to_owned(),
+        WalError::Disk(error) => disk_hint(error).to_owned(),
+        _ if error.mark() == Some(Mark::Corrupt) => format!("{REJOIN}{RECOVER}"),
+        _ => String::new(),
     }
 }
 

@@ -9,12 +9,10 @@ use raftkv_cluster::advice::UPGRADE_FROM_0_2;
 use crate::disk::DiskError;
 use crate::mark::{Mark, Marked};
 
-/// What an operator can do about lost or corrupt files.
-const REPLACE_OR_RESTORE: &str = "if the other members have a quorum, restart this member: it will move its files \
-                                  aside and rejoin. Otherwise, restore a backup, or recover the cluster without the \
-                                  damaged writes";
-
 /// An error in a member's data directory: its log, its snapshots or its identity file.
+///
+/// The messages about bad files name no remedy, which depends on the caller: a running member
+/// repairs the file, a starting member rejoins, and a backup needs another copy.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -35,7 +33,7 @@ pub enum Error {
         path.display()
     )]
     ForeignFiles { path: PathBuf },
-    #[error("{} is corrupt at byte {offset}: {why}; {REPLACE_OR_RESTORE}", file.display())]
+    #[error("{} is corrupt at byte {offset}: {why}", file.display())]
     Corrupt { file: PathBuf, offset: u64, why: String },
     #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]
     OtherFormat { file: PathBuf, version: u32 },
@@ -45,7 +43,7 @@ pub enum Error {
         file.display()
     )]
     From0_2 { file: PathBuf },
-    #[error("{} is missing, but {} has data; {REPLACE_OR_RESTORE}", identity.display(), data.display())]
+    #[error("{} is missing, but {} has data", identity.display(), data.display())]
     IdentityMissing { identity: PathBuf, data: PathBuf },
     #[error("{0}")]
     Marked(Marked),
@@ -55,14 +53,10 @@ pub enum Error {
         log.display()
     )]
     LogMissing { log: PathBuf },
-    #[error(
-        "{} holds no snapshot of entry {index} or later, but the WAL needs one; {REPLACE_OR_RESTORE}",
-        dir.display()
-    )]
+    #[error("{} holds no snapshot of entry {index} or later, but the WAL needs one", dir.display())]
     SnapshotMissing { dir: PathBuf, index: u64 },
     #[error(
-        "the WAL was rolled back or truncated: it lacks entry {index}, which the snapshot {} includes; \
-         {REPLACE_OR_RESTORE}",
+        "the WAL was rolled back or truncated: it lacks entry {index}, which the snapshot {} includes",
         snapshot.display()
     )]
     LogBehindSnapshot { snapshot: PathBuf, index: u64 },
@@ -70,7 +64,8 @@ pub enum Error {
     IncomingCorrupt { offset: u64, why: String },
     #[error("the snapshot needs {needed_bytes} bytes, and the disk is {missing_bytes} bytes short: {source}")]
     SnapshotTooLarge { needed_bytes: u64, missing_bytes: u64, source: DiskError },
-    #[error("cannot write the state into a snapshot: {0}")]
+    /// Reading or writing the content of a snapshot failed.
+    #[error(transparent)]
     SnapshotData(std::io::Error),
     #[error("a WAL record of {bytes} bytes exceeds the limit of {max} bytes")]
     RecordTooLarge { bytes: u64, max: u64 },
@@ -114,12 +109,6 @@ impl Error {
     /// Returns whether the content of a file is wrong or lost.
     pub fn is_bad_file(&self) -> bool {
         self.mark().is_some() || matches!(self, Error::Disk(error) if error.has_lost_data())
-    }
-
-    /// Returns the message without the advice to restart or restore. A running member repairs its
-    /// bad files itself.
-    pub fn without_advice(&self) -> String {
-        self.to_string().trim_end_matches(REPLACE_OR_RESTORE).trim_end_matches("; ").to_owned()
     }
 
     /// Returns true if the disk is full or a disk quota is exceeded.

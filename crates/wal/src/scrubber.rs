@@ -27,13 +27,10 @@ const CACHE_DROP_STEP_BYTES: u64 = 2 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
     /// Files are bad. They were set aside, so a repair may replace them.
-    #[error("{}", .0.without_advice())]
+    #[error(transparent)]
     Repairable(Error),
     /// Files are bad, but a repair would delete their only copy.
-    #[error(
-        "{}; the repair was skipped, because no copy of the corrupt file could be saved: {cause}",
-        error.without_advice()
-    )]
+    #[error("{error}; the repair was skipped, because no copy of the corrupt file could be saved: {cause}")]
     NotSetAside { error: Error, cause: DiskError },
     /// The files could not be checked, for example because the process is out of file descriptors.
     #[error(transparent)]

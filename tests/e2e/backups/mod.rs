@@ -388,6 +388,30 @@ fn corrupt_newest_backup_names_the_one_before() {
 }
 
 #[test]
+fn corrupt_backup_gets_no_advice_for_a_member() {
+    let cluster = Cluster::start(1);
+    let (node, backup) = (&cluster.nodes[0], cluster.root.path().join("backup"));
+    // The corruption is first in the only block of the file, and then in a later block.
+    for value_bytes in [1, 1 << 20] {
+        for key in ["a", "b", "c"] {
+            node.must_put(key, "v".repeat(value_bytes));
+        }
+        must_run(&["backup", text(&backup), "--force", "--endpoints", &node.endpoint()]);
+        let mut content = fs::read(&backup).unwrap();
+        let offset = content.len() * 3 / 4;
+        content[offset] ^= 1;
+        fs::write(&backup, content).unwrap();
+
+        for command in [&["inspect", text(&backup)][..], &["export", "--from", text(&backup)]] {
+            let (code, report, why) = run(command);
+            let output = report + &why;
+            assert!(code != Some(0) && output.contains("is corrupt at byte"), "{output}");
+            assert!(!output.contains("member") && !output.contains("cannot write"), "{output}");
+        }
+    }
+}
+
+#[test]
 fn backup_with_the_name_of_another_is_rejected() {
     let cluster = Cluster::start(1);
     let (target, restored) = (cluster.root.path().join("backups"), cluster.root.path().join("new"));

@@ -12,6 +12,9 @@ use raftkv_store::backup::{State, Store, read_corrupt};
 use super::restore::{Error, summarize};
 use crate::error::of_cluster;
 
+const REJOIN_OR_RECOVER: &str = "if the other members have a quorum, restart this member: it moves these files aside \
+                                 and rejoins. Otherwise keep the files, and see raftkv recover --help";
+
 /// The result of an inspection.
 pub struct InspectionReport {
     /// The human-readable report.
@@ -63,6 +66,9 @@ fn directory(path: &Path) -> Result<InspectionReport, Error> {
         Ok(salvaged) => salvaged,
         Err(error) => {
             lines.push(format!("nothing is recoverable: {error}"));
+            if matches!(error, StartError::Wal(error) if error.mark().is_some()) {
+                lines.push(REJOIN_OR_RECOVER.to_owned());
+            }
             return Ok(InspectionReport { lines, state: None, is_corrupt: true });
         }
     };
@@ -74,9 +80,7 @@ fn directory(path: &Path) -> Result<InspectionReport, Error> {
     lines.push(format!("recoverable: {}", describe(salvaged.position(), salvaged.state.expect_loaded())));
     let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
     if is_corrupt {
-        let advice = "if the other members have a quorum, restart this member: it moves these files aside and rejoins. \
-                      Otherwise keep the files, and see raftkv recover --help";
-        lines.push(advice.to_owned());
+        lines.push(REJOIN_OR_RECOVER.to_owned());
     }
     Ok(InspectionReport { lines, state: Some(salvaged.state.expect_loaded().clone()), is_corrupt })
 }
@@ -115,8 +119,7 @@ fn file(path: &Path) -> Result<InspectionReport, Error> {
     if opened.is_ok() && magic == *b"raftkvW\n" {
         return Err(Error::WalSegment(path.to_owned()));
     }
-    let SnapshotFile { position, cluster_id, data, .. } =
-        offline::open_snapshot(path, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
+    let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path, crate::ETCDCTL_TRAILER)?;
     let (state, corruption) = read_corrupt(data);
     let mut lines = vec![format!("backup or snapshot{}", of_cluster(cluster_id))];
     if let Some(corruption) = &corruption {

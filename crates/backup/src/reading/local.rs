@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftkv_log::WalError;
 use raftkv_log::offline::{self, SnapshotFile};
 use raftkv_store::backup::{PastChange, State};
 use raftkv_store::moment::Moment;
@@ -160,7 +161,7 @@ impl LocalBackup {
     /// Returns the message for an error about this backup, with its URL.
     pub fn explain(&self, error: &restore::Error) -> String {
         let url = self.url();
-        if matches!(error, restore::Error::CorruptBackup { .. }) && etcd_snapshot::is_snapshot(self.path()) {
+        if matches!(error, restore::Error::Wal(WalError::Corrupt { .. })) && etcd_snapshot::is_snapshot(self.path()) {
             return format!("{url} is an etcd snapshot; `raftkv restore` and `raftkv import` can read it");
         }
         error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string())

@@ -59,8 +59,8 @@ pub enum Error {
         data_dir.display()
     )]
     OtherUser { data_dir: PathBuf, uid: u32 },
-    #[error("{} is corrupt at byte {offset}: {why}", file.display())]
-    CorruptBackup { file: PathBuf, offset: u64, why: String },
+    #[error("{0}; use the directory of another member, or restore a backup")]
+    Unrecoverable(WalError),
     #[error("cannot derive a revision above {0} from the system clock; correct the clock, or set --bump-revision")]
     ClockBehind(u64),
     #[error("revision {0} would exceed the limit of {BUMPED_REVISION_MAX}; check the system clock and --bump-revision")]
@@ -103,16 +103,6 @@ pub enum Error {
     Wal(#[from] WalError),
 }
 
-impl Error {
-    /// Drops the advice that only applies to the files of a data directory.
-    pub(crate) fn in_backup(error: WalError) -> Self {
-        if let WalError::Corrupt { file, offset, why } = error {
-            return Error::CorruptBackup { file, offset, why };
-        }
-        error.into()
-    }
-}
-
 /// Describes the content of a store for the operator.
 pub fn summarize(state: &State) -> String {
     let keys = counted(state.len(), "key");
@@ -146,7 +136,7 @@ pub struct BackupHeader {
 impl BackupHeader {
     /// Reads the start of a backup.
     pub fn read(backup: &Path) -> Result<Self, Error> {
-        let open = || offline::open_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup);
+        let open = || offline::open_snapshot(backup, crate::ETCDCTL_TRAILER);
         let file = open()?;
         let revision = read_revision(file.data)?;
         let keys = read_key_count(open()?.data)?;
@@ -156,13 +146,13 @@ impl BackupHeader {
 
 /// Checks that a backup is intact, and returns its header.
 pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
-    offline::verify_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
+    offline::verify_snapshot(backup, crate::ETCDCTL_TRAILER)?;
     BackupHeader::read(backup)
 }
 
 /// Returns the state in a backup.
 pub fn read_backup(path: &Path) -> Result<State, Error> {
-    let backup = offline::open_snapshot(path, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
+    let backup = offline::open_snapshot(path, crate::ETCDCTL_TRAILER)?;
     match read_snapshot(backup.data) {
         Ok(state) => Ok(state),
         Err(error) => {
@@ -190,7 +180,7 @@ pub fn restore(
     match offline::restore(backup, crate::ETCDCTL_TRAILER, data_dir, own, prepare) {
         Ok(store) => Ok(summarize(store.expect_loaded())),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
-        // If the backup is at fault, report that without advice about data directories.
+        // If the backup is at fault, this error says where it is corrupt.
         Err(error) => {
             verify_backup(backup)?;
             Err(error)
@@ -293,7 +283,10 @@ impl Survivor {
             return Err(Error::OtherUser { data_dir: data_dir.to_owned(), uid: file.uid() });
         }
         let directory = LockedDir::open(data_dir)?;
-        let salvaged = directory.salvage()?;
+        let salvaged = directory.salvage().map_err(|error| match error {
+            StartError::Wal(error) if error.mark().is_some() => Error::Unrecoverable(error),
+            error => error.into(),
+        })?;
         Ok(Survivor { directory, salvaged })
     }
 

@@ -80,7 +80,7 @@ impl<'a> SnapshotWriter<'a> {
     pub fn begin(out: &'a mut dyn Destination, meta: &Meta, salt: u64) -> Result<Self, Error> {
         let meta = serde_json::to_vec(meta).map_err(|error| Error::SnapshotData(error.into()))?;
         if meta.len() > META_BYTES_MAX {
-            let why = format!("its metadata has {} bytes, but at most {META_BYTES_MAX} are allowed", meta.len());
+            let why = format!("the snapshot metadata has {} bytes, but the limit is {META_BYTES_MAX}", meta.len());
             return Err(Error::SnapshotData(io::Error::other(why)));
         }
 

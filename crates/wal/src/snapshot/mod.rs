@@ -164,7 +164,7 @@ impl Snapshots {
             match self.verify(index, term) {
                 Ok(meta) => return Ok(Some(meta)),
                 Err(error @ Error::Corrupt { .. }) => {
-                    tracing::warn!(error = %error.without_advice(), "a snapshot is corrupt; looking for an older one");
+                    tracing::warn!(%error, "a snapshot is corrupt; looking for an older one");
                     first_corruption.get_or_insert(error);
                 }
                 Err(error) => return Err(error),

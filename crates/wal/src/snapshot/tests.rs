@@ -199,7 +199,7 @@ fn metadata_is_written_up_to_4_mib() {
     };
     send(name_bytes_max).unwrap();
     let error = send(name_bytes_max + 1).unwrap_err().to_string();
-    assert!(error.ends_with("has 4194305 bytes, but at most 4194304 are allowed"), "{error}");
+    assert!(error.ends_with("has 4194305 bytes, but the limit is 4194304"), "{error}");
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn failed_data_writer_leaves_no_snapshot() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let error = snapshots.write(&meta(5, 1), |_| Err(std::io::Error::other("no"))).unwrap_err().to_string();
-    assert_eq!(error, "cannot write the state into a snapshot: no");
+    assert_eq!(error, "no");
     drop(snapshots.receive().unwrap());
     assert_eq!((unfinished(&disk), snapshots.list().unwrap()), (0, vec![]));
 }
@@ -364,7 +364,7 @@ fn newest_returns_the_newest_snapshot_in_the_log() {
     assert_eq!(newest(position(1, 1), 40).unwrap(), Some(20), "the next older snapshot");
     assert_eq!(newest(position(20, 2), 40).unwrap(), Some(20));
     let error = newest(position(21, 2), 40).unwrap_err().to_string();
-    assert!(error.starts_with(path(30, 2).to_str().unwrap()) && error.contains("backup"), "{error}");
+    assert!(error.starts_with(path(30, 2).to_str().unwrap()) && error.contains("is corrupt"), "{error}");
     disk.flip(&path(20, 2), 8 * 400);
     disk.flip(&path(10, 1), 8 * 400);
     assert_eq!(newest(position(1, 1), 40).unwrap(), None, "the log still contains the whole state");

@@ -276,7 +276,7 @@ impl Directory {
     /// Checks that the error names the file and the offset of the corruption.
     fn check_error(&self, path: &Path, corruption: &Corruption, error: &Error, case: &str) {
         let text = error.to_string();
-        assert!(text.contains("backup") && !text.contains('\n'), "{case}: {text}");
+        assert!(error.mark() == Some(crate::mark::Mark::Corrupt) && !text.contains('\n'), "{case}: {text}");
         match (corruption, error) {
             // The log does not know the file name of a missing snapshot.
             (Corruption::Remove, Error::SnapshotMissing { dir, .. }) => assert_eq!(Some(dir.as_path()), path.parent()),

@@ -464,7 +464,7 @@ fn corruption_before_a_torn_frame_is_rejected() {
     bytes[start - 1 - record::FRAME_ALIGN] ^= 1;
     disk.set_content(&segment_path(1), bytes);
     let error = open(&disk).err().unwrap().to_string();
-    assert!(error.contains(&format!("WAL write 2 is invalid, but write 3 follows at byte {start};")), "{error}");
+    assert!(error.ends_with(&format!("WAL write 2 is invalid, but write 3 follows at byte {start}")), "{error}");
 }
 
 #[test]

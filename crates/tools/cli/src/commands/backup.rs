@@ -17,7 +17,7 @@ use raftkv_backup::{
 };
 use raftkv_client::Client;
 use raftkv_config::kind::Declare;
-use raftkv_log::SNAPSHOT_MAGIC;
+use raftkv_log::{SNAPSHOT_MAGIC, WalError};
 use raftkv_store::moment::Time;
 use serde_json::json;
 
@@ -261,12 +261,12 @@ fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
         Ok(old) if old.revision > new.revision => {
             Some(format!("is a newer backup (revision {}, but the cluster is at {})", old.revision, new.revision))
         }
-        Err(restore::Error::CorruptBackup { .. }) if !starts_like_backup(file) => {
+        Err(restore::Error::Wal(WalError::Corrupt { .. })) if !starts_like_backup(file) => {
             Some("is not a backup, or is encrypted".to_owned())
         }
         // The new backup supersedes one of this cluster that is not newer. Nothing can be restored
         // from a backup without a valid header.
-        Ok(_) | Err(restore::Error::CorruptBackup { .. }) => None,
+        Ok(_) | Err(restore::Error::Wal(WalError::Corrupt { .. })) => None,
         Err(error) => Some(format!("cannot be checked ({error})")),
     }
 }

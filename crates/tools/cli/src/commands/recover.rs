@@ -117,7 +117,7 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
         survivor.salvaged.members().iter().filter(|other| other.id != member).map(describe).collect();
     let mut err = io::stderr().lock();
     for corruption in &survivor.salvaged.corruption {
-        writeln!(err, "Corruption: {}", corruption.without_advice())?;
+        writeln!(err, "Corruption: {corruption}")?;
     }
     if !survivor.salvaged.corruption.is_empty() {
         writeln!(err, "Writes after the corruption may be missing. Another directory or a backup may have more.")?;
