@@ -415,7 +415,8 @@ def build_api_server():
         mod = source / "go.mod"
         mod.write_text(re.sub(r"(k8s\.io/\S+) => \./staging/\S+", rf"\1 => \1 v0.{version[2:]}", mod.read_text()))
         (source / "go.work").unlink(missing_ok=True)
-        build = ["go", "build", "-C", source, "-mod=mod", "-o", program, "./cmd/kube-apiserver"]
+        set_version = f"-ldflags=-X k8s.io/component-base/version.gitVersion=v{version}"
+        build = ["go", "build", "-C", source, "-mod=mod", set_version, "-o", program, "./cmd/kube-apiserver"]
         subprocess.run(build, check=True)
         shutil.rmtree(source)
     return str(program)
