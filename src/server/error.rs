@@ -38,7 +38,7 @@ pub enum Error {
     Tls(#[from] raftkv_tls::Error),
     /// Reading or writing the file `secured` failed. It records which TLS protections the member
     /// has had.
-    #[error("cannot use {}: {}{}", .0.path.display(), .0.source, disk_hint(.0))]
+    #[error("{0}{hint}", hint = disk_hint(.0))]
     Secured(DiskError),
     #[error("{0}{hint}", hint = stop_hint(.0))]
     Stopped(#[from] Arc<Stopped>),
@@ -57,6 +57,7 @@ pub enum Error {
 fn bind_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => "; stop the process that listens there, or choose another port",
+        io::ErrorKind::PermissionDenied => "; choose a port above 1023",
         _ => "",
     }
 }
@@ -81,10 +82,11 @@ fn hint(error: &StartError) -> String {
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
         StartError::Bind { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-            "; if another member uses this port, give this one its own URL in --cluster or --advertise-peer. For \
-             tests, --temporary picks free ports"
+            "; give this member a peer URL in --cluster or --advertise-peer whose port is free, and is not its client \
+             port. For tests, --temporary picks free ports"
                 .to_owned()
         }
+        StartError::Bind { source, .. } => bind_hint(source).to_owned(),
         StartError::DurableCluster { .. } => "; remove --temporary, or join a temporary member".to_owned(),
         StartError::TooSmall(_) => ". A member needs three times the data plus 64 MiB; see --memory-bytes".to_owned(),
         StartError::LessMemory(caps) => {
@@ -139,14 +141,23 @@ fn wal_hint(error: &WalError) -> String {
     }
 }
 
-/// Returns advice for a failing disk. The cause may be a loose cable, so the operator decides
-/// whether the data is lost.
 fn disk_hint(error: &DiskError) -> &'static str {
-    if !error.is_medium_error() {
-        return "";
+    match error.source.kind() {
+        io::ErrorKind::PermissionDenied => "; make this user the owner of the data directory and its files",
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "; the data directory needs a writable volume. Check its mount and `dmesg`"
+        }
+        io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => "; check that --data-dir names a directory",
+        _ if error.is_disk_full() => {
+            "; enlarge the volume, which needs room for two WAL segments besides the data (see --wal-segment-bytes)"
+        }
+        // The cause may be a loose cable, so the operator decides whether the data is lost.
+        _ if error.is_medium_error() => {
+            "; check the disk, and start again. If the error persists and the other members have a quorum, start with \
+             an empty data directory to rejoin; without a quorum, restore a backup"
+        }
+        _ => "",
     }
-    "; check the disk, and start again. If the error persists and the other members have a quorum, start with an empty \
-     data directory to rejoin; without a quorum, restore a backup"
 }
 
 /// Logs the extra step that a removed member needs if it runs with etcd's flags.

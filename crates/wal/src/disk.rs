@@ -108,7 +108,7 @@ pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, content: &[u8]) -> 
 
 /// A failed file operation and its path.
 #[derive(Debug, thiserror::Error)]
-#[error("{operation} {}: {source}", path.display())]
+#[error("cannot {operation} {}: {source}", path.display())]
 pub struct DiskError {
     /// The operation, for example `write` or `sync directory`.
     pub operation: &'static str,
@@ -259,7 +259,7 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
-        let stats = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("find free space", dir))?;
+        let stats = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("find the free space in", dir))?;
         Ok(stats.f_bavail * stats.f_frsize)
     }
 
@@ -396,7 +396,7 @@ mod tests {
         assert_eq!(read_all(file.as_ref()).unwrap(), [0; 10]);
         file.renamed(Path::new("new"));
         let error = file.read_at(10, &mut [0]).unwrap_err().to_string();
-        assert!(error.starts_with("read new: "), "{error}");
+        assert!(error.starts_with("cannot read new: "), "{error}");
     }
 
     #[test]

@@ -304,7 +304,7 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let error = DirectoryLock::take(&file.join("data")).unwrap_err().to_string();
-        assert!(error.starts_with("create data directory ") && error.contains("file/data"), "{error}");
+        assert!(error.starts_with("cannot create data directory ") && error.contains("file/data"), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }
 

@@ -262,7 +262,7 @@ impl Disk for LockedDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
-        let stats = self.dir(dir).and_then(|dir| Ok(fstatvfs(dir)?)).map_err(failed("find free space", dir))?;
+        let stats = self.dir(dir).and_then(|dir| Ok(fstatvfs(dir)?)).map_err(failed("find the free space in", dir))?;
         Ok(stats.f_bavail * stats.f_frsize)
     }
 

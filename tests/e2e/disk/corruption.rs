@@ -202,6 +202,28 @@ fn directory_of_waiting_member_has_nothing_to_export() {
     assert!(code == Some(3) && stderr.contains("has no readable entries"), "{code:?}: {stderr}");
 }
 
+#[test]
+fn unusable_data_directory_gets_a_remedy() {
+    if !require("strace, and the permission to use it", succeeds("strace -o /dev/null true")) {
+        return;
+    }
+    let mut cluster = Cluster::with_flags(1, &[]);
+    let node = &mut cluster.nodes[0];
+    for (errno, remedy) in [
+        ("EACCES", "make this user the owner"),
+        ("EROFS", "needs a writable volume"),
+        ("ENOTDIR", "names a directory"),
+        ("ENOSPC", "enlarge the volume"),
+    ] {
+        let strace = format!("strace -f -qq -o /dev/null -e inject=/mkdir:error={errno}");
+        node.launcher = strace.split(' ').map(str::to_owned).collect();
+        node.start();
+        let (code, log) = (node.wait().code(), node.log());
+        let error = log.lines().last().unwrap();
+        assert!(code == Some(1) && error.contains("cannot create") && error.contains(remedy), "{log}");
+    }
+}
+
 /// A loose cable causes the same error as a bad sector, so the member must keep its files.
 #[test]
 fn read_error_names_the_file_and_starts_no_repair() {

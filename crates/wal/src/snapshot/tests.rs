@@ -239,7 +239,7 @@ fn ignored_disk_error_still_fails_the_snapshot() {
     let written = open(&disk).write(&meta(5, 1), |out| {
         disk.fail_at(disk.operations());
         let error = out.write_all(&vec![7; BLOCK_BYTES_MAX.get()]).unwrap_err();
-        assert_eq!(error.to_string(), "write /data/snap/0.new: input/output error (injected)");
+        assert_eq!(error.to_string(), "cannot write /data/snap/0.new: input/output error (injected)");
         let error = out.write_all(b"more").unwrap_err();
         assert_eq!(error.to_string(), "an earlier write to the snapshot failed");
         out.flush()
