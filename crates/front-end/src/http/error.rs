@@ -8,6 +8,7 @@ use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict
 
 /// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
+const FIND_DOWN_MEMBERS: &str = "; try again, or run `raftkv status` to see whether a majority of the members is down";
 
 /// The header with [`ApiError::code`], for responses whose body is plain text.
 pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
@@ -168,11 +169,11 @@ impl ApiError {
     pub fn read_failed(error: store::Error) -> Self {
         let store::Error::NotApplied(rejection) = error else { return ApiError::of(error, error.to_string()) };
         let advice = match rejection {
-            Rejection::NoLeader => "try again, or read keys from this member's own state with ?consistency=stale",
-            Rejection::Diverged => "try another member",
-            _ => "try again",
+            Rejection::NoLeader => &format!("{FIND_DOWN_MEMBERS}. Stale reads of keys work without a leader"),
+            Rejection::Diverged => "; try another member",
+            _ => "; try again",
         };
-        ApiError::of(error, format!("not read: {rejection}; {advice}"))
+        ApiError::of(error, format!("not read: {rejection}{advice}"))
     }
 
     /// A membership change failed.
@@ -224,7 +225,8 @@ impl ApiError {
 /// Returns the advice that follows the message of a rejected write.
 fn write_hint(rejection: Rejection) -> &'static str {
     match rejection {
-        Rejection::NoLeader | Rejection::Busy => "; try again",
+        Rejection::NoLeader => FIND_DOWN_MEMBERS,
+        Rejection::Busy => "; try again",
         Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung => "; try another member",
         Rejection::DiskFull { .. } => "; free disk space on that member. `raftkv status` shows which disks are full",
         _ => "",
