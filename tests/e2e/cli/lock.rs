@@ -114,7 +114,7 @@ fn waiter_prints_no_control_codes_or_stored_data() {
     shell.must_fail("lock job --wait 0s -- true", 1, &["held by another client"]);
 
     cluster.nodes[0].must_put("app/password", "secret");
-    shell.must_fail("lock app --wait 0s -- true", 1, &["held by another client"]);
+    shell.must_fail("lock app --wait 0s -- true", 1, &["held by the key \"app/password\"; any key"]);
 }
 
 #[test]

@@ -172,7 +172,11 @@ impl Lock {
         let is_client =
             |holder: &raftkv_client::Lock| holder.key == format!("{}/{:x}", self.name, holder.lease).as_bytes();
         let description = match &holder {
-            Ok(holder) if is_client(holder) && !holder.value.is_empty() => str::from_utf8(&holder.value).ok(),
+            Ok(holder) if !is_client(holder) => {
+                let key = escape(&holder.key, &[]);
+                return format!("the key \"{key:.HOLDER_CHARS_MAX$}\"; any key under a lock's name blocks that lock");
+            }
+            Ok(holder) if !holder.value.is_empty() => str::from_utf8(&holder.value).ok(),
             Ok(_) | Err(_) => None,
         };
         let description = description.unwrap_or("another client");
