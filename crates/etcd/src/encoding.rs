@@ -101,7 +101,9 @@ impl Encoding {
     }
 
     pub fn decode<T: Message>(self, request: Bytes) -> Result<T, Status> {
-        let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
+        let invalid = |error: serde_json::Error| {
+            Status::invalid_argument(format!("invalid request: {error}; send JSON with keys and values in base64"))
+        };
         match self {
             Encoding::Grpc => {
                 check_grpc_length(&request)?;

@@ -77,7 +77,7 @@ pub enum Error {
          ({0}); specify a revision instead"
     )]
     AmbiguousTime(String),
-    #[error("{0} has no backups; check the URL")]
+    #[error("{0} has no backups; name a backup file, or the location in the cluster's --backup-to")]
     NoBackups(String),
     #[error(
         "{url} has backups of {count} timelines (from different, restored or cloned clusters), and the latest one may \

@@ -33,7 +33,7 @@ pub async fn respond(
         )),
         (&Method::GET | &Method::HEAD, Some(service)) => content(request, kv, service).await,
         (&Method::GET | &Method::HEAD, None) => {
-            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved for future use"))
+            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/"))
         }
         _ => Err(ApiError::method(ALLOW)),
     };

@@ -45,8 +45,8 @@ fn describe(error: &rustls::Error, remote: Option<Remote>) -> String {
     };
     match error {
         _ if is_plain(error) => format!(
-            "{remote} speaks plain text, not TLS; use http:// instead of https://, or start the server with \
-             --secret-file"
+            "{remote} speaks plain text, not TLS; use http:// instead of https://, without a secret or certificates, \
+             or start the server with --secret-file"
         ),
         rustls::Error::InvalidCertificate(error) => format!("{remote}'s certificate {}", describe_certificate(error)),
         rustls::Error::NoCertificatesPresented => format!("{remote} sent no certificate"),

@@ -107,7 +107,7 @@ impl From<raftkv_backup::Error> for CommandError {
 /// Names the flags that help with an error.
 fn hint(error: &Error) -> &'static str {
     match error {
-        Error::Handshake(HandshakeFailure::UnknownCa, _) => "; check --secret-file, or --cacert and --cert",
+        Error::Handshake(HandshakeFailure::UnknownCa, _) => "; add or correct --secret-file, or --cacert and --cert",
         Error::Handshake(HandshakeFailure::CertificateRequired, _) => " If not, add --cert and --key",
         Error::Handshake(HandshakeFailure::TlsRequired, _) => {
             "; add --secret-file or --cacert, and change any http:// to https://"

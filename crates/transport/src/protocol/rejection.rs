@@ -59,9 +59,9 @@ pub enum PeerRejection {
     /// The sender was removed automatically, and may rejoin under a new ID.
     #[error("the rejected member was replaced by a new member")]
     MemberReplaced,
-    #[error("the rejected member was replaced, and its log has diverged from the cluster's")]
     /// The sender was replaced, and its log contradicts the cluster's. It must keep its files,
     /// which may hold the only copy of acknowledged writes.
+    #[error("the rejected member was replaced, and its log has diverged from the cluster's")]
     Diverged,
 }
 

@@ -304,7 +304,8 @@ impl SnapshotReader {
         let header = reader.read_next(HEADER_BYTES)?;
         let (checked, crc) = header.split_at(CHECKED_BYTES);
         if checked[..8] != MAGIC {
-            return Err(reader.corrupt(0, "the file is not a snapshot"));
+            let why = "its format is unknown. It may be another kind of file, such as a compressed backup or an export";
+            return Err(reader.corrupt(0, why));
         }
         let version = u32_at(checked, 8);
         let salt = u64_at(checked, 12);

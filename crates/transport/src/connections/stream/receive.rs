@@ -179,7 +179,11 @@ async fn check_stream_response<T>(shared: &Shared, peer: &Peer, response: &Respo
             None if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 Ended::NotOpened("the peer is running, but is still starting or is overloaded".to_owned())
             }
-            None => Ended::NotOpened(format!("cannot open the raft stream: the peer returned {}", response.status())),
+            None => Ended::NotOpened(format!(
+                "cannot open the raft stream: the peer returned {}; check that its URL names a peer port, not a \
+                 client port",
+                response.status()
+            )),
         });
     }
     match verify_response(shared, peer, response).await {
