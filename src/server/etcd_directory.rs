@@ -147,10 +147,11 @@ fn two_stores_error(data_dir: &Path) -> Error {
         Err(error) => return StartError::Wal(error.into()).into(),
     };
     let member = quote(&data_dir.join(MEMBER));
+    let dir = quote(data_dir);
     let [renamed, old] = [OLD, "raftkv.old"].map(|name| quote(&unused_path(data_dir, name)));
     Error::Usage(format!(
-        "{member} has data, and there is another store beside it. Nothing was changed.\n\
-         To keep the other store:\n  \
+        "{member} has data, but there is another store directly in {dir}. Nothing was changed.\n\
+         To use the store in {dir}, run this and start again:\n  \
            mv {member} {renamed}\n\
          To use the data in {member} instead, run this and start again:\n  \
            mkdir {old} && mv {files} {old}"

@@ -41,9 +41,10 @@ impl KeyFiles {
             rustls::Error::InconsistentKeys(_) => {
                 invalid(&self.key, format!("is not the key of the first certificate in {}", self.certificate.display()))
             }
-            rustls::Error::InvalidCertificate(why) => {
-                invalid(&self.certificate, format!("is not a usable X.509 v3 certificate: {why}"))
-            }
+            rustls::Error::InvalidCertificate(why) => invalid(
+                &self.certificate,
+                format!("is not a usable certificate ({why}); reissue it as X.509 version 3"),
+            ),
             error => invalid(&self.key, format!("is not an RSA, P-256, P-384 or Ed25519 key: {error}")),
         })
     }
