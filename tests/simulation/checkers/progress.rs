@@ -214,7 +214,11 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     });
     run_while(world, 50, |world| !writes.is_finished() && world.now() < end).await;
     let after = newest(&lock(world));
-    if !writes.is_finished() || after != before {
+    // An operator's last addition may still be in progress, and bring in the only fit voter.
+    let [was_last_resort, is_last_resort] =
+        [before, after].map(|known| Some(lock(world).hosts.get(&known?.leader)?.settings.is_last_resort));
+    let has_fitter_leader = was_last_resort == Some(true) && is_last_resort == Some(false);
+    if !writes.is_finished() || (after != before && !has_fitter_leader) {
         let done = writes.is_finished();
         lock(world).oracle.fail(format!(
             "all disks are equally slow: writes done {done}, leader before {before:?}, and after {after:?}"
