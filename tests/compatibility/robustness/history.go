@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 
@@ -24,7 +25,7 @@ func newHistory(reports []report.ClientReport) *history {
 		h.Watches = append(h.Watches, r.Watch...)
 		for _, o := range r.KeyValue {
 			request, response := o.Input.(model.EtcdRequest), o.Output.(model.MaybeEtcdResponse)
-			h.Calls = append(h.Calls, &call{o.ClientId, o.Call, o.Return, request, response})
+			h.Calls = append(h.Calls, &call{Client: o.ClientId, Start: o.Call, End: o.Return, Request: request, Response: response})
 		}
 	}
 	slices.SortFunc(h.Calls, func(a, b *call) int { return cmp.Compare(a.Start, b.Start) })
@@ -72,6 +73,8 @@ type call struct {
 	Start, End int64
 	Request    model.EtcdRequest
 	Response   model.MaybeEtcdResponse
+	// The revision that reconstructLog attributes to this call, or 0.
+	createdRevision int64
 }
 
 func (c *call) failed() bool {
@@ -83,7 +86,14 @@ func (c *call) isWrite() bool {
 }
 
 func (c *call) operation() porcupine.Operation {
-	return porcupine.Operation{ClientId: c.Client, Call: c.Start, Return: c.End, Input: c.Request, Output: c.Response}
+	operation := porcupine.Operation{ClientId: c.Client, Call: c.Start, Return: c.End, Input: c.Request, Output: c.Response}
+	// The validator finds the revision of a failed put by its unique value. For failed deletions, it
+	// would try every order and outcome, which takes exponential time and memory.
+	if c.failed() && c.createdRevision != 0 {
+		operation.Output = model.MaybeEtcdResponse{Persisted: true, PersistedRevision: c.createdRevision}
+		operation.Return = math.MaxInt64
+	}
+	return operation
 }
 
 func (c *call) String() string {

@@ -88,6 +88,7 @@ func reconstructLog(h *history) ([]*call, error) {
 				revision, events[revision], successful)
 		}
 		chosen := candidates[index]
+		chosen.createdRevision = revision
 		applied = append(applied, chosen)
 		failed = slices.DeleteFunc(failed, func(c *call) bool { return c == chosen })
 		state, _ = state.Step(chosen.Request)
