@@ -92,6 +92,11 @@ impl Stalls {
         let mut stalls = BTreeSet::new();
         if world.are_faults_over {
             stalls.extend(faults::check_members(world).err());
+            for id in faults::expected(world) {
+                if world.hosts[&id].process.as_ref().is_some_and(|process| process.stopping) {
+                    stalls.insert(format!("member {id} does not finish its shutdown"));
+                }
+            }
         }
         let healthy = world.majority.iter().flat_map(|majority| majority.processes.keys());
         for id in healthy.filter(|id| world.oracle.voters().contains(id)) {
