@@ -160,8 +160,7 @@ impl<A: Send + 'static> Node<A> {
     /// Fails if the members use commands that this version does not know. Logs an upgrade.
     fn check_command_format(&self, old_format: u32) -> Result<(), Stopped> {
         let format = self.members.command_format();
-        // The removal of this member may allow the others to use newer commands.
-        if format > self.settings.process.profile.command_format && !self.is_removed() {
+        if format > self.settings.process.profile.command_format {
             return Err(Stopped::TooOld { format });
         }
         // The format is 0 until the cluster is bootstrapped.
@@ -223,11 +222,9 @@ impl<A: Send + 'static> Node<A> {
     /// Sends the batch of this iteration into the commit channel.
     fn publish(&mut self) -> Result<(), Stopped> {
         let has_published = self.commits.publish()?;
-        if !has_published {
-            return Ok(());
+        if has_published {
+            self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
         }
-        self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
-        // A removed member stops here, after publishing everything up to its removal.
-        if self.is_removed() { Err(self.removal()) } else { Ok(()) }
+        Ok(())
     }
 }

@@ -291,13 +291,9 @@ impl<A: Send + 'static> Node<A> {
         self.members.iter().any(|member| member.id != self.settings.id)
     }
 
-    fn is_removed(&self) -> bool {
-        self.members.is_removed(self.settings.id)
-    }
-
     /// Handles events until the node has stopped, or `until` holds after an iteration.
     async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
-        if self.is_removed() {
+        if self.members.is_removed(self.settings.id) {
             return Err(self.removal());
         }
         // This member may lead before its first tick, and must know its own health by then.

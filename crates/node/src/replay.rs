@@ -323,7 +323,8 @@ mod tests {
     /// The reference replay: gives raft the whole log and applies what it reports as committed.
     fn by_raft(recovered: &Recovered, entries: Vec<Entry>, meta: &Meta) -> (Vec<String>, Meta) {
         let mut core = Core::new(Start {
-            id: ID,
+            // No entry removes this ID. Unlike a replay, a core stops before its own removal.
+            id: 9,
             base: BOOTSTRAP,
             applied: metadata(meta),
             hard_state: recovered.hard_state.clone(),

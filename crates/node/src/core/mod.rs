@@ -14,6 +14,7 @@
 mod flow_control;
 mod logger;
 pub mod memory_log;
+mod own_removal;
 pub mod raft_rs;
 mod read_index;
 mod ready;
@@ -69,6 +70,10 @@ pub struct Core {
     written_vote: Vote,
     /// Number of the write that last changed term or vote.
     vote_write: u64,
+    /// Number of the write whose commit index covers the last applied membership change.
+    membership_write: u64,
+    /// Index of the committed entry that removes this node. See [`own_removal`].
+    own_removal: Option<u64>,
     /// The commit index sent with the last entries or by [`Core::send_commit`]. Other raft messages
     /// may have carried a newer one.
     sent_commit: u64,
@@ -183,6 +188,8 @@ impl Core {
             replacing_write: 0,
             written_vote,
             vote_write: 0,
+            membership_write: 0,
+            own_removal: None,
             sent_commit: 0,
             unacked_probes: BTreeMap::new(),
             early_reads: BTreeMap::new(),
@@ -285,8 +292,23 @@ impl Core {
         self.durable_index() == self.last_index()
     }
 
+    /// Whether the members that this node has removed may leave for good.
+    ///
+    /// That takes a voter that would still know of their removal after a power cut. Its requests for
+    /// votes then spread the commit index, while a learner takes no part in elections.
+    pub fn may_confirm_removals(&self) -> bool {
+        self.raft.is_voter() && self.membership_write <= self.durable_write
+    }
+
     /// Advances the clock for elections and heartbeats.
     pub fn tick(&mut self) {
+        // A removed follower stays only to vote. At its timeout, raft would refuse to campaign, and
+        // would renew the lease of the old leader, during which it ignores candidates.
+        let may_time_out = !self.is_leader() && self.raft.election_elapsed() + 1 >= self.election_ticks;
+        if self.own_removal.is_some() && may_time_out {
+            return self.raft.become_leaderless_follower();
+        }
+
         // A sole voter wins immediately, and raft asserts that a new leader's log is durable.
         let would_win_too_early = self.is_only_voter() && !self.log_is_durable();
         // Raft has restarted the timeout, but a vote or a request for votes leaves only after its
@@ -354,9 +376,9 @@ impl Core {
         self.raft.mark_active(follower);
     }
 
-    /// Starts an election, provided that all writes so far are durable.
+    /// Starts an election, provided that all writes so far are durable and this node is not removed.
     pub fn campaign(&mut self) {
-        if self.durable_write != self.last_write || !self.log_is_durable() {
+        if self.durable_write != self.last_write || !self.log_is_durable() || self.own_removal.is_some() {
             return;
         }
         if let Err(error) = self.raft.campaign() {

@@ -48,8 +48,9 @@ impl Core {
         while self.raft.has_ready() {
             let mut ready = self.raft.ready();
             let number = ready.number();
+            let mut committed = ready.take_committed_entries();
+            self.truncate_at_own_removal(&mut committed);
             self.issue_write(&mut ready, &mut effects);
-            let committed = ready.take_committed_entries();
             effects.reads.append(&mut ready.take_read_states());
 
             // A leader's messages (`take_messages`) rely on its term and vote only. Most others
@@ -121,6 +122,7 @@ impl Core {
             self.last_write = number;
             effects.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
         }
+        self.membership_write = self.last_write;
     }
 
     /// Reports that the write with this number, and all before it, are durable.
@@ -149,7 +151,12 @@ impl Core {
             return None;
         }
         self.has_unwritten_hard_state = false;
-        Some(self.raft.store().hard_state.clone())
+        let mut hard_state = self.raft.store().hard_state.clone();
+        // A restart applies all entries up to the stored commit index.
+        if let Some(removal) = self.own_removal {
+            hard_state.commit = removal - 1;
+        }
+        Some(hard_state)
     }
 
     /// Sends messages as soon as the write with this number is durable.

@@ -626,7 +626,8 @@ fn follower_reaches_snapshot_while_it_is_sent() {
 fn leader_steps_down_only_if_it_loses_its_vote() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
     for (change_type, node_id, leads) in [
-        (RemoveNode, 1, false),
+        // It keeps its vote until another member has persisted the removal.
+        (RemoveNode, 1, true),
         (RemoveNode, 3, true),
         (AddLearnerNode, 1, false),
         (AddLearnerNode, 3, true),

@@ -524,6 +524,8 @@ impl<A: Send + 'static> Node<A> {
                 }
                 channel::respond(reply, Err(PeerRejection::OtherDirectory));
             }
+            // A rejected peer leaves for good. Without a response, it retries.
+            DirectoryCheck::Removed if !self.core.may_confirm_removals() => drop(reply),
             DirectoryCheck::Removed => channel::respond(reply, self.check_removed(peer, log)),
             // The leader knows all members, but a follower may have missed a join. It must accept
             // the new member's messages to catch up. Raft ignores responses from non-members.

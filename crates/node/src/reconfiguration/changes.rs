@@ -193,6 +193,7 @@ impl Changes {
         peers: &dyn Peers,
         now: u64,
     ) {
+        self.confirm_applied(core);
         if !core.is_leader() {
             self.return_forwarded();
             self.forward(core.status().leader, peers, now);
@@ -208,6 +209,21 @@ impl Changes {
 
         if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
             self.promote_learner(core, members, table, now);
+        }
+    }
+
+    /// Responds to the requesters of the changes that are applied.
+    ///
+    /// A removal waits for [`Core::may_confirm_removals`], because the operator may then erase the
+    /// member. A learner keeps forwarding it until the leader confirms it.
+    fn confirm_applied(&mut self, core: &Core) {
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else { return };
+            let may_confirm = waiting.logged.change.removed().is_none() || core.may_confirm_removals();
+            match self.applied.find(waiting.logged.request) {
+                Some(member) if may_confirm => waiting.requester.confirm(member),
+                _ => self.waiting.push_back(waiting),
+            }
         }
     }
 
@@ -249,10 +265,6 @@ impl Changes {
         now: u64,
     ) -> Option<PendingChange> {
         let request = waiting.logged.request;
-        if let Some(member) = self.applied.find(request) {
-            waiting.requester.confirm(member);
-            return None;
-        }
         if self.in_flight == Some(request) {
             return waiting.acknowledge();
         }
@@ -263,8 +275,8 @@ impl Changes {
             waiting.requester.confirm(self.id);
             return None;
         }
-        // Another change or a leadership transfer is in progress.
-        if self.in_flight.is_some() || !core.may_change() {
+        // A leadership transfer or a change is in progress, which includes the fsync of its commit.
+        if self.in_flight.is_some() || !core.may_change() || !core.may_confirm_removals() {
             return Some(waiting);
         }
 
@@ -366,14 +378,11 @@ impl Changes {
         self.waiting.push_back(waiting);
     }
 
-    /// Records an applied change and responds to its requester.
+    /// Records an applied change. [`Changes::propose`] responds to its requester.
     pub fn on_applied(&mut self, applied: &LoggedChange) {
         self.applied.record(applied);
         if self.in_flight == Some(applied.request) {
             self.in_flight = None;
-        }
-        if let Some(waiting) = self.remove(applied.request) {
-            waiting.requester.confirm(applied.change.member());
         }
     }
 

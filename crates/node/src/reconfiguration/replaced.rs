@@ -12,7 +12,7 @@ use crate::integrity::log_comparison::{LogComparison, PeerEntry, compare_logs, t
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {
-    /// Returns why this member stops after it has applied its own removal.
+    /// Returns why this member stops after it has replayed its own removal at startup.
     pub(crate) fn removal(&self) -> Stopped {
         if self.members.replaced(self.settings.id).is_some() { Stopped::MemberReplaced } else { Stopped::Removed }
     }
@@ -53,7 +53,7 @@ impl<A: Send + 'static> Node<A> {
 
     /// Compares the log of a replaced peer with this member's.
     fn is_contradicted_by(&self, log: LogSummary) -> bool {
-        // With the same log, a peer that is ahead would have applied its replacement and stopped.
+        // With the same log, the peer cannot be ahead: it applies nothing from its replacement on.
         if log.applied > self.commits.published() {
             return true;
         }

@@ -15,7 +15,7 @@ use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_node::SnapshotPolicy;
-use raftkv_transport::{ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, Peers};
+use raftkv_transport::{ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
 use raftkv_wal::mark::Mark;
 use raftkv_wal::snapshot::Snapshots;
@@ -385,7 +385,11 @@ impl Peers for MemoryPeers {
 
     fn set_peers(&self, _: Vec<Member>, _: Vec<Member>) {}
 
-    fn drop_peer(&self, _: u64) {}
+    /// Stops a removed peer at once, because this network has no handshakes that could reject it.
+    fn drop_peer(&self, id: u64) {
+        let rejected = PeerEvent::Rejected { peer: self.id, rejection: PeerRejection::Removed };
+        self.network.lock().deliver(self.id, id, rejected);
+    }
 
     fn status(&self) -> Vec<PeerStatus> {
         Vec::new()

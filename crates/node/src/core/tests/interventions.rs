@@ -1,6 +1,7 @@
 //! Tests of interventions in raft-rs. `docs/design/node/raft-rs.md` lists the others.
 
 use MessageType::*;
+use raft::eraftpb::EntryType;
 
 use super::shortcuts::{message, responses};
 use super::*;
@@ -39,6 +40,26 @@ fn learner_forgets_unreachable_leader() {
         (0..11).for_each(|_| core.tick());
         assert_eq!(core.status().leader, 0);
         assert_eq!(core.status().term, 2);
+    }
+}
+
+#[test]
+fn removed_follower_forgets_leader_and_votes() {
+    let mut core = new_core(&[1, 2], &[]);
+    let removal = ConfChangeSingle { change_type: ConfChangeType::RemoveNode, node_id: 1, ..Default::default() };
+    let change = ConfChangeV2 { changes: vec![removal].into(), ..ConfChangeV2::default() };
+    let data = protobuf::Message::write_to_bytes(&change).unwrap().into();
+    let entry = Entry { entry_type: EntryType::EntryConfChangeV2, index: 2, term: 2, data, ..Entry::default() };
+    core.step(Message { index: 1, log_term: 1, commit: 2, entries: vec![entry].into(), ..message(MsgAppend, 2, 2) });
+    settle(&mut core, &[]);
+    (0..9).for_each(|_| core.tick());
+    assert_eq!(core.status().leader, 2);
+
+    for tick in 10..50 {
+        core.tick();
+        core.step(Message { index: 2, log_term: 2, ..message(MsgRequestPreVote, 2, 3) });
+        let sent = Vec::from_iter(core.handle_ready().messages.iter().map(|sent| (sent.msg_type, sent.reject)));
+        assert_eq!(sent, [(MsgRequestPreVoteResponse, false)], "tick {tick}");
     }
 }
 

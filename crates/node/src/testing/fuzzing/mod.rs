@@ -77,7 +77,7 @@ struct TestNode {
     taking: Option<Meta>,
     logs: Logs,
     requests: u64,
-    /// Whether the node has stopped, as the real one does if it lost data or was removed.
+    /// Whether the node has stopped, as the real one does if it lost data.
     has_stopped: bool,
 }
 
@@ -301,10 +301,6 @@ impl TestNode {
                 && let Some(LoggedChange { change, .. }) = LoggedChange::of(&change)
             {
                 self.members.apply(&change, self.core.conf_state());
-                if change == ClusterChange::Remove(ID) {
-                    self.has_stopped = true;
-                    return;
-                }
             }
         }
     }

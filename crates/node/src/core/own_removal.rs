@@ -1,0 +1,40 @@
+//! Keeps a removed node in the cluster until a remaining voter has persisted the removal.
+//!
+//! Elections use the membership that is known to be committed. Suppose that member 1 is removed
+//! from a cluster of two, and member 2 loses power before its commit index is durable. Member 2
+//! restarts with both voters, so it can never be elected if member 1 has already left.
+//!
+//! A node therefore applies entries only up to its own removal, and persists no later commit index.
+//! To raft, it is just slow to apply: it still votes, and a leader still announces the commit. The
+//! node stops when a peer rejects its handshake, which waits for [`Core::may_confirm_removals`].
+
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+
+use super::Core;
+
+impl Core {
+    /// Drops this node's removal, and all later entries, from the next committed entries.
+    pub(super) fn truncate_at_own_removal(&mut self, committed: &mut Vec<Entry>) {
+        if self.own_removal.is_none()
+            && let Some(removal) = committed.iter().find(|entry| removes(entry, self.raft.id()))
+        {
+            tracing::info!("this member is being removed; it stops once a remaining voter confirms the removal");
+            self.own_removal = Some(removal.index);
+        }
+        if let Some(removal) = self.own_removal {
+            committed.retain(|entry| entry.index < removal);
+        }
+    }
+}
+
+/// Whether `entry` is a membership change that removes member `id`.
+fn removes(entry: &Entry, id: u64) -> bool {
+    if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
+        return false;
+    }
+    let is_removal =
+        |single: &ConfChangeSingle| single.get_change_type() == ConfChangeType::RemoveNode && single.node_id == id;
+    // A malformed change is reported when it is applied.
+    ConfChangeV2::parse_from_bytes(&entry.data).is_ok_and(|change| change.changes.iter().any(is_removal))
+}
