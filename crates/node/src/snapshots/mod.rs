@@ -89,6 +89,10 @@ impl Snapshotter {
         wal: &DurableLog,
         now: u64,
     ) {
+        // A file that is being deleted may have the position, and so the name, of the new snapshot.
+        if self.receiver.is_removing() {
+            return;
+        }
         self.local.take_if_due(core, members, commits, wal, &mut self.tasks, now);
     }
 

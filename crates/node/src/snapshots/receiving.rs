@@ -87,6 +87,11 @@ impl SnapshotReceiver {
         tasks.remove(unused);
     }
 
+    /// Whether a task is deleting unused snapshots.
+    pub(super) fn is_removing(&self) -> bool {
+        self.is_removing
+    }
+
     /// Records that the task which deletes unused snapshots has ended.
     pub fn on_removed(&mut self) {
         self.is_removing = false;
