@@ -136,6 +136,10 @@ impl Request {
                 return took.as_millis() as Millis;
             }
             Request::TransferAndRead => {
+                // A transfer waits for the entries in flight. This write postpones the one with
+                // which an idle leader logs the time.
+                kv.transact(put(), None).await.unwrap();
+                start = Instant::now();
                 let successor = (1..=3).find(|id| ![at, leader].contains(id)).expect("there are three members");
                 reconfigure(&service, ClusterChange::Lead(successor)).await.unwrap();
                 kv.get(&key, None, Consistency::Linearizable).await.unwrap();
