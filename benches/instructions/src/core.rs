@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
-use raftkv_channels::{RequestId, Writes};
+use raftkv_channels::{Payload, RequestId};
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_node::core::{Core, Effects, Start};
 
@@ -53,7 +53,7 @@ impl Leader {
         self.proposals.clear();
         self.proposals.extend((self.proposed + 1..=self.proposed + count).map(|n| (request(n), command.clone())));
         self.proposed += count;
-        self.core.propose(Writes::pack(Default::default(), &self.proposals)).expect("this member is the leader");
+        self.core.propose(Payload::pack(Default::default(), &self.proposals)).expect("this member is the leader");
         let committed = self.run_until_idle();
         let position = self.core.status();
         if position.commit - self.compacted >= COMPACT_EVERY {
@@ -71,7 +71,7 @@ impl Leader {
             if messages.is_empty() && writes.is_empty() && committed.is_empty() {
                 return count;
             }
-            count += committed.iter().map(|entry| Writes::count_in(&entry.context) as u64).sum::<u64>();
+            count += committed.iter().map(|entry| Payload::count_in(&entry.context) as u64).sum::<u64>();
             if let Some(last) = writes.last() {
                 self.core.persisted(last.number);
             }

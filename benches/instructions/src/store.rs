@@ -5,7 +5,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_channels::Writes;
+use raftkv_channels::Payload;
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine};
@@ -28,8 +28,8 @@ const WRITES_PER_ENTRY: usize = 25;
 fn apply_all(state: &mut Store, commands: &[Bytes]) {
     for commands in commands.chunks(WRITES_PER_ENTRY) {
         let writes = (state.summary().revision..).map(request).zip(commands.iter().cloned());
-        for writes in Writes::pack(Default::default(), &writes.collect::<Vec<_>>()) {
-            let entry = Entry::new(state.summary().applied + 1, TERM, &writes);
+        for payload in Payload::pack(Default::default(), &writes.collect::<Vec<_>>()) {
+            let entry = Entry::new(state.summary().applied + 1, TERM, &payload);
             let envelopes = entry.decode::<Store>().expect("the commands are valid");
             apply_entry(state, &entry, envelopes, |results| drop(black_box(results)));
         }

@@ -16,11 +16,11 @@
 pub mod advisor;
 mod change;
 pub mod clock;
+mod payload;
 pub mod state_checks;
 #[cfg(any(debug_assertions, feature = "testing"))]
 mod testing;
 pub mod usage;
-mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::change::{
     ChangeFailure, ChangeReply, ClusterChange, Conflict, JoinRequest, JoinerDirectory, LeaderPriority,
 };
-pub use self::writes::{SHARED_COMMAND_BYTES_MAX, Writes};
+pub use self::payload::{Payload, SHARED_COMMAND_BYTES_MAX};
 
 /// The largest command in bytes.
 ///
@@ -227,7 +227,7 @@ pub enum Commit<A> {
     /// Apply the writes of an entry.
     ///
     /// `replies` has one element for each write: `Some` if its client waits at this node.
-    Apply { index: u64, term: u64, writes: Writes, replies: Vec<Option<WriteReply<A>>> },
+    Apply { index: u64, term: u64, payload: Payload, replies: Vec<Option<WriteReply<A>>> },
     /// Advance the applied index. The entry contains nothing for the service.
     Skip { index: u64, term: u64 },
     /// Advance the applied index and set the cluster ID. This comes once, before the first write.
@@ -261,7 +261,7 @@ impl<A> Commit<A> {
     /// Bytes of the commands in this commit.
     fn size_bytes(&self) -> usize {
         match self {
-            Commit::Apply { writes, .. } => writes.commands().len(),
+            Commit::Apply { payload, .. } => payload.commands().len(),
             Commit::Skip { .. }
             | Commit::Identify { .. }
             | Commit::Joined
@@ -275,8 +275,8 @@ impl<A> Commit<A> {
 impl<A> fmt::Debug for Commit<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Commit::Apply { index, term, writes, .. } => {
-                let requests: Vec<RequestId> = writes.iter().map(|(request, _)| request).collect();
+            Commit::Apply { index, term, payload, .. } => {
+                let requests: Vec<RequestId> = payload.iter().map(|(request, _)| request).collect();
                 write!(f, "Apply({index}, term {term}, {requests:?})")
             }
             Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
@@ -401,8 +401,8 @@ mod tests {
     async fn backlog_counts_unapplied_commands() {
         let (sender, mut receiver) = commit_channel::<()>();
         let request = RequestId { node: 1, boot: 1, counter: 1 };
-        let writes = Writes::one(request, Bytes::from_static(b"12345"));
-        let apply = Commit::Apply { index: 2, term: 1, writes, replies: vec![None] };
+        let payload = Payload::one(request, Bytes::from_static(b"12345"));
+        let apply = Commit::Apply { index: 2, term: 1, payload, replies: vec![None] };
         sender.publish(vec![apply, Commit::Skip { index: 3, term: 1 }]).unwrap();
         assert_eq!(sender.backlog_bytes(), 5);
         let mut batch = Vec::new();

@@ -17,7 +17,7 @@ use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
-use raftkv_channels::{Applied, Commit, CommitReceiver, ReadReply, WriteReply, WriteSnapshot, Writes};
+use raftkv_channels::{Applied, Commit, CommitReceiver, Payload, ReadReply, WriteReply, WriteSnapshot};
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
 
@@ -267,7 +267,7 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
         // The state machine also sees the position of an entry without commands.
         let mut skip =
-            |index, term| apply_entry(state, &Entry { index, term, writes: &Writes::none() }, Vec::new(), drop);
+            |index, term| apply_entry(state, &Entry { index, term, payload: &Payload::none() }, Vec::new(), drop);
         let applied = commit.index();
         match commit {
             Commit::Skip { index, term } => skip(index, term),
@@ -277,15 +277,15 @@ impl<S: StateMachine> Applier<S> {
             }
             Commit::Joined => self.set_joining(false),
             Commit::Barrier { replies } => responses.push(PendingResponse::Reads(replies)),
-            Commit::Apply { index, term, writes, mut replies } => {
-                let entry = Entry { index, term, writes: &writes };
+            Commit::Apply { index, term, payload, mut replies } => {
+                let entry = Entry { index, term, payload: &payload };
                 let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
                 if let Some(copy) = copy_for(state, &entry, &commands) {
                     count_reached("apply: a slow entry uses a copy of the state");
                     drop(commands);
-                    return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
+                    return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, payload, replies } }));
                 }
-                remove_duplicates(seen, &writes, &mut commands, &mut replies);
+                remove_duplicates(seen, &payload, &mut commands, &mut replies);
 
                 let mut replies = replies.into_iter();
                 apply_entry(state, &entry, commands, |output| {
@@ -359,12 +359,12 @@ fn next_slice<A>(
 /// Adds the writes of an entry to `seen`, and removes the command and the reply of each duplicate.
 fn remove_duplicates<C, A>(
     seen: &mut SeenRequests,
-    writes: &Writes,
+    payload: &Payload,
     commands: &mut Vec<C>,
     replies: &mut Vec<Option<WriteReply<A>>>,
 ) {
     let mut duplicates = Vec::new();
-    for (offset, (request, _)) in writes.iter().enumerate() {
+    for (offset, (request, _)) in payload.iter().enumerate() {
         let is_new = seen.insert(request);
         if !is_new {
             duplicates.push(offset);
@@ -386,7 +386,7 @@ fn remove_duplicates<C, A>(
 /// Counts the writes of a commit. Any other kind counts as one.
 fn count<A>(commit: &Commit<A>) -> usize {
     match commit {
-        Commit::Apply { writes, .. } => writes.count(),
+        Commit::Apply { payload, .. } => payload.count(),
         Commit::Skip { .. }
         | Commit::Identify { .. }
         | Commit::Joined
@@ -487,10 +487,10 @@ mod tests {
     async fn undecodable_entry_is_not_partly_applied() {
         let applier = Applier::new(Large::default());
         let write = |counter, command| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(command));
-        let writes = Writes::pack(Default::default(), &[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
+        let payload = Payload::pack(Default::default(), &[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
         let (replies, responses): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let replies = replies.into_iter().map(Some).collect();
-        let stopped = applier.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap_err();
+        let stopped = applier.apply([Commit::Apply { index: 2, term: 1, payload, replies }]).unwrap_err();
         assert!(stopped.to_string().starts_with("cannot apply log entry 2: invalid utf-8"), "{stopped}");
         assert_eq!(applier.view.state().commands, 0);
         for response in responses {
@@ -509,8 +509,8 @@ mod tests {
         let mut commits = Vec::new();
         for (index, command) in (2..).zip(["short", "long", "long", "short"]) {
             let (reply, response) = oneshot::channel();
-            let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command.into());
-            commits.push(Commit::Apply { index, term: 1, writes, replies: vec![Some(reply)] });
+            let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, command.into());
+            commits.push(Commit::Apply { index, term: 1, payload, replies: vec![Some(reply)] });
             responses.push((index, response));
         }
         sender.publish(commits).unwrap();
@@ -541,7 +541,7 @@ mod tests {
         let entry = |index, writes: &[_], replies| Commit::Apply {
             index,
             term: 1,
-            writes: Writes::pack(Default::default(), writes).remove(0),
+            payload: Payload::pack(Default::default(), writes).remove(0),
             replies,
         };
         let (reply, snapshot) = oneshot::channel();
@@ -593,8 +593,8 @@ mod tests {
         let (sender, receiver) = channel::commit_channel();
         // Two writes per entry: two slices and one more entry.
         for index in (2..).take(slice + 1) {
-            let writes = Writes::pack(Default::default(), &[write(2 * index), write(2 * index + 1)]).remove(0);
-            sender.publish(vec![Commit::Apply { index, term: 1, writes, replies: Vec::new() }]).unwrap();
+            let payload = Payload::pack(Default::default(), &[write(2 * index), write(2 * index + 1)]).remove(0);
+            sender.publish(vec![Commit::Apply { index, term: 1, payload, replies: Vec::new() }]).unwrap();
         }
         let mut running = pin!(applier.run(receiver));
         for expected in [slice, 2 * slice, 2 * slice + 2] {
@@ -607,8 +607,8 @@ mod tests {
     fn replayed(index: u64, len: usize) -> Commit<()> {
         let write = |counter| (RequestId { node: 1, boot: index, counter }, Bytes::from_static(b"x"));
         let writes: Vec<_> = (1..=len as u64).map(write).collect();
-        let writes = Writes::pack(Default::default(), &writes).remove(0);
-        Commit::Apply { index, term: 1, writes, replies: Vec::new() }
+        let payload = Payload::pack(Default::default(), &writes).remove(0);
+        Commit::Apply { index, term: 1, payload, replies: Vec::new() }
     }
 
     #[test]
@@ -664,8 +664,8 @@ mod tests {
     fn output_without_a_client_is_dropped_at_once() {
         let (disconnected, _) = oneshot::channel();
         let commits = [(2, None), (3, Some(disconnected)), (4, None)].map(|(index, reply)| {
-            let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, Bytes::from_static(b"x"));
-            Commit::Apply { index, term: 1, writes, replies: vec![reply] }
+            let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, Bytes::from_static(b"x"));
+            Commit::Apply { index, term: 1, payload, replies: vec![reply] }
         });
         Applier::new(Referenced::initial(1)).apply(commits).unwrap();
     }

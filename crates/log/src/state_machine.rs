@@ -4,7 +4,7 @@ use std::io::Read;
 use std::pin::Pin;
 
 use raftkv_channels::clock::Timestamp;
-use raftkv_channels::{Space, WriteSnapshot, Writes};
+use raftkv_channels::{Payload, Space, WriteSnapshot};
 use raftkv_cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -181,19 +181,19 @@ pub struct Entry<'a> {
     pub index: u64,
     /// The term of the leader that appended the entry.
     pub term: u64,
-    pub(crate) writes: &'a Writes,
+    pub(crate) payload: &'a Payload,
 }
 
 impl<'a> Entry<'a> {
     /// Returns when the leader appended the entry, or `None` if the entry has no commands.
     pub fn time(&self) -> Option<Timestamp> {
-        self.writes.stamp().map(|stamp| stamp.time)
+        self.payload.stamp().map(|stamp| stamp.time)
     }
 
     /// Returns whether the entry's term began with a leadership transfer, so that clients had no
     /// outage. It is false for an entry without commands.
     pub fn is_transferred(&self) -> bool {
-        self.writes.stamp().is_some_and(|stamp| stamp.is_transferred)
+        self.payload.stamp().is_some_and(|stamp| stamp.is_transferred)
     }
 
     /// Decodes all commands before the first is applied, so that no entry is partly applied.
@@ -203,8 +203,8 @@ impl<'a> Entry<'a> {
     /// Fails if [`StateMachine::decode`] does for any command.
     #[doc(hidden)]
     pub fn decode<S: StateMachine>(&self) -> Result<Vec<S::Command<'a>>, Error> {
-        let mut commands = Vec::with_capacity(self.writes.count());
-        for (_, command) in self.writes.iter() {
+        let mut commands = Vec::with_capacity(self.payload.count());
+        for (_, command) in self.payload.iter() {
             commands.push(S::decode(command)?);
         }
         Ok(commands)
@@ -213,8 +213,8 @@ impl<'a> Entry<'a> {
     /// Returns the hash of the log through this entry, given the `previous` hash. Members compare
     /// it to verify that they applied the same log.
     pub fn chain_hash(&self, previous: u64) -> u64 {
-        let seed = xxh3_64_with_seed(self.writes.context(), previous.rotate_left(1) ^ self.term);
-        xxh3_64_with_seed(self.writes.commands(), seed)
+        let seed = xxh3_64_with_seed(self.payload.context(), previous.rotate_left(1) ^ self.term);
+        xxh3_64_with_seed(self.payload.commands(), seed)
     }
 }
 

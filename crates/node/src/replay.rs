@@ -239,7 +239,7 @@ mod tests {
 
     use proptest::prelude::*;
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
-    use raftkv_channels::{ClusterChange, RequestId, Writes};
+    use raftkv_channels::{ClusterChange, Payload, RequestId};
     use raftkv_cluster::Process;
     use raftkv_wal::testing::MemoryDisk;
     use raftkv_wal::{Append, Options, Wal};
@@ -291,11 +291,11 @@ mod tests {
             6 => {
                 let write = |nth: u64| (RequestId { node: 2 + nth, ..request }, vec![kind; nth as usize].into());
                 let writes: Vec<_> = (0..2 + number % 3).map(write).collect();
-                let (context, data) = Writes::pack(Default::default(), &writes).remove(0).into_entry();
+                let (context, data) = Payload::pack(Default::default(), &writes).remove(0).into_entry();
                 Entry { context, data, ..Entry::default() }
             }
             _ => {
-                let (context, data) = Writes::one(request, vec![kind; number as usize % 60].into()).into_entry();
+                let (context, data) = Payload::one(request, vec![kind; number as usize % 60].into()).into_entry();
                 Entry { context, data, ..Entry::default() }
             }
         };

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftkv_channels::{RequestId, Writes};
+use raftkv_channels::{Payload, RequestId};
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_log::testing::WINDOW_SIZE;
 use raftkv_log::{Entry, StateMachine};
@@ -57,15 +57,15 @@ impl ExpectedState {
 
     /// Applies an entry, and returns the values of its plain writes. Fails if the store disagrees
     /// with the model.
-    pub fn apply(&mut self, position: LogPosition, writes: &Writes) -> Result<Vec<(Bytes, Header)>, String> {
+    pub fn apply(&mut self, position: LogPosition, payload: &Payload) -> Result<Vec<(Bytes, Header)>, String> {
         let LogPosition { index, term } = position;
         let mut envelopes = Vec::new();
-        for (request, command) in writes.iter() {
+        for (request, command) in payload.iter() {
             if self.is_new(request) {
                 envelopes.push(Envelope::decode(command).expect("the leader has checked the command"));
             }
         }
-        let entry = Entry::new(index, term, writes);
+        let entry = Entry::new(index, term, payload);
         self.store.before_entry(&entry, &envelopes);
         self.model.begin_entry(&entry);
         let auth_version = self.model.auth.version;

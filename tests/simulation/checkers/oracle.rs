@@ -340,7 +340,7 @@ impl Oracle {
     /// `term` is the current term of the node.
     pub fn committed<A>(&mut self, host: u64, term: u64, commit: &Commit<A>) {
         let (index, entry_term, what) = match commit {
-            Commit::Apply { index, term, writes, .. } => (*index, *term, Some(writes)),
+            Commit::Apply { index, term, payload, .. } => (*index, *term, Some(payload)),
             Commit::Skip { index, term } | Commit::Identify { index, term, .. } => (*index, *term, None),
             Commit::Restore { index, .. } => {
                 let next = self.next[&host];
@@ -357,13 +357,13 @@ impl Oracle {
         };
         let next = self.next.insert(host, index + 1).expect("the host has started");
         self.expect(index == next, || format!("host {host} publishes entry {index} instead of {next}"));
-        let hash = what.map_or(0, |writes| {
-            let (context, data) = writes.clone().into_entry();
+        let hash = what.map_or(0, |payload| {
+            let (context, data) = payload.clone().into_entry();
             hash(&context, &data)
         });
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
-            let none = raftkv_channels::Writes::none();
+            let none = raftkv_channels::Payload::none();
             let position = LogPosition { index, term: entry_term };
             self.apply(position, what.unwrap_or(&none));
             if what.is_none()
@@ -372,8 +372,8 @@ impl Oracle {
                 automation.committed(position, &self.voters);
             }
             let revision = self.expected.model.revision;
-            let writes = what.map_or(0, |writes| writes.count() as u64);
-            let bytes = what.map_or(0, |writes| writes.iter().map(|(_, command)| command.len() as u64).sum());
+            let writes = what.map_or(0, |payload| payload.count() as u64);
+            let bytes = what.map_or(0, |payload| payload.iter().map(|(_, command)| command.len() as u64).sum());
             let known_in = term.max(entry_term);
             self.committed.push(Committed { term: entry_term, known_in, hash, revision, writes, bytes });
             self.change(index, entry_term);
@@ -474,9 +474,9 @@ impl Oracle {
         self.base + self.committed.len() as u64
     }
 
-    fn apply(&mut self, position: LogPosition, writes: &raftkv_channels::Writes) {
+    fn apply(&mut self, position: LogPosition, payload: &raftkv_channels::Payload) {
         let old_limit = self.expected.history_bytes_max();
-        let written = match self.expected.apply(position, writes) {
+        let written = match self.expected.apply(position, payload) {
             Ok(written) => written,
             Err(why) => return self.fail(why),
         };

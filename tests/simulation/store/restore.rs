@@ -10,7 +10,7 @@ use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use raftkv_channels::clock::Stamp;
-use raftkv_channels::{RequestId, Writes};
+use raftkv_channels::{Payload, RequestId};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
@@ -164,8 +164,8 @@ fn apply(actions: &[(Action, &str)]) -> Vec<Applied> {
         let envelope = Envelope { identity, is_long: true, ..envelope };
         let kinds = Vec::from_iter(envelope.commands.iter().map(|command| kind(command, store.expect_loaded())));
         let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
-        let writes = Writes::pack(Stamp { time, is_transferred: false }, &[write]).remove(0);
-        let entry = Entry::new(store.summary().applied + 1, term, &writes);
+        let payload = Payload::pack(Stamp { time, is_transferred: false }, &[write]).remove(0);
+        let entry = Entry::new(store.summary().applied + 1, term, &payload);
         let mut results = Results::new();
         apply_entry(&mut store, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
         if store.summary().journal.is_recording {

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use crate::clock::Stamp;
-use crate::{RequestId, Writes};
+use crate::{Payload, RequestId};
 
-impl Writes {
+impl Payload {
     /// Returns an entry with a single write, at time 0.
     pub fn one(request: RequestId, command: Bytes) -> Self {
-        Writes::single(Stamp::default(), request, command)
+        Payload::single(Stamp::default(), request, command)
     }
 }

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use raftkv_channels as channel;
 use raftkv_channels::{
-    ChangeFailure, ClusterChange, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
-    StateCopy, Writes,
+    ChangeFailure, ClusterChange, Commit, CommitSender, Conflict, Failure, Leadership, Payload, Rejection, Request,
+    RequestId, StateCopy,
 };
 use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_front_end::http::options::Options;
@@ -219,8 +219,8 @@ impl Node {
             (Request::Write { command, reply }, _) => {
                 self.index += 1;
                 let request = RequestId { node: 1, boot: 1, counter: self.index };
-                let (index, writes, replies) = (self.index, Writes::one(request, command), vec![Some(reply)]);
-                self.commits.publish(vec![Commit::Apply { index, term: 3, writes, replies }]).unwrap();
+                let (index, payload, replies) = (self.index, Payload::one(request, command), vec![Some(reply)]);
+                self.commits.publish(vec![Commit::Apply { index, term: 3, payload, replies }]).unwrap();
             }
             (Request::Read { reply }, _) => {
                 self.commits.publish(vec![Commit::Barrier { replies: vec![reply] }]).unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
-use raftkv_channels::Writes;
+use raftkv_channels::Payload;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_node::formats::notice::Notice;
 use raftkv_wal as wal;
@@ -77,8 +77,8 @@ impl EntryContent {
             return Some(EntryContent::Internal(steps.join(", ")));
         }
         if !entry.context.is_empty() {
-            let writes = Writes::read(entry.context.clone(), entry.data.clone())?;
-            return Some(EntryContent::Commands(writes.iter().map(|(_, command)| command.to_vec()).collect()));
+            let payload = Payload::read(entry.context.clone(), entry.data.clone())?;
+            return Some(EntryContent::Commands(payload.iter().map(|(_, command)| command.to_vec()).collect()));
         }
         let description = match Notice::read(entry).ok()? {
             None => return Some(EntryContent::Empty),

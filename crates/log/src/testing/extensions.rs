@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_channels::{Leadership, ProposeSender, Writes};
+use raftkv_channels::{Leadership, Payload, ProposeSender};
 use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
 use tokio::sync::watch;
@@ -14,8 +14,8 @@ use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl<'a> Entry<'a> {
     /// Returns the entry that holds these writes.
-    pub fn new(index: u64, term: u64, writes: &'a Writes) -> Self {
-        Entry { index, term, writes }
+    pub fn new(index: u64, term: u64, payload: &'a Payload) -> Self {
+        Entry { index, term, payload }
     }
 }
 

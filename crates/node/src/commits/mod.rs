@@ -9,7 +9,7 @@ pub mod deadlines;
 
 use raft::eraftpb::{Entry, EntryType};
 use raftkv_channels as channel;
-use raftkv_channels::{Commit, CommitSender, ReadReply, RequestId, WriteReply, Writes};
+use raftkv_channels::{Commit, CommitSender, Payload, ReadReply, RequestId, WriteReply};
 use raftkv_cluster::ClusterId;
 
 use self::commit_notifier::CommitNotifier;
@@ -168,9 +168,9 @@ pub fn commit<A>(
         return Ok(Commit::Skip { index, term });
     }
 
-    let writes = Writes::read(entry.context, entry.data).ok_or(Stopped::NewerEntry { index })?;
-    let replies = writes.iter().map(|(request, _)| reply_to(request)).collect();
-    Ok(Commit::Apply { index, term, writes, replies })
+    let payload = Payload::read(entry.context, entry.data).ok_or(Stopped::NewerEntry { index })?;
+    let replies = payload.iter().map(|(request, _)| reply_to(request)).collect();
+    Ok(Commit::Apply { index, term, payload, replies })
 }
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
     fn writes(count: u64, bytes: usize) -> Entry {
         let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from(vec![7; bytes]));
         let (context, data) =
-            Writes::pack(Default::default(), &(1..=count).map(write).collect::<Vec<_>>()).remove(0).into_entry();
+            Payload::pack(Default::default(), &(1..=count).map(write).collect::<Vec<_>>()).remove(0).into_entry();
         Entry { index: 2, term: 3, context, data, ..Entry::default() }
     }
 
@@ -207,8 +207,8 @@ mod tests {
             (request.counter != 2).then_some(reply)
         };
         let commit: Commit<u64> = commit(writes(3, 1), &mut members(), reply_to).unwrap();
-        let Commit::Apply { index: 2, term: 3, writes, replies } = commit else { panic!("{commit:?}") };
-        for ((request, _), reply) in writes.iter().zip(replies) {
+        let Commit::Apply { index: 2, term: 3, payload, replies } = commit else { panic!("{commit:?}") };
+        for ((request, _), reply) in payload.iter().zip(replies) {
             let applied = Applied { index: 2, term: 3, output: request.counter };
             reply.into_iter().for_each(|reply| channel::respond(reply, Ok(applied.clone())));
             let received = clients.get_mut(&request.counter).unwrap().try_recv().ok();

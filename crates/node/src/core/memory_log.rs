@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raftkv_base::rare_paths::Threshold;
-use raftkv_channels::Writes;
+use raftkv_channels::Payload;
 use raftkv_cluster::LogPosition;
 use raftkv_wal::record::entry_bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -268,7 +268,7 @@ pub fn entry_memory_bytes(entry: &Entry) -> u64 {
 
 /// Returns the number of writes in an entry. Other kinds of entry count as one.
 pub fn entry_writes(entry: &Entry) -> u64 {
-    Writes::count_in(&entry.context) as u64
+    Payload::count_in(&entry.context) as u64
 }
 
 #[cfg(test)]

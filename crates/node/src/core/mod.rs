@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
 use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
-use raftkv_channels::{Rejection, Writes};
+use raftkv_channels::{Payload, Rejection};
 use raftkv_cluster::LogPosition;
 use raftkv_cluster::status::{Progress, ProgressState, RaftRole};
 use raftkv_wal::snapshot::{Meta, TermHashes};
@@ -418,19 +418,19 @@ impl Core {
         }
     }
 
-    /// Appends one entry per element, all or nothing.
+    /// Appends one entry per payload, all or nothing.
     ///
     /// Fails with `NoLeader` if this node is not the leader, even if another node is.
-    pub fn propose(&mut self, writes: Vec<Writes>) -> Result<(), Rejection> {
+    pub fn propose(&mut self, payloads: Vec<Payload>) -> Result<(), Rejection> {
         if !self.is_leader() || self.is_transferring() {
             return Err(Rejection::NoLeader);
         }
-        if writes.is_empty() {
+        if payloads.is_empty() {
             return Ok(());
         }
 
-        let entries = writes.into_iter().map(|writes| {
-            let (context, data) = writes.into_entry();
+        let entries = payloads.into_iter().map(|payload| {
+            let (context, data) = payload.into_entry();
             Entry { context, data, ..Entry::default() }
         });
         let mut message = Message { from: self.raft.id(), entries: entries.collect(), ..Message::default() };

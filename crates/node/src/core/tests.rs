@@ -145,7 +145,7 @@ impl Cluster {
             210..=234 => {
                 self.proposed += 1;
                 let proposal = (request(self.proposed), Bytes::from(self.proposed.to_string()));
-                self.node(id).core.propose(Writes::pack(Default::default(), &[proposal])).ok();
+                self.node(id).core.propose(Payload::pack(Default::default(), &[proposal])).ok();
             }
             235..=237 => self.node(id).core.campaign(),
             238..=239 => self.crash(id),
@@ -302,7 +302,7 @@ proptest! {
         prop_assert_eq!(leaders.len(), 1, "leaders after the faults");
         cluster.proposed += 1;
         let last = request(cluster.proposed);
-        cluster.node(leaders[0]).core.propose(Writes::pack(Default::default(), &[(last, Bytes::from_static(b"last"))])).unwrap();
+        cluster.node(leaders[0]).core.propose(Payload::pack(Default::default(), &[(last, Bytes::from_static(b"last"))])).unwrap();
         cluster.settle();
         let histories: BTreeSet<Vec<u64>> =
             cluster.nodes.values().map(|node| node.committed.iter().map(|entry| entry.term).collect()).collect();
@@ -430,7 +430,7 @@ fn leader_sends_entries_before_own_fsync() {
     cluster.deliver_all(1);
     let core = &mut cluster.node(1).core;
     assert!(core.is_leader());
-    core.propose(Writes::pack(Default::default(), &[(request(1), Bytes::from_static(b"x"))])).unwrap();
+    core.propose(Payload::pack(Default::default(), &[(request(1), Bytes::from_static(b"x"))])).unwrap();
     let effects = core.handle_ready();
     assert_eq!(effects.writes.len(), 1);
     assert!(effects.messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
@@ -443,7 +443,7 @@ fn rejected_batch_leaves_no_entry() {
     core.campaign();
     settle(&mut core, &[2, 3]);
     let command = Bytes::from(vec![7; 4 << 20]);
-    let batch = |count| (1..=count).map(|counter| Writes::one(request(counter), command.clone())).collect();
+    let batch = |count| (1..=count).map(|counter| Payload::one(request(counter), command.clone())).collect();
     assert!(core.propose(batch(10)).is_ok());
     let last = core.status().last;
     assert_eq!((core.propose(batch(10)), core.status().last), (Err(Rejection::Busy), last));
@@ -490,7 +490,7 @@ fn followers_learn_commit_with_next_entries() {
     let mut cluster = Cluster::new(3);
     cluster.node(1).core.campaign();
     cluster.deliver_all(1);
-    let write = |counter| Writes::pack(Default::default(), &[(request(counter), Bytes::from_static(b"x"))]);
+    let write = |counter| Payload::pack(Default::default(), &[(request(counter), Bytes::from_static(b"x"))]);
     let commits = |cluster: &Cluster| cluster.nodes.values().map(|node| node.core.status().commit).collect::<Vec<_>>();
     let first = commits(&cluster)[0];
     cluster.node(1).core.propose(write(1)).unwrap();
@@ -539,8 +539,8 @@ fn respond(core: &mut Core, from: u64, kind: MessageType, index: u64) {
     core.step(message);
 }
 
-fn write(counter: u64) -> Vec<Writes> {
-    Writes::pack(Default::default(), &[(request(counter), Bytes::from_static(b"x"))])
+fn write(counter: u64) -> Vec<Payload> {
+    Payload::pack(Default::default(), &[(request(counter), Bytes::from_static(b"x"))])
 }
 
 /// Member 4 has more of the log, but is unreachable. Member 5 has all of it, but does not vote.

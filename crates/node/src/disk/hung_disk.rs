@@ -181,7 +181,7 @@ impl CommitTimer {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raftkv_channels::{RequestId, Writes};
+    use raftkv_channels::{Payload, RequestId};
 
     use super::*;
     use crate::fixtures::{agree, new_core, new_log, settle};
@@ -196,7 +196,7 @@ mod tests {
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
         hung_disk.tick(&wal, &mut core, 0);
         let request = RequestId { node: 1, boot: 1, counter: 1 };
-        core.propose(vec![Writes::one(request, Bytes::from_static(b"x"))]).unwrap();
+        core.propose(vec![Payload::one(request, Bytes::from_static(b"x"))]).unwrap();
         let effects = core.handle_ready();
         wal.write(effects.writes);
         disk.work().await;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use raftkv_channels::{COMMAND_BYTES_MAX, RequestId, Writes};
+use raftkv_channels::{COMMAND_BYTES_MAX, Payload, RequestId};
 use raftkv_cluster::BOOTSTRAP;
 
 use crate::core::Core;
@@ -227,7 +227,7 @@ fn conflicts_with_committed(index: u64, term: u64, core: &Core) -> bool {
 fn check_entry(entry: &Entry) -> Result<(), AdmitError> {
     // Only an entry with client writes has a context, which describes them.
     let has_no_writes = entry.context.is_empty() && entry.data.len() <= COMMAND_BYTES_MAX;
-    if !has_no_writes && Writes::read(entry.context.clone(), entry.data.clone()).is_none() {
+    if !has_no_writes && Payload::read(entry.context.clone(), entry.data.clone()).is_none() {
         return reject("entry size");
     }
     match entry.get_entry_type() {

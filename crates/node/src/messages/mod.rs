@@ -17,7 +17,7 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels as channel;
 use raftkv_channels::clock::Timestamp;
-use raftkv_channels::{COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
+use raftkv_channels::{COMMAND_BYTES_MAX, Payload, Rejection, Request, RequestId, Space};
 use raftkv_cluster::metrics::ReasonLabel;
 use raftkv_cluster::{BOOTSTRAP, LogSummary, Process};
 use raftkv_transport::{MessageHeader, Packet, PeerCheck, PeerEvent, PeerRejection, ReportedHealth};
@@ -484,7 +484,7 @@ impl<A: Send + 'static> Node<A> {
                 Rejection::Busy
             });
         }
-        self.core.propose(Writes::pack(self.clock.stamp(), commands))?;
+        self.core.propose(Payload::pack(self.clock.stamp(), commands))?;
         self.commits.notifier.await_commit(self.core.last_index());
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::{Rejection, RequestId, WriteReply, Writes};
+use raftkv_channels::{Payload, Rejection, RequestId, WriteReply};
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_transport::Peers;
 
@@ -155,7 +155,7 @@ impl<A> Proposals<A> {
             }
             return false;
         }
-        match core.propose(Writes::pack(self.clock.stamp(), &batch)) {
+        match core.propose(Payload::pack(self.clock.stamp(), &batch)) {
             Ok(()) => return true,
             Err(Rejection::NoLeader) => self.pending.not_proposed(&batch),
             Err(rejection) => {
@@ -350,7 +350,7 @@ mod tests {
         let (mut proposals, mut core) = leader(&[1, 2]);
         let (mut wal, _disk) = new_log(8 << 10, 0);
         let request = RequestId { node: 2, boot: 1, counter: 1 };
-        let large = Writes::one(request, vec![7; 4 << 20].into());
+        let large = Payload::one(request, vec![7; 4 << 20].into());
         while core.propose(vec![large.clone()]).is_ok() {}
         let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];
         propose(&mut proposals, &mut core, &mut wal, 0);

@@ -4,7 +4,7 @@
 //! a version number. The leader accepts a format only once every member can apply it.
 
 use raft::eraftpb::Entry;
-use raftkv_channels::{Rejection, Space, Writes};
+use raftkv_channels::{Payload, Rejection, Space};
 
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
@@ -42,7 +42,7 @@ impl Rules {
 
     /// Whether an entry may free space: it has a command that does not grow the state.
     pub fn may_free_space(&self, entry: &Entry) -> bool {
-        let writes = Writes::read(entry.context.clone(), entry.data.clone());
-        writes.is_some_and(|writes| writes.iter().any(|(_, command)| (self.space)(command) != Space::Takes))
+        let payload = Payload::read(entry.context.clone(), entry.data.clone());
+        payload.is_some_and(|payload| payload.iter().any(|(_, command)| (self.space)(command) != Space::Takes))
     }
 }

@@ -158,7 +158,7 @@ async fn snapshot_of_another_history_is_not_installed() {
     ] {
         let node = TestNode::start(&MemoryDisk::new(), 3, policy);
         let write = |leader: &mut Leader, counter| {
-            let (context, data) = Writes::one(RequestId { node: 2, boot: 1, counter }, "x".into()).into_entry();
+            let (context, data) = Payload::one(RequestId { node: 2, boot: 1, counter }, "x".into()).into_entry();
             leader.append(context, data);
         };
         let (mut first, mut second) = (Leader::of(&node), Leader::of(&node));

@@ -55,7 +55,7 @@ impl Leader {
 
     pub fn write(&mut self, writes: &[(RequestId, Bytes)]) {
         self.logged.extend(writes.iter().map(|(_, command)| command.clone()));
-        for entry in Writes::pack(Default::default(), writes) {
+        for entry in Payload::pack(Default::default(), writes) {
             let (context, data) = entry.into_entry();
             self.append(context, data);
         }

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::blocking;
 use raftkv_channels::{
-    ChangeFailure, ClusterChange, Failure, ProposeSender, Rejection, Request, RequestId, Space, WriteSnapshot, Writes,
+    ChangeFailure, ClusterChange, Failure, Payload, ProposeSender, Rejection, Request, RequestId, Space, WriteSnapshot,
 };
 use raftkv_cluster::health::Symptom;
 use raftkv_cluster::metrics::Metrics;

@@ -1,6 +1,6 @@
 //! Tests of snapshot timing and log retention, across restarts.
 
-use raftkv_channels::{RequestId, Writes};
+use raftkv_channels::{Payload, RequestId};
 use raftkv_node::core::memory_log;
 
 use super::*;
@@ -48,7 +48,7 @@ async fn changed_policy_counts_earlier_writes() {
 
 /// Takes a snapshot after ten writes. Memory holds six and a half entries.
 fn policy_for_six_entries_in_memory() -> SnapshotPolicy {
-    let (context, data) = Writes::one(RequestId { node: 1, boot: 1, counter: 1 }, vec![0].into()).into_entry();
+    let (context, data) = Payload::one(RequestId { node: 1, boot: 1, counter: 1 }, vec![0].into()).into_entry();
     let entry = raft::eraftpb::Entry { context, data, ..Default::default() };
     let memory_bytes = memory_log::entry_memory_bytes(&entry) * 13 / 2;
     SnapshotPolicy { writes: 10, log_bytes: 8 * memory_bytes, ..SnapshotPolicy::default() }

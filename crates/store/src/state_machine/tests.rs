@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use raftkv_channels::{Applied, Commit, RequestId, Writes, commit_channel};
+use raftkv_channels::{Applied, Commit, Payload, RequestId, commit_channel};
 use raftkv_log::testing::Applier;
 use tokio::sync::oneshot;
 
@@ -15,8 +15,8 @@ fn written(revision: u64) -> Results {
 
 fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<Results> {
     let request = RequestId { node: 1, boot: 1, counter: index };
-    let writes = Writes::one(request, Command::Put { key, value }.encode().unwrap());
-    Commit::Apply { index, term: 1, writes, replies: vec![None] }
+    let payload = Payload::one(request, Command::Put { key, value }.encode().unwrap());
+    Commit::Apply { index, term: 1, payload, replies: vec![None] }
 }
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn write_is_visible_before_its_response() {
     let command = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
     sender
         .publish(vec![
-            Commit::Apply { index: 2, term: 1, writes: Writes::one(request, command), replies: vec![Some(reply)] },
+            Commit::Apply { index: 2, term: 1, payload: Payload::one(request, command), replies: vec![Some(reply)] },
             Commit::Barrier { replies: vec![read_reply] },
         ])
         .unwrap();
@@ -66,8 +66,8 @@ async fn each_write_of_entry_gets_its_own_result() {
         replies.push((counter != 3).then_some(reply));
         results.push(result);
     }
-    let writes = Writes::pack(Default::default(), &writes).remove(0);
-    store.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap();
+    let payload = Payload::pack(Default::default(), &writes).remove(0);
+    store.apply([Commit::Apply { index: 2, term: 1, payload, replies }]).unwrap();
     for (nth, result) in (0..).zip(results) {
         let revision = 2 + nth;
         let expected = Applied { index: 2, term: 1, output: written(revision) };

@@ -171,8 +171,8 @@ impl State {
     /// Applies an entry with one envelope, `millis` after the last entry.
     pub(crate) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
         let (envelope, index) = (envelope.into(), self.applied() + 1);
-        let writes = crate::testing::writes(index, self.log_time().after(millis), &envelope);
-        self.before_entry(&Entry::new(index, 1, &writes), std::slice::from_ref(&envelope), &());
+        let payload = crate::testing::payload(index, self.log_time().after(millis), &envelope);
+        self.before_entry(&Entry::new(index, 1, &payload), std::slice::from_ref(&envelope), &());
         let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
         self.after_entry(&());
         results

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use raftkv_channels::clock::Stamp;
-use raftkv_channels::{Commit, Request, RequestId, WriteReply, Writes};
+use raftkv_channels::{Commit, Payload, Request, RequestId, WriteReply};
 use raftkv_log::testing::Applier;
 use raftkv_log::{Handle, Timestamp};
 use raftkv_memory_budget::Budget;
@@ -28,9 +28,9 @@ pub fn caller() -> Caller {
 }
 
 /// Returns the writes of an entry with one envelope.
-pub fn writes(counter: u64, time: Timestamp, envelope: &Envelope<'_>) -> Writes {
+pub fn payload(counter: u64, time: Timestamp, envelope: &Envelope<'_>) -> Payload {
     let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().expect("the envelope is valid"));
-    Writes::pack(Stamp { time, is_transferred: false }, &[write]).remove(0)
+    Payload::pack(Stamp { time, is_transferred: false }, &[write]).remove(0)
 }
 
 /// A member for which the test plays the role of the log. Its maximum value size is one byte.
@@ -101,8 +101,8 @@ impl Member {
     }
 
     fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<WriteReply<Results>>) {
-        let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
-        let commit = Commit::Apply { index, term: 1, writes, replies: vec![reply] };
+        let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, command);
+        let commit = Commit::Apply { index, term: 1, payload, replies: vec![reply] };
         self.applier.apply([commit]).expect("the command is valid");
     }
 }

@@ -4,4 +4,4 @@ pub mod fuzzing;
 mod member;
 mod tampering;
 
-pub use self::member::{Member, caller, writes};
+pub use self::member::{Member, caller, payload};

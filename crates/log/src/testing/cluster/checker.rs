@@ -107,8 +107,8 @@ impl<S: StateMachine> Checker<S> {
 /// Returns the index of a log entry, and a commit that applies it without responding to clients.
 fn copy_entry<A>(commit: &Commit<A>) -> Option<(u64, Commit<A>)> {
     match *commit {
-        Commit::Apply { index, term, ref writes, .. } => {
-            Some((index, Commit::Apply { index, term, writes: writes.clone(), replies: Vec::new() }))
+        Commit::Apply { index, term, ref payload, .. } => {
+            Some((index, Commit::Apply { index, term, payload: payload.clone(), replies: Vec::new() }))
         }
         Commit::Skip { index, term } | Commit::Identify { index, term, .. } => {
             Some((index, Commit::Skip { index, term }))

@@ -46,7 +46,7 @@ impl SlowFollower {
         let value = Bytes::from(vec![7; 1 << 20]);
         for _ in 0..60 {
             self.cluster.proposed += 1;
-            let write = Writes::one(request(self.cluster.proposed), value.clone());
+            let write = Payload::one(request(self.cluster.proposed), value.clone());
             self.cluster.node(1).core.propose(vec![write]).unwrap();
             self.tick();
         }

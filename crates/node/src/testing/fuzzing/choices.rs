@@ -4,7 +4,7 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
-use raftkv_channels::{ClusterChange, RequestId, Writes};
+use raftkv_channels::{ClusterChange, Payload, RequestId};
 use raftkv_cluster::{Member, PeerUrl};
 
 use super::{ID, LoggedChange, Notice, TestNode};
@@ -111,11 +111,11 @@ fn any_entry(u: &mut Unstructured<'_>, index: &mut u64, term: &mut u64, term_max
                 (request, vec![choice; usize::from(nth)].into())
             };
             let writes: Vec<_> = (0..2 + choice % 4).map(write).collect();
-            (entry.context, entry.data) = Writes::pack(Default::default(), &writes).remove(0).into_entry();
+            (entry.context, entry.data) = Payload::pack(Default::default(), &writes).remove(0).into_entry();
         }
         _ => {
             let request = RequestId { node: 2, boot: 1, counter: *index };
-            (entry.context, entry.data) = Writes::one(request, vec![choice; usize::from(choice)].into()).into_entry();
+            (entry.context, entry.data) = Payload::one(request, vec![choice; usize::from(choice)].into()).into_entry();
         }
     }
     Ok(entry)

@@ -11,7 +11,7 @@ use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
-use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory, Rejection, RequestId, Writes};
+use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory, Payload, Rejection, RequestId};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
 use raftkv_wal::Append;
@@ -159,9 +159,9 @@ impl TestNode {
             200..=207 => {
                 let proposals: Vec<_> =
                     (0..choice % 4).map(|_| (self.request(), Bytes::from_static(b"command"))).collect();
-                let single = proposals.iter().map(|(request, command)| Writes::one(*request, command.clone()));
+                let single = proposals.iter().map(|(request, command)| Payload::one(*request, command.clone()));
                 let entries =
-                    if choice < 204 { single.collect() } else { Writes::pack(Default::default(), &proposals) };
+                    if choice < 204 { single.collect() } else { Payload::pack(Default::default(), &proposals) };
                 // The core may reject it.
                 self.core.propose(entries).ok();
             }

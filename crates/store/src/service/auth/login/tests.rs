@@ -35,8 +35,8 @@ impl Member {
 
     fn set_clock(&self, now_millis: u64) {
         let index = self.service.position().index + 1;
-        let writes = crate::testing::writes(index, Timestamp::default().after(now_millis), &Envelope::default());
-        self.applier.apply([Commit::Apply { index, term: 1, writes, replies: vec![None] }]).unwrap();
+        let payload = crate::testing::payload(index, Timestamp::default().after(now_millis), &Envelope::default());
+        self.applier.apply([Commit::Apply { index, term: 1, payload, replies: vec![None] }]).unwrap();
     }
 
     fn has_token(&self, token: &str) -> bool {

@@ -10,7 +10,7 @@ use raftkv_log::{Failure, Timestamp};
 
 use super::*;
 use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};
-use crate::testing::{Member, caller, writes};
+use crate::testing::{Member, caller, payload};
 use crate::{Block, Caller, KeyRange, Login, Op, OpResult, Query, Service};
 
 async fn run_as<T: Send + 'static>(
@@ -52,8 +52,8 @@ async fn ttl_of_script_after_a_gap_is_whole() {
     raftkv_base::blocking::in_place();
     let mut member = Member::start();
     member.apply(2, Command::Grant { lease: 7, ttl_millis: 100_000 });
-    let writes = writes(3, Timestamp::default().after(60_000), &Envelope::default());
-    member.applier.apply([Commit::Apply { index: 3, term: 1, writes, replies: vec![None] }]).unwrap();
+    let payload = payload(3, Timestamp::default().after(60_000), &Envelope::default());
+    member.applier.apply([Commit::Apply { index: 3, term: 1, payload, replies: vec![None] }]).unwrap();
 
     let service = member.service.clone();
     let script = run_as(&service, "", 1, |context, _| {

@@ -1,4 +1,4 @@
-//! The format of writes in a log entry.
+//! The *payload* of a log entry: the client writes that it carries, and their format.
 //!
 //! Writes that are proposed together share entries. For raft, the log and the network, an entry
 //! with many small writes costs as much as an entry with one.
@@ -41,25 +41,25 @@ const HEADER_BYTES: usize = RequestId::BYTES + 4;
 
 /// The writes of one log entry, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Writes {
+pub struct Payload {
     context: Bytes,
     data: Bytes,
 }
 
-impl Writes {
-    /// Returns an entry without writes. The service skips it.
+impl Payload {
+    /// Returns a payload without writes. The service skips it.
     pub fn none() -> Self {
-        Writes { context: Bytes::new(), data: Bytes::new() }
+        Payload { context: Bytes::new(), data: Bytes::new() }
     }
 
     /// Packs writes into as few entries as possible, in order.
-    pub fn pack(stamp: Stamp, mut writes: &[(RequestId, Bytes)]) -> Vec<Writes> {
+    pub fn pack(stamp: Stamp, mut writes: &[(RequestId, Bytes)]) -> Vec<Payload> {
         let mut packed = Vec::new();
         while !writes.is_empty() {
             let (entry, rest) = writes.split_at(next_entry_len(writes));
             packed.push(match entry {
-                [(request, command)] => Writes::single(stamp, *request, command.clone()),
-                _ => Writes::shared(stamp, entry),
+                [(request, command)] => Payload::single(stamp, *request, command.clone()),
+                _ => Payload::shared(stamp, entry),
             });
             writes = rest;
         }
@@ -70,7 +70,7 @@ impl Writes {
         let mut context = [0; STAMP_BYTES + RequestId::BYTES];
         context[..STAMP_BYTES].copy_from_slice(&write_stamp(stamp));
         context[STAMP_BYTES..].copy_from_slice(&request.to_bytes());
-        Writes { context: Bytes::copy_from_slice(&context), data: command }
+        Payload { context: Bytes::copy_from_slice(&context), data: command }
     }
 
     fn shared(stamp: Stamp, writes: &[(RequestId, Bytes)]) -> Self {
@@ -82,14 +82,14 @@ impl Writes {
             context.put_u32_le(command.len() as u32);
             data.put_slice(command);
         }
-        Writes { context: context.freeze(), data: data.freeze() }
+        Payload { context: context.freeze(), data: data.freeze() }
     }
 
-    /// Reads the writes of an entry. Returns `None` if [`Writes::pack`] could not have made it.
+    /// Reads the writes of an entry. Returns `None` if [`Payload::pack`] could not have made it.
     pub fn read(context: Bytes, data: Bytes) -> Option<Self> {
         let is_one = context.len() == STAMP_BYTES + RequestId::BYTES && data.len() <= COMMAND_BYTES_MAX;
-        let writes = Writes { context, data };
-        (is_one || writes.is_shared()).then_some(writes)
+        let payload = Payload { context, data };
+        (is_one || payload.is_shared()).then_some(payload)
     }
 
     /// Whether this is a valid entry with several writes.
@@ -105,7 +105,7 @@ impl Writes {
 
     /// Returns the number of writes.
     pub fn count(&self) -> usize {
-        Writes::count_in(&self.context)
+        Payload::count_in(&self.context)
     }
 
     /// Returns the number of writes in an entry with this context. An empty entry counts as 1.
@@ -145,7 +145,7 @@ impl Writes {
         })
     }
 
-    /// Returns all commands without separators. [`Writes::iter`] returns slices of them.
+    /// Returns all commands without separators. [`Payload::iter`] returns slices of them.
     pub fn commands(&self) -> &Bytes {
         &self.data
     }
@@ -204,26 +204,26 @@ mod tests {
 
     /// Returns how many writes each entry has. Every member must be able to read it.
     fn counts(lens: &[usize]) -> Vec<usize> {
-        let is_readable = |entry: &Writes| {
+        let is_readable = |entry: &Payload| {
             let (context, data) = entry.clone().into_entry();
-            Writes::read(context, data).is_some()
+            Payload::read(context, data).is_some()
         };
-        let packed = Writes::pack(STAMP, &writes(lens));
+        let packed = Payload::pack(STAMP, &writes(lens));
         assert!(packed.iter().all(is_readable), "{lens:?}");
-        packed.iter().map(Writes::count).collect()
+        packed.iter().map(Payload::count).collect()
     }
 
     /// Logs on disk contain these bytes, so the format must not change.
     #[test]
     fn entry_format_is_stable() {
-        let [entry] = &Writes::pack(STAMP, &[(request(3), Bytes::from_static(b"one"))])[..] else {
+        let [entry] = &Payload::pack(STAMP, &[(request(3), Bytes::from_static(b"one"))])[..] else {
             panic!("one entry")
         };
         let id = |counter: u8| [&[1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, counter][..], &[0; 7]].concat();
         let stamp = vec![5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 1];
         assert_eq!(entry.clone().into_entry(), ([stamp.clone(), id(3)].concat().into(), Bytes::from_static(b"one")));
         let two = [(request(3), Bytes::from_static(b"one")), (request(4), Bytes::from_static(b"more"))];
-        let [entry] = &Writes::pack(STAMP, &two)[..] else { panic!("one entry") };
+        let [entry] = &Payload::pack(STAMP, &two)[..] else { panic!("one entry") };
         let ids = [stamp, id(3), vec![3, 0, 0, 0], id(4), vec![4, 0, 0, 0]].concat();
         assert_eq!(entry.clone().into_entry(), (ids.into(), Bytes::from_static(b"onemore")));
     }
@@ -247,15 +247,15 @@ mod tests {
     /// The log in memory has a limit, which counts the bytes of the writes.
     #[test]
     fn shared_entry_takes_no_more_memory_than_its_writes() {
-        let (context, data) = Writes::pack(STAMP, &writes(&[30; 10])).remove(0).into_entry();
+        let (context, data) = Payload::pack(STAMP, &writes(&[30; 10])).remove(0).into_entry();
         let capacity = |bytes: Bytes| bytes.try_into_mut().unwrap().capacity();
         assert_eq!((capacity(context), capacity(data)), (STAMP_BYTES + 10 * HEADER_BYTES, 300));
     }
 
     #[test]
     fn invalid_entry_is_not_read() {
-        let (context, data) = Writes::pack(STAMP, &writes(&[3, 4])).remove(0).into_entry();
-        let read = |context: &[u8], data: &[u8]| Writes::read(context.to_vec().into(), data.to_vec().into());
+        let (context, data) = Payload::pack(STAMP, &writes(&[3, 4])).remove(0).into_entry();
+        let read = |context: &[u8], data: &[u8]| Payload::read(context.to_vec().into(), data.to_vec().into());
         assert!(read(&context, &data).is_some());
         assert_eq!(read(&context, &data[1..]), None, "data too short");
         assert_eq!(read(&context, &[&data[..], b"1"].concat()), None, "data too long");
@@ -275,10 +275,10 @@ mod tests {
             lens in prop::collection::vec(prop_oneof![9 => 0..200usize, 1 => 0..9000usize], 0..80),
         ) {
             let writes = writes(&lens);
-            let packed = Writes::pack(STAMP, &writes);
+            let packed = Payload::pack(STAMP, &writes);
             let read: Vec<_> = packed.iter().flat_map(|entry| {
                 let (context, data) = entry.clone().into_entry();
-                assert_eq!(Writes::read(context, data).as_ref(), Some(entry));
+                assert_eq!(Payload::read(context, data).as_ref(), Some(entry));
                 assert_eq!((entry.iter().count(), entry.stamp()), (entry.count(), Some(STAMP)));
                 entry.iter().map(|(request, command)| (request, entry.commands().slice_ref(command)))
             }).collect();
@@ -290,7 +290,7 @@ mod tests {
             context in prop::collection::vec(0..5u8, 0..90),
             data in prop::collection::vec(any::<u8>(), 0..9),
         ) {
-            if let Some(writes) = Writes::read(context.into(), data.into()) {
+            if let Some(writes) = Payload::read(context.into(), data.into()) {
                 prop_assert_eq!(writes.iter().count(), writes.count());
             }
         }
