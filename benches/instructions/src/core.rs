@@ -67,12 +67,12 @@ impl Leader {
     fn run_until_idle(&mut self) -> u64 {
         let mut count = 0;
         loop {
-            let Effects { messages, writes, committed, .. } = self.core.handle_ready();
-            if messages.is_empty() && writes.is_empty() && committed.is_empty() {
+            let Effects { messages, disk_writes, committed, .. } = self.core.handle_ready();
+            if messages.is_empty() && disk_writes.is_empty() && committed.is_empty() {
                 return count;
             }
             count += committed.iter().map(|entry| Payload::count_in(&entry.context) as u64).sum::<u64>();
-            if let Some(last) = writes.last() {
+            if let Some(last) = disk_writes.last() {
                 self.core.persisted(last.number);
             }
             messages.iter().filter_map(accept).for_each(|message| self.core.step(message));

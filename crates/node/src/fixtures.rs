@@ -29,11 +29,11 @@ pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
 /// Runs iterations until nothing is left to do. These members agree to everything.
 pub fn settle(core: &mut Core, others: &[u64]) {
     loop {
-        let Effects { writes, messages, .. } = core.handle_ready();
-        if writes.is_empty() && messages.is_empty() {
+        let Effects { disk_writes, messages, .. } = core.handle_ready();
+        if disk_writes.is_empty() && messages.is_empty() {
             return;
         }
-        writes.iter().for_each(|write| core.persisted(write.number));
+        disk_writes.iter().for_each(|write| core.persisted(write.number));
         let heard = messages.iter().filter(|message| others.contains(&message.to));
         heard.filter_map(agree).for_each(|response| core.step(response));
     }

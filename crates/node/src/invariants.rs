@@ -17,6 +17,7 @@ impl<A> Node<A> {
         if !IS_ENABLED || !blocking::is_in_place() {
             return;
         }
+        self.core.check_invariants();
         self.wal.check_invariants();
         self.commits.check_invariants(&self.core);
         self.proposals.pending.check_invariants(self.now);

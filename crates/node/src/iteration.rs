@@ -28,8 +28,8 @@ impl<A: Send + 'static> Node<A> {
     /// otherwise wait for the next event, which may be a tick.
     pub(crate) fn iterate(&mut self) -> Result<bool, Stopped> {
         self.propose();
-        let Effects { writes, messages, restored, committed, changes, reads } = self.core.handle_ready();
-        let snapshot_messages = self.dispatch(writes, messages);
+        let Effects { disk_writes, messages, restored, committed, changes, reads } = self.core.handle_ready();
+        let snapshot_messages = self.dispatch(disk_writes, messages);
         let has_cluster_changed = self.add_commits(restored, committed, changes)?;
         let has_waiting_reads = self.release_reads(reads);
         self.maintain(snapshot_messages);
@@ -55,12 +55,12 @@ impl<A: Send + 'static> Node<A> {
         self.commits.notify_followers(&mut self.core, &self.peer_table, now);
     }
 
-    /// Queues the writes for the disk and the messages for the peers, which then work in parallel.
-    /// The core has held back any message that depends on a write.
+    /// Queues the disk writes and the messages, so that the disk and the peers work in parallel.
+    /// The core has held back any message that depends on a disk write.
     ///
     /// Returns the snapshot messages, which cannot leave without a copy of the state.
-    fn dispatch(&mut self, writes: Vec<Append>, mut messages: Vec<Message>) -> Vec<Message> {
-        self.wal.write(writes);
+    fn dispatch(&mut self, disk_writes: Vec<Append>, mut messages: Vec<Message>) -> Vec<Message> {
+        self.wal.write(disk_writes);
         let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
         let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
         messages.append(&mut self.proposals.outbox);

@@ -10,7 +10,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `core` | raft and its `Ready`, and which message must wait for which write |
+//! | `core` | raft and its `Ready`, and which message must wait for which disk write |
 //! | `writes` | pending writes, group commit, forwarding to the leader |
 //! | `reads` | linearizable reads |
 //! | `commits` | the commit channel, commit notifications |

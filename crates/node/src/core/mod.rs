@@ -1,16 +1,17 @@
 //! The core: one node's raft state machine, built on raft-rs (see [`raft_rs`]).
 //!
 //! The core holds each message until the state that it depends on is durable. For that purpose it
-//! numbers its *writes*: the appends to the write-ahead log that it asks the caller for.
+//! numbers its *disk writes*: the appends to the write-ahead log that it asks the caller for.
 //!
 //! The core is pure: it has no clock, no I/O and no channels. The node's task drives it.
 //!
 //! The caller alternates between two steps:
 //!
 //! 1. Feed in events with [`Core::tick`], [`Core::step`], [`Core::propose`] and the like.
-//! 2. Call [`Core::handle_ready`] and do what it asks for. Make the writes durable in their order,
-//!    and report each by its number to [`Core::persisted`].
+//! 2. Call [`Core::handle_ready`] and do what it asks for. Make the disk writes durable in their
+//!    order, and report each by its number to [`Core::persisted`].
 
+mod disk_writes;
 mod flow_control;
 mod logger;
 pub mod memory_log;
@@ -30,6 +31,7 @@ use raftkv_cluster::status::{Progress, ProgressState, RaftRole};
 use raftkv_wal::snapshot::{Meta, TermHashes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::disk_writes::DiskWrites;
 use self::flow_control::APPENDS_MAX;
 use self::memory_log::MemoryLog;
 use self::raft_rs::RaftRs;
@@ -58,20 +60,11 @@ pub struct Core {
     /// Whether this node lets the other voters campaign first.
     campaigns_late: bool,
     waiting_messages: VecDeque<WaitingMessages>,
-    /// Number of the last write issued.
-    last_write: u64,
-    /// Number of the last write that was reported durable.
-    durable_write: u64,
-    /// Index of the last entry issued for writing.
+    disk_writes: DiskWrites,
+    /// Index of the last entry in any disk write.
     last_written_index: u64,
-    /// Number of the last write that replaced written entries, by other entries or by a snapshot.
-    replacing_write: u64,
-    /// Term and vote in the last write.
+    /// Term and vote in the last disk write.
     written_vote: Vote,
-    /// Number of the write that last changed term or vote.
-    vote_write: u64,
-    /// Number of the write whose commit index covers the last applied membership change.
-    membership_write: u64,
     /// Index of the committed entry that removes this node. See [`own_removal`].
     own_removal: Option<u64>,
     /// The commit index sent with the last entries or by [`Core::send_commit`]. Other raft messages
@@ -86,8 +79,8 @@ pub struct Core {
     last_notice: LogPosition,
     /// The followers that have helped to confirm a read since the last [`Core::read_index`].
     read_quorum: BTreeSet<u64>,
-    /// Whether the hard state changed since the last write. If only the commit index changed, it
-    /// goes into the next write: a crash may lose it.
+    /// Whether the hard state changed since the last disk write. If only the commit index changed,
+    /// it goes into the next one: a crash may lose it.
     has_unwritten_hard_state: bool,
     /// The target of the last leadership transfer, or 0.
     last_successor: u64,
@@ -96,16 +89,16 @@ pub struct Core {
     term_hashes: TermHashes,
 }
 
-/// Messages that wait until the write with this number is durable.
+/// Messages that wait until the disk write with this number is durable.
 #[derive(Debug)]
 struct WaitingMessages {
-    write: u64,
+    disk_write: u64,
     messages: Vec<Message>,
 }
 
-/// A received snapshot that is being made durable, and the number of its write.
+/// A received snapshot that is being made durable, and the number of its disk write.
 struct Restoring {
-    write: u64,
+    disk_write: u64,
     snapshot: SnapshotMetadata,
 }
 
@@ -182,13 +175,9 @@ impl Core {
             seed: xxh3_64_with_seed(&id.to_le_bytes(), seed),
             campaigns_late: false,
             waiting_messages: VecDeque::new(),
-            last_write: 0,
-            durable_write: 0,
+            disk_writes: DiskWrites::default(),
             last_written_index,
-            replacing_write: 0,
             written_vote,
-            vote_write: 0,
-            membership_write: 0,
             own_removal: None,
             sent_commit: 0,
             unacked_probes: BTreeMap::new(),
@@ -297,7 +286,7 @@ impl Core {
     /// That takes a voter that would still know of their removal after a power cut. Its requests for
     /// votes then spread the commit index, while a learner takes no part in elections.
     pub fn may_confirm_removals(&self) -> bool {
-        self.raft.is_voter() && self.membership_write <= self.durable_write
+        self.raft.is_voter() && self.disk_writes.is_durable(self.disk_writes.membership)
     }
 
     /// Advances the clock for elections and heartbeats.
@@ -313,7 +302,7 @@ impl Core {
         let would_win_too_early = self.is_only_voter() && !self.log_is_durable();
         // Raft has restarted the timeout, but a vote or a request for votes leaves only after its
         // fsync. On slow disks, each candidate would give up before it could get a response.
-        let is_writing_vote = self.durable_write < self.vote_write;
+        let is_writing_vote = !self.disk_writes.is_durable(self.disk_writes.vote);
         // Before an election, raft reads the entries that it has not applied. A snapshot that is
         // being restored has replaced them.
         let is_restoring = self.is_restoring();
@@ -376,9 +365,9 @@ impl Core {
         self.raft.mark_active(follower);
     }
 
-    /// Starts an election, provided that all writes so far are durable and this node is not removed.
+    /// Starts an election, provided that all disk writes are durable and this node is not removed.
     pub fn campaign(&mut self) {
-        if self.durable_write != self.last_write || !self.log_is_durable() || self.own_removal.is_some() {
+        if !self.disk_writes.is_durable(self.disk_writes.last) || !self.log_is_durable() || self.own_removal.is_some() {
             return;
         }
         if let Err(error) = self.raft.campaign() {
@@ -619,6 +608,21 @@ impl Core {
     /// Returns the total size of the entries appended since startup.
     pub fn appended_bytes(&self) -> u64 {
         self.raft.store().appended_bytes()
+    }
+
+    /// Panics unless the disk writes are in order, and everything waits for one that is in flight.
+    pub(crate) fn check_invariants(&self) {
+        self.disk_writes.check_invariants();
+        let in_flight = self.disk_writes.durable + 1..=self.disk_writes.last;
+        for WaitingMessages { disk_write, .. } in &self.waiting_messages {
+            assert!(in_flight.contains(disk_write), "messages wait for disk write {disk_write}, outside {in_flight:?}");
+        }
+        if let Some(Restoring { disk_write, .. }) = &self.restoring {
+            assert!(
+                in_flight.contains(disk_write),
+                "a snapshot waits for disk write {disk_write}, outside {in_flight:?}"
+            );
+        }
     }
 }
 

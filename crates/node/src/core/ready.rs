@@ -12,6 +12,7 @@ use raft::{ReadState, Ready};
 use raftkv_cluster::LogPosition;
 use raftkv_wal::Append;
 
+use super::disk_writes::DiskWrites;
 use super::{Core, Restoring, Vote, WaitingMessages};
 
 /// What the caller must do after an iteration.
@@ -19,8 +20,8 @@ use super::{Core, Restoring, Vote, WaitingMessages};
 pub struct Effects {
     /// Messages to send now.
     pub messages: Vec<Message>,
-    /// Writes to make durable, in this order.
-    pub writes: Vec<Append>,
+    /// Disk writes to make durable, in this order.
+    pub disk_writes: Vec<Append>,
     /// A received snapshot that is durable now. The committed entries follow it.
     pub restored: Option<SnapshotMetadata>,
     /// Entries that are committed, and durable on this node, in log order.
@@ -41,7 +42,7 @@ impl Core {
         if !self.early_reads.is_empty() {
             self.retry_early_reads();
         }
-        if let Some(restored) = self.restoring.take_if(|restoring| restoring.write <= self.durable_write) {
+        if let Some(restored) = self.restoring.take_if(|restoring| self.disk_writes.is_durable(restoring.disk_write)) {
             effects.restored = Some(restored.snapshot);
         }
 
@@ -50,15 +51,15 @@ impl Core {
             let number = ready.number();
             let mut committed = ready.take_committed_entries();
             self.truncate_at_own_removal(&mut committed);
-            self.issue_write(&mut ready, &mut effects);
+            self.issue_disk_write(&mut ready, &mut effects);
             effects.reads.append(&mut ready.take_read_states());
 
             // A leader's messages (`take_messages`) rely on its term and vote only. Most others
             // (`take_persisted_messages`) rely on everything written before.
             let mut messages = ready.take_messages();
             self.strip_duplicate_probes(&mut messages);
-            self.send_after(self.vote_write, messages, &mut effects);
-            self.send_after(self.last_write, ready.take_persisted_messages(), &mut effects);
+            self.send_after(self.disk_writes.vote, messages, &mut effects);
+            self.send_after(self.disk_writes.last, ready.take_persisted_messages(), &mut effects);
             self.raft.advance_append_async(ready);
 
             let changes_before = effects.changes.len();
@@ -72,22 +73,22 @@ impl Core {
 
     /// Copies the snapshot, the entries and the hard state of `ready` to the in-memory log, in this
     /// order, and asks the caller to write them.
-    fn issue_write(&mut self, ready: &mut Ready, effects: &mut Effects) {
+    fn issue_disk_write(&mut self, ready: &mut Ready, effects: &mut Effects) {
         let number = ready.number();
         let mut snapshot = None;
         if !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata().clone();
             self.raft.mut_store().restore(&metadata);
             self.last_written_index = metadata.index;
-            self.replacing_write = number;
+            self.disk_writes.replacing = number;
             snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
-            self.restoring = Some(Restoring { write: number, snapshot: metadata });
+            self.restoring = Some(Restoring { disk_write: number, snapshot: metadata });
         }
 
         let entries = ready.take_entries();
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
             if first.index <= self.last_written_index {
-                self.replacing_write = number;
+                self.disk_writes.replacing = number;
             }
             self.last_written_index = last.index;
             self.raft.mut_store().append(entries.clone());
@@ -104,11 +105,11 @@ impl Core {
             let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
             if self.written_vote != vote {
                 self.written_vote = vote;
-                self.vote_write = number;
+                self.disk_writes.vote = number;
             }
-            self.last_write = number;
+            self.disk_writes.last = number;
             let hard_state = self.unwritten_hard_state();
-            effects.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
+            effects.disk_writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
         }
     }
 
@@ -119,27 +120,27 @@ impl Core {
     /// which may be gone.
     fn write_commit_index(&mut self, number: u64, effects: &mut Effects) {
         if let Some(hard_state) = self.unwritten_hard_state() {
-            self.last_write = number;
-            effects.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
+            self.disk_writes.last = number;
+            effects.disk_writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
         }
-        self.membership_write = self.last_write;
+        self.disk_writes.membership = self.disk_writes.last;
     }
 
-    /// Reports that the write with this number, and all before it, are durable.
+    /// Reports that the disk write with this number, and all before it, are durable.
     pub fn persisted(&mut self, number: u64) {
-        let is_known = self.durable_write <= number && number <= self.last_write;
-        assert!(is_known, "write {number} is durable after {}, of {} writes", self.durable_write, self.last_write);
+        let DiskWrites { durable, last, .. } = self.disk_writes;
+        assert!((durable..=last).contains(&number), "disk write {number} is durable after {durable}, of {last}");
 
         // Raft identifies entries by index and term. Suppose that write 1 appends an entry, write 2
         // replaces it for a new leader, and write 3 brings it back for a third leader. After write
         // 1, raft would count the entry as durable, although write 2 is about to remove it.
-        if number < self.replacing_write {
+        if number < self.disk_writes.replacing {
             return;
         }
-        self.durable_write = number;
+        self.disk_writes.durable = number;
         self.raft.on_persist_ready(number);
         if let Some(restoring) = &self.restoring
-            && restoring.write <= number
+            && restoring.disk_write <= number
         {
             self.raft.advance_apply_to(restoring.snapshot.index);
         }
@@ -159,33 +160,33 @@ impl Core {
         Some(hard_state)
     }
 
-    /// Sends messages as soon as the write with this number is durable.
+    /// Sends messages as soon as the disk write with this number is durable.
     ///
     /// Heartbeat responses depend only on the term and vote. If they waited for entries, the leader
     /// would step down whenever all disks are slow. Read-index requests need no entries either.
-    fn send_after(&mut self, write: u64, mut messages: Vec<Message>, effects: &mut Effects) {
-        if write > self.vote_write {
+    fn send_after(&mut self, disk_write: u64, mut messages: Vec<Message>, effects: &mut Effects) {
+        if disk_write > self.disk_writes.vote {
             let needs_no_entries = |message: &mut Message| {
                 matches!(message.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
             };
             let early = messages.extract_if(.., needs_no_entries).collect();
-            self.send_after(self.vote_write, early, effects);
+            self.send_after(self.disk_writes.vote, early, effects);
         }
         if messages.is_empty() {
             return;
         }
-        if write <= self.durable_write {
+        if self.disk_writes.is_durable(disk_write) {
             extend(&mut effects.messages, messages);
         } else {
-            self.waiting_messages.push_back(WaitingMessages { write, messages });
+            self.waiting_messages.push_back(WaitingMessages { disk_write, messages });
         }
     }
 
-    /// Sends the messages that waited for writes that are durable now.
+    /// Sends the messages that waited for disk writes that are durable now.
     fn release_messages(&mut self, effects: &mut Effects) {
-        // The waiting messages are not sorted by write: a leader's messages wait for its vote only.
-        self.waiting_messages.retain_mut(|WaitingMessages { write, messages }| {
-            let is_durable = *write <= self.durable_write;
+        // The waiting messages are not sorted by number: a leader's messages wait for its vote only.
+        self.waiting_messages.retain_mut(|WaitingMessages { disk_write, messages }| {
+            let is_durable = self.disk_writes.is_durable(*disk_write);
             if is_durable {
                 extend(&mut effects.messages, std::mem::take(messages));
             }

@@ -189,7 +189,7 @@ impl Cluster {
     fn handle_ready(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).unwrap();
         let effects = node.core.handle_ready();
-        node.cache.extend(effects.writes);
+        node.cache.extend(effects.disk_writes);
         for entry in &effects.committed {
             assert!(
                 node.disk.entries.contains(entry),
@@ -321,30 +321,43 @@ fn only_voter_sends_entries_after_vote_is_durable() {
     let effects = core.handle_ready();
     assert!(core.is_leader());
     assert!(effects.messages.is_empty(), "{:?}", effects.messages);
-    core.persisted(effects.writes.last().unwrap().number);
+    core.persisted(effects.disk_writes.last().unwrap().number);
     assert!(core.handle_ready().messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
 
 /// One leader replaces entries that are not durable yet, and the next leader brings them back. They
-/// are durable with the last of these writes, not with the first.
+/// are durable with the last of these disk writes, not with the first.
 #[test]
 fn restored_entries_are_durable_with_last_write() {
+    /// An append whose entries, of these terms, start at index 2.
+    struct AppendFrom {
+        leader: u64,
+        term: u64,
+        entry_terms: &'static [u64],
+        commit: u64,
+    }
     let mut core = Disk::default().start(1, &[1, 2, 3]);
-    let mut append = |from, term, terms: &[u64], commit| {
-        let mut message = Message { from, to: 1, term, index: 1, log_term: 1, commit, ..Message::default() };
+    // Returns the number of the disk write that the append causes.
+    let mut receive = |AppendFrom { leader, term, entry_terms, commit }| {
+        let mut message = Message { from: leader, to: 1, term, index: 1, log_term: 1, commit, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         let entry = |(index, term): (u64, &u64)| Entry { index, term: *term, data: vec![1].into(), ..Entry::default() };
-        message.entries = (2..).zip(terms).map(entry).collect();
+        message.entries = (2..).zip(entry_terms).map(entry).collect();
         assert_eq!(admit(&message, &core), Ok(()));
         core.step(message);
-        core.handle_ready().writes.pop().unwrap().number
+        core.handle_ready().disk_writes.pop().unwrap().number
     };
-    let first = append(2, 2, &[2, 2], 1);
-    append(3, 3, &[3], 1);
-    let last = append(2, 4, &[2, 2], 3);
-    core.persisted(first);
-    assert_eq!(core.handle_ready().committed, []);
-    core.persisted(last);
+
+    // Member 2 sends two entries, and the disk stalls.
+    let original = receive(AppendFrom { leader: 2, term: 2, entry_terms: &[2, 2], commit: 1 });
+    // Member 3 takes over, and replaces them with an entry of its own.
+    receive(AppendFrom { leader: 3, term: 3, entry_terms: &[3], commit: 1 });
+    // Member 2 leads again, and sends the same two entries, which are committed by now.
+    let restored = receive(AppendFrom { leader: 2, term: 4, entry_terms: &[2, 2], commit: 3 });
+
+    core.persisted(original);
+    assert_eq!(core.handle_ready().committed, [], "the next disk write removes the entries again");
+    core.persisted(restored);
     assert_eq!(core.handle_ready().committed.len(), 2);
 }
 
@@ -367,7 +380,7 @@ fn follower_responds_to_candidates_after_lease_end() {
         loop {
             let effects = core.handle_ready();
             messages.extend(effects.messages);
-            let Some(last) = effects.writes.last() else { break };
+            let Some(last) = effects.disk_writes.last() else { break };
             core.persisted(last.number);
         }
         messages.into_iter().find(|response| response.to == 3).map(|response| response.get_msg_type())
@@ -394,7 +407,7 @@ fn only_voter_campaigns_after_log_is_durable() {
     core.campaign();
     (0..40).for_each(|_| core.tick());
     assert!(!core.is_leader());
-    while let Some(last) = core.handle_ready().writes.last() {
+    while let Some(last) = core.handle_ready().disk_writes.last() {
         core.persisted(last.number);
     }
     (0..40).for_each(|_| core.tick());
@@ -412,7 +425,7 @@ fn follower_restoring_snapshot_does_not_campaign() {
     assert_eq!(admit(&message, &core), Ok(()));
     core.step(message);
     assert!(core.is_restoring());
-    let write = core.handle_ready().writes.pop().unwrap();
+    let write = core.handle_ready().disk_writes.pop().unwrap();
     assert!(core.is_restoring());
     (0..40).for_each(|_| core.tick());
     assert_eq!(core.role(), RaftRole::Follower);
@@ -432,7 +445,7 @@ fn leader_sends_entries_before_own_fsync() {
     assert!(core.is_leader());
     core.propose(Payload::pack(Default::default(), &[(request(1), Bytes::from_static(b"x"))])).unwrap();
     let effects = core.handle_ready();
-    assert_eq!(effects.writes.len(), 1);
+    assert_eq!(effects.disk_writes.len(), 1);
     assert!(effects.messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
 
@@ -470,9 +483,9 @@ fn follower_acks_heartbeats_while_it_writes() {
         message.set_msg_type(kind);
         message.entries = entries.into();
         core.step(message);
-        let Effects { writes, mut messages, .. } = core.handle_ready();
+        let Effects { disk_writes, mut messages, .. } = core.handle_ready();
         // The term becomes durable, and the entry does not.
-        if let Some(write) = writes.iter().find(|write| write.entries.is_empty()) {
+        if let Some(write) = disk_writes.iter().find(|write| write.entries.is_empty()) {
             core.persisted(write.number);
             messages.append(&mut core.handle_ready().messages);
         }
@@ -515,22 +528,23 @@ fn membership_commit_is_persisted_immediately() {
     core.campaign();
     let persist = |core: &mut Core| {
         let effects = core.handle_ready();
-        effects.writes.iter().for_each(|write| core.persisted(write.number));
+        effects.disk_writes.iter().for_each(|write| core.persisted(write.number));
         effects
     };
-    while !persist(&mut core).writes.is_empty() {}
+    while !persist(&mut core).disk_writes.is_empty() {}
     let mut change = ConfChangeV2::default();
     let mut single = ConfChangeSingle { node_id: 2, ..Default::default() };
     single.set_change_type(ConfChangeType::AddLearnerNode);
     change.mut_changes().push(single);
     core.propose_change(change).unwrap();
     let index = core.last_index();
-    assert_eq!(persist(&mut core).writes.len(), 1, "one write for the entry");
+    assert_eq!(persist(&mut core).disk_writes.len(), 1, "one write for the entry");
     let effects = persist(&mut core);
     assert_eq!(effects.changes.len(), 1);
-    let commit = effects.writes.iter().filter_map(|write| write.hard_state.as_ref()).map(|state| state.commit).max();
+    let commit =
+        effects.disk_writes.iter().filter_map(|write| write.hard_state.as_ref()).map(|state| state.commit).max();
     assert_eq!(commit, Some(index));
-    assert_eq!(persist(&mut core).writes.len(), 0, "the commit index is written once");
+    assert_eq!(persist(&mut core).disk_writes.len(), 0, "the commit index is written once");
 }
 
 fn respond(core: &mut Core, from: u64, kind: MessageType, index: u64) {
@@ -569,7 +583,7 @@ fn new_leader_reads_after_commit_in_its_term() {
     assert!(!core.read_index(request(1), false), "no leader is known");
     core.campaign();
     while !core.is_leader() {
-        core.handle_ready().writes.iter().for_each(|write| core.persisted(write.number));
+        core.handle_ready().disk_writes.iter().for_each(|write| core.persisted(write.number));
         respond(&mut core, 2, MessageType::MsgRequestPreVoteResponse, 0);
         respond(&mut core, 2, MessageType::MsgRequestVoteResponse, 0);
     }

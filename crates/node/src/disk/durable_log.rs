@@ -38,7 +38,7 @@ const LATENCY_SAMPLES: usize = 5;
 
 /// What happens once an append is durable.
 pub enum OnDurable {
-    /// Tell raft that the write with this number is durable.
+    /// Tell raft that the disk write with this number is durable.
     Persisted(u64),
     /// Resume a peer's handshake, now that its directory ID is persisted.
     AcceptPeer(oneshot::Sender<PeerCheck>),
@@ -164,7 +164,7 @@ impl DurableLog {
                 self.latency.on_persisted(number);
                 while let Some(append) = self.in_flight.pop_front_if(|append| append.number <= number) {
                     match append.then {
-                        OnDurable::Persisted(write) => core.persisted(write),
+                        OnDurable::Persisted(disk_write) => core.persisted(disk_write),
                         OnDurable::AcceptPeer(reply) => channel::respond(reply, Ok(())),
                         OnDurable::Nothing => {}
                     }
@@ -210,16 +210,16 @@ impl DurableLog {
         self.needed_full_follower = needs_full_followers.then(|| *members[0]);
     }
 
-    /// Queues raft's writes in order.
-    pub fn write(&mut self, writes: Vec<Append>) {
-        for write in writes {
-            let number = write.number;
-            self.append(write, OnDurable::Persisted(number));
+    /// Queues raft's disk writes in order.
+    pub fn write(&mut self, disk_writes: Vec<Append>) {
+        for disk_write in disk_writes {
+            let number = disk_write.number;
+            self.append(disk_write, OnDurable::Persisted(number));
         }
         self.staged_bytes = 0;
     }
 
-    /// Queues an append under a new number. Raft's write numbers cannot be reused for this, because
+    /// Queues an append under a new number. The numbers of raft's disk writes cannot serve, because
     /// some appends do not come from raft.
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;

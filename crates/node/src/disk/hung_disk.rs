@@ -198,7 +198,7 @@ mod tests {
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         core.propose(vec![Payload::one(request, Bytes::from_static(b"x"))]).unwrap();
         let effects = core.handle_ready();
-        wal.write(effects.writes);
+        wal.write(effects.disk_writes);
         disk.work().await;
         for now in 1..=ticks {
             if committed == Some(now) {

@@ -440,7 +440,7 @@ mod tests {
     }
 
     fn handle_ready(core: &mut Core) {
-        while let Some(last) = core.handle_ready().writes.last() {
+        while let Some(last) = core.handle_ready().disk_writes.last() {
             core.persisted(last.number);
         }
     }

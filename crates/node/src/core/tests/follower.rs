@@ -108,7 +108,7 @@ impl Follower {
         let writes: Vec<_> = cache.drain(..count.min(cache.len())).collect();
         writes.iter().for_each(|write| disk.write(write));
         writes.iter().for_each(|write| core.persisted(write.number));
-        let durable = core.durable_write;
+        let durable = core.disk_writes.durable;
         let replaces = |(disk, write): (Disk, &Append)| {
             write.snapshot.is_some() || write.entries.first().is_some_and(|first| first.index <= disk.last())
         };
@@ -137,7 +137,7 @@ impl Follower {
 
     fn handle_ready(&mut self) {
         let effects = self.node.core.handle_ready();
-        self.node.cache.extend(effects.writes);
+        self.node.cache.extend(effects.disk_writes);
         if let Some(SnapshotMetadata { index, term, .. }) = effects.restored {
             assert_eq!(
                 self.node.disk.snapshot,

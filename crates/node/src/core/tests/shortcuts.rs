@@ -19,8 +19,8 @@ fn read(kind: MessageType, from: u64, term: u64) -> Message {
 /// Returns what the core sends for a message, once its writes are durable.
 pub fn responses(core: &mut Core, message: Message) -> Vec<MessageType> {
     core.step(message);
-    let Effects { writes, messages, .. } = core.handle_ready();
-    writes.iter().for_each(|write| core.persisted(write.number));
+    let Effects { disk_writes, messages, .. } = core.handle_ready();
+    disk_writes.iter().for_each(|write| core.persisted(write.number));
     messages.iter().chain(&core.handle_ready().messages).map(Message::get_msg_type).collect()
 }
 

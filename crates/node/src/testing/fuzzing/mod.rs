@@ -256,13 +256,13 @@ impl TestNode {
     /// Runs an iteration of the core and checks the result.
     fn handle_ready(&mut self) {
         let before = self.core.status();
-        let Effects { messages, writes, restored, committed, changes, reads: _ } = self.core.handle_ready();
+        let Effects { messages, disk_writes, restored, committed, changes, reads: _ } = self.core.handle_ready();
         let after = self.core.status();
         assert!(
             before.term <= after.term && before.commit <= after.commit,
             "term or commit index fell from {before:?} to {after:?}"
         );
-        for write in writes {
+        for write in disk_writes {
             if let Some(first) = write.entries.first() {
                 let before = self.core.term_at(first.index - 1).expect("the entry before a new one is in memory");
                 // This node leads a term in which a peer has already claimed to lead.
