@@ -1,13 +1,9 @@
 //! Takes this member's own snapshots, one at a time, and compacts the WAL behind them.
 //!
-//! A snapshot starts for one of four reasons:
+//! A snapshot starts when three conditions hold: no other one is running, the pause after the last
+//! attempt is over, and there is a [`Reason`].
 //!
-//! - The log has grown enough, as [`LogRetention`] decides.
-//! - The disk is full, and the state may have shrunk. The snapshot replaces all older files.
-//! - A [`Repair`] needs it. This snapshot also replaces all older files.
-//! - The last attempt failed.
-//!
-//! An entry is *published* once the node has passed it to the service. Times are in ticks.
+//! An entry is *published* once the node has passed it to the service.
 
 use std::future::ready;
 
@@ -54,15 +50,39 @@ pub struct LocalSnapshots {
     pub(super) recovered_bytes: u64,
 
     pub(super) running: Option<SnapshotAttempt>,
-    /// No attempt starts before this tick.
-    not_before: u64,
-    /// The tick at which a failed attempt is retried, even if no snapshot is due otherwise.
-    pub(super) retry_at: Option<u64>,
+    /// The end of the pause after a failed attempt, or after any step on a full disk.
+    paused_until: u64,
+    pub(super) triggers: Triggers,
+    pub repair: Repair,
     /// Why the last attempt failed.
     pub error: Option<SnapshotFailure>,
-    /// Whether the state may have shrunk since the last attempt.
+}
+
+/// Why a snapshot is due.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    /// A [`Repair`] needs it. The snapshot replaces all older files.
+    Repair,
+    /// The disk is full, and the state may have shrunk. The snapshot replaces all older files.
+    FullDisk,
+    /// The log has grown enough, as [`LogRetention`] decides.
+    LogGrowth,
+    /// The last attempt failed.
+    Retry,
+    /// A temporary member has received the leader's state in a large file, which it will never read
+    /// again. Its own snapshot, which has no state, replaces that file.
+    ReceivedFile,
+}
+
+/// The events since the last attempt that call for another one. Each attempt clears them.
+#[derive(Default)]
+pub(super) struct Triggers {
+    /// Whether a snapshot could make room on a full disk.
     may_free_space: bool,
-    pub repair: Repair,
+    /// When the failed attempt is retried.
+    pub(super) retry_at: Option<u64>,
+    /// See [`Reason::ReceivedFile`].
+    has_received_file: bool,
 }
 
 /// A snapshot that is being written.
@@ -97,11 +117,10 @@ impl LocalSnapshots {
             writes: origin.log.writes,
             recovered_bytes: origin.log.bytes,
             running: None,
-            not_before: 0,
-            retry_at: None,
-            error: None,
-            may_free_space: true,
+            paused_until: 0,
+            triggers: Triggers { may_free_space: true, ..Triggers::default() },
             repair: Repair::NotNeeded,
+            error: None,
         }
     }
 
@@ -125,7 +144,7 @@ impl LocalSnapshots {
 
     /// Records that a write on a full disk may have shrunk the state.
     pub fn note_free_space(&mut self) {
-        self.may_free_space = true;
+        self.triggers.may_free_space = true;
     }
 
     fn log_growth(&self, core: &Core) -> Growth {
@@ -142,12 +161,12 @@ impl LocalSnapshots {
         tasks: &mut SnapshotTasks,
         now: u64,
     ) {
-        // The flag stays set while there is room, so that a disk that fills up gets one attempt.
+        // When the disk becomes full, try one snapshot at once.
         if !wal.is_full() {
-            self.may_free_space = true;
+            self.triggers.may_free_space = true;
         }
         // While a received snapshot is being made durable, raft is ahead of what is published.
-        if core.is_restoring() || self.running.is_some() || self.not_before > now {
+        if core.is_restoring() || self.running.is_some() || now < self.paused_until {
             return;
         }
 
@@ -155,29 +174,21 @@ impl LocalSnapshots {
         if wal.is_full() && self.log_base < self.newest.index {
             count_reached("snapshot: a full log is compacted first");
             self.compact(self.newest, wal);
-            self.not_before = now + FULL_TICKS;
+            self.paused_until = now + FULL_TICKS;
             return;
         }
 
         let index = commits.published();
-        let is_repair = self.repair.is_completed_by(index, core);
-        if index <= self.newest.index && !is_repair {
-            return;
-        }
         self.retention.free_bytes = wal.free_bytes();
-        let is_retry = self.retry_at.is_some_and(|retry_at| retry_at <= now);
-        if !self.is_due(core, members, wal) && !is_repair && !is_retry {
-            return;
-        }
-
-        self.may_free_space = false;
-        self.retry_at = None;
+        let Some(reason) = self.reason(index, core, members, wal, now) else { return };
+        self.triggers = Triggers::default();
         self.running = Some(SnapshotAttempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
+
         // Files older than the previous snapshot are purged before the write, to make room. During
         // a repair that snapshot may be corrupt, so index 0 keeps all files until the new one is
         // durable.
         let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
-        let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
+        let keep = if wal.is_full() || reason == Reason::Repair { 1 } else { self.retention.policy().files };
         if self.is_temporary {
             let no_state: WriteSnapshot = Box::new(|_| Ok(()));
             tasks.take(ready((meta_at(index, core, members), no_state)), previous_index, 1);
@@ -186,14 +197,29 @@ impl LocalSnapshots {
         }
     }
 
-    /// Whether a full disk or the growth of the log calls for a snapshot.
-    fn is_due(&self, core: &Core, members: &Members, wal: &DurableLog) -> bool {
-        if wal.is_full() {
-            return self.may_free_space;
+    /// Returns why a snapshot at `index` is due, if it is.
+    fn reason(&self, index: u64, core: &Core, members: &Members, wal: &DurableLog, now: u64) -> Option<Reason> {
+        if self.repair.is_completed_by(index, core) {
+            return Some(Reason::Repair);
         }
+        // Only a repair has a use for a second snapshot of the same state.
+        if index <= self.newest.index {
+            return None;
+        }
+
         // The members take large snapshots one after another, in the order of their IDs.
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
-        self.retention.is_due(self.log_growth(core), members_before)
+        if wal.is_full() && self.triggers.may_free_space {
+            Some(Reason::FullDisk)
+        } else if !wal.is_full() && self.retention.is_due(self.log_growth(core), members_before) {
+            Some(Reason::LogGrowth)
+        } else if self.triggers.retry_at.is_some_and(|retry_at| retry_at <= now) {
+            Some(Reason::Retry)
+        } else if self.triggers.has_received_file {
+            Some(Reason::ReceivedFile)
+        } else {
+            None
+        }
     }
 
     /// Makes the snapshot that was just written the newest one, and compacts the WAL.
@@ -206,7 +232,7 @@ impl LocalSnapshots {
         info!(index = position.index, bytes = size_bytes, "snapshot taken");
         self.error = None;
         if wal.is_full() {
-            self.not_before = now + FULL_TICKS + attempt.pause_ticks(now);
+            self.paused_until = now + FULL_TICKS + attempt.pause_ticks(now);
         }
 
         if core.is_restoring() || position.index < self.newest.index {
@@ -244,16 +270,13 @@ impl LocalSnapshots {
 
         let pause_ticks = attempt.pause_ticks(now);
         let is_full = wal.is_full() || error.is_disk_full();
-        self.not_before = if is_full { now + FULL_TICKS + pause_ticks } else { now + RETRY_TICKS };
-        self.retry_at = Some(now + RETRY_TICKS + pause_ticks);
+        self.paused_until = if is_full { now + FULL_TICKS + pause_ticks } else { now + RETRY_TICKS };
+        self.triggers.retry_at = Some(now + RETRY_TICKS + pause_ticks);
     }
 
     /// Records that a snapshot from the leader has replaced the whole log.
     pub(super) fn on_installed(&mut self, position: LogPosition, size_bytes: u64, core: &Core) {
-        if self.is_temporary {
-            // The next entry then starts a snapshot, which replaces the large received file.
-            self.retry_at = Some(0);
-        }
+        self.triggers.has_received_file = self.is_temporary;
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;

@@ -107,7 +107,7 @@ async fn failed_snapshot_is_retried_after_a_pause() {
         let (mut wal, _disk) = new_log(16 << 10, 100);
         wal.on_event(WalEvent::FreeSpace(free_space), &mut core).unwrap();
         let mut snapshotter = new_snapshotter(1, 1, 0);
-        snapshotter.local.retry_at = Some(4);
+        snapshotter.local.triggers.retry_at = Some(4);
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 4), Some(4));
         let error = DiskError { operation: "write", path: "/data".into(), source: io::Error::other("bad sector") };
         snapshotter.on_taken(Err(error.into()), &core, &wal, 7);
@@ -124,7 +124,7 @@ async fn failed_snapshot_is_retried_after_a_pause() {
 async fn full_log_is_compacted_before_next_snapshot() {
     let ((mut wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
     let mut snapshotter = new_snapshotter(1, 1, 0);
-    snapshotter.local.retry_at = Some(0);
+    snapshotter.local.triggers.retry_at = Some(0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
     snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, 0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
