@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_channels::Payload;
-use raftkv_cluster::BOOTSTRAP;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine};
 use raftkv_store::{Store, state as store};
@@ -29,7 +29,7 @@ fn apply_all(state: &mut Store, commands: &[Bytes]) {
     for commands in commands.chunks(WRITES_PER_ENTRY) {
         let writes = (state.summary().revision..).map(request).zip(commands.iter().cloned());
         for payload in Payload::pack(Default::default(), &writes.collect::<Vec<_>>()) {
-            let entry = Entry::new(state.summary().applied + 1, TERM, &payload);
+            let entry = Entry::new(LogPosition { index: state.summary().applied + 1, term: TERM }, &payload);
             let envelopes = entry.decode::<Store>().expect("the commands are valid");
             apply_entry(state, &entry, envelopes, |results| drop(black_box(results)));
         }
@@ -86,8 +86,7 @@ pub fn read_snapshot() -> Run {
     let fixture = SnapshotFixture::new();
     fixture.write();
     Box::new(move || {
-        let (_, data) =
-            fixture.snapshots.read(fixture.meta.index, fixture.meta.term).expect("the snapshot was written");
+        let (_, data) = fixture.snapshots.read(fixture.meta.position()).expect("the snapshot was written");
         black_box(store::read_snapshot(data).expect("the snapshot is complete"));
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv_cluster::BOOTSTRAP;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
 
 use super::disk::PlainDisk;
@@ -47,7 +47,7 @@ pub fn append(count: u64) -> Run {
         let last = append.entries[0].index - 1;
         if last - compacted >= COMPACT_EVERY {
             compacted = last;
-            wal.compact(last, TERM).and_then(|()| wal.prepare_spare()).expect(NO_FAULTS);
+            wal.compact(LogPosition { index: last, term: TERM }).and_then(|()| wal.prepare_spare()).expect(NO_FAULTS);
         }
     })
 }

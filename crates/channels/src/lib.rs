@@ -30,7 +30,7 @@ use bytes::Bytes;
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
-use raftkv_cluster::{ClusterId, Member};
+use raftkv_cluster::{ClusterId, LogPosition, Member};
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::change::{
@@ -125,9 +125,8 @@ pub enum Request<A> {
 
 /// The service's state at one log position, and the metadata that a new cluster needs.
 pub struct StateCopy {
-    /// Index and term of the last entry in the copy.
-    pub index: u64,
-    pub term: u64,
+    /// The last entry in the copy.
+    pub position: LogPosition,
     pub cluster_id: Option<ClusterId>,
     /// The newest format of the commands in the log.
     pub command_format: u32,
@@ -137,7 +136,7 @@ pub struct StateCopy {
 
 impl fmt::Debug for StateCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StateCopy({}, term {})", self.index, self.term)
+        write!(f, "StateCopy({}, term {})", self.position.index, self.position.term)
     }
 }
 
@@ -163,10 +162,8 @@ pub fn respond<T>(reply: oneshot::Sender<T>, value: T) {
 /// A committed write that this node has applied, with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied<A> {
-    /// The index of the log entry, which several writes may share.
-    pub index: u64,
-    /// The term of the log entry.
-    pub term: u64,
+    /// The log entry, which several writes may share.
+    pub position: LogPosition,
     /// The result of `StateMachine::apply`.
     pub output: A,
 }
@@ -227,11 +224,11 @@ pub enum Commit<A> {
     /// Apply the writes of an entry.
     ///
     /// `replies` has one element for each write: `Some` if its client waits at this node.
-    Apply { index: u64, term: u64, payload: Payload, replies: Vec<Option<WriteReply<A>>> },
+    Apply { position: LogPosition, payload: Payload, replies: Vec<Option<WriteReply<A>>> },
     /// Advance the applied index. The entry contains nothing for the service.
-    Skip { index: u64, term: u64 },
+    Skip { position: LogPosition },
     /// Advance the applied index and set the cluster ID. This comes once, before the first write.
-    Identify { index: u64, term: u64, cluster_id: ClusterId },
+    Identify { position: LogPosition, cluster_id: ClusterId },
     /// Note that the state now has every write from before this member joined the cluster.
     Joined,
     /// Release these reads, because everything before them is applied.
@@ -250,10 +247,10 @@ impl<A> Commit<A> {
     /// Returns the applied index after this commit, if the commit changes it.
     pub fn index(&self) -> Option<u64> {
         match self {
-            Commit::Apply { index, .. }
-            | Commit::Skip { index, .. }
-            | Commit::Identify { index, .. }
-            | Commit::Restore { index, .. } => Some(*index),
+            Commit::Apply { position, .. } | Commit::Skip { position } | Commit::Identify { position, .. } => {
+                Some(position.index)
+            }
+            Commit::Restore { index, .. } => Some(*index),
             Commit::Joined | Commit::Barrier { .. } | Commit::Snapshot { .. } => None,
         }
     }
@@ -275,12 +272,14 @@ impl<A> Commit<A> {
 impl<A> fmt::Debug for Commit<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Commit::Apply { index, term, payload, .. } => {
+            Commit::Apply { position: LogPosition { index, term }, payload, .. } => {
                 let requests: Vec<RequestId> = payload.iter().map(|(request, _)| request).collect();
                 write!(f, "Apply({index}, term {term}, {requests:?})")
             }
-            Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
-            Commit::Identify { index, term, cluster_id } => write!(f, "Identify({index}, term {term}, {cluster_id})"),
+            Commit::Skip { position: LogPosition { index, term } } => write!(f, "Skip({index}, term {term})"),
+            Commit::Identify { position: LogPosition { index, term }, cluster_id } => {
+                write!(f, "Identify({index}, term {term}, {cluster_id})")
+            }
             Commit::Joined => write!(f, "Joined"),
             Commit::Barrier { replies } => write!(f, "Barrier({} reads)", replies.len()),
             Commit::Snapshot { .. } => write!(f, "Snapshot"),
@@ -402,8 +401,8 @@ mod tests {
         let (sender, mut receiver) = commit_channel::<()>();
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         let payload = Payload::one(request, Bytes::from_static(b"12345"));
-        let apply = Commit::Apply { index: 2, term: 1, payload, replies: vec![None] };
-        sender.publish(vec![apply, Commit::Skip { index: 3, term: 1 }]).unwrap();
+        let apply = Commit::Apply { position: LogPosition { index: 2, term: 1 }, payload, replies: vec![None] };
+        sender.publish(vec![apply, Commit::Skip { position: LogPosition { index: 3, term: 1 } }]).unwrap();
         assert_eq!(sender.backlog_bytes(), 5);
         let mut batch = Vec::new();
         assert!(receiver.receive(&mut batch).await);

@@ -266,24 +266,24 @@ impl<S: StateMachine> Applier<S> {
         copy_for: fn(&S, &Entry<'_>, &[S::Command<'_>]) -> Option<S>,
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
         // The state machine also sees the position of an entry without commands.
-        let mut skip =
-            |index, term| apply_entry(state, &Entry { index, term, payload: &Payload::none() }, Vec::new(), drop);
+        let mut skip = |position| apply_entry(state, &Entry { position, payload: &Payload::none() }, Vec::new(), drop);
         let applied = commit.index();
         match commit {
-            Commit::Skip { index, term } => skip(index, term),
-            Commit::Identify { index, term, cluster_id } => {
-                skip(index, term);
+            Commit::Skip { position } => skip(position),
+            Commit::Identify { position, cluster_id } => {
+                skip(position);
                 self.identify(cluster_id);
             }
             Commit::Joined => self.set_joining(false),
             Commit::Barrier { replies } => responses.push(PendingResponse::Reads(replies)),
-            Commit::Apply { index, term, payload, mut replies } => {
-                let entry = Entry { index, term, payload: &payload };
-                let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
+            Commit::Apply { position, payload, mut replies } => {
+                let entry = Entry { position, payload: &payload };
+                let mut commands =
+                    entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index: position.index, source })?;
                 if let Some(copy) = copy_for(state, &entry, &commands) {
                     count_reached("apply: a slow entry uses a copy of the state");
                     drop(commands);
-                    return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, payload, replies } }));
+                    return Ok(Some(SlowCommit { copy, commit: Commit::Apply { position, payload, replies } }));
                 }
                 remove_duplicates(seen, &payload, &mut commands, &mut replies);
 
@@ -293,10 +293,10 @@ impl<S: StateMachine> Applier<S> {
                     if let Some(Some(reply)) = replies.next()
                         && !reply.is_closed()
                     {
-                        responses.push(PendingResponse::Write(reply, Applied { index, term, output }));
+                        responses.push(PendingResponse::Write(reply, Applied { position, output }));
                     }
                 });
-                self.view.clock.on_applied(term, state.last_entry_time());
+                self.view.clock.on_applied(position.term, state.last_entry_time());
             }
             Commit::Snapshot { reply } => {
                 let seen = seen.clone();
@@ -490,7 +490,9 @@ mod tests {
         let payload = Payload::pack(Default::default(), &[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
         let (replies, responses): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let replies = replies.into_iter().map(Some).collect();
-        let stopped = applier.apply([Commit::Apply { index: 2, term: 1, payload, replies }]).unwrap_err();
+        let stopped = applier
+            .apply([Commit::Apply { position: LogPosition { index: 2, term: 1 }, payload, replies }])
+            .unwrap_err();
         assert!(stopped.to_string().starts_with("cannot apply log entry 2: invalid utf-8"), "{stopped}");
         assert_eq!(applier.view.state().commands, 0);
         for response in responses {
@@ -510,13 +512,17 @@ mod tests {
         for (index, command) in (2..).zip(["short", "long", "long", "short"]) {
             let (reply, response) = oneshot::channel();
             let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, command.into());
-            commits.push(Commit::Apply { index, term: 1, payload, replies: vec![Some(reply)] });
+            commits.push(Commit::Apply {
+                position: LogPosition { index, term: 1 },
+                payload,
+                replies: vec![Some(reply)],
+            });
             responses.push((index, response));
         }
         sender.publish(commits).unwrap();
         let running = tokio::spawn(applier.run(receiver));
         for (index, response) in responses {
-            assert_eq!(response.await.unwrap(), Ok(Applied { index, term: 1, output: () }));
+            assert_eq!(response.await.unwrap(), Ok(Applied { position: LogPosition { index, term: 1 }, output: () }));
             assert!(view.state().applied >= index);
         }
         drop(sender);
@@ -539,8 +545,7 @@ mod tests {
         let first = Applier::new(Large::default());
         let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
         let entry = |index, writes: &[_], replies| Commit::Apply {
-            index,
-            term: 1,
+            position: LogPosition { index, term: 1 },
             payload: Payload::pack(Default::default(), writes).remove(0),
             replies,
         };
@@ -559,7 +564,7 @@ mod tests {
             let responses: [_; 2] = responses.try_into().unwrap();
             let [duplicate, new] = responses;
             assert!(duplicate.await.is_err(), "the outcome is unknown");
-            assert_eq!(new.await.unwrap(), Ok(Applied { index: 3, term: 1, output: () }));
+            assert_eq!(new.await.unwrap(), Ok(Applied { position: LogPosition { index: 3, term: 1 }, output: () }));
         }
     }
 
@@ -579,7 +584,9 @@ mod tests {
         applier.set_joining(true);
         assert_eq!((view.cluster_id(), view.is_joining()), (None, true));
         let cluster_id = ClusterId::new(7).unwrap();
-        applier.apply([Commit::Identify { index: 2, term: 1, cluster_id }, Commit::Joined]).unwrap();
+        applier
+            .apply([Commit::Identify { position: LogPosition { index: 2, term: 1 }, cluster_id }, Commit::Joined])
+            .unwrap();
         assert_eq!((view.cluster_id(), view.is_joining()), (Some(cluster_id), false));
         assert!(view.changes().has_changed().unwrap());
     }
@@ -594,7 +601,9 @@ mod tests {
         // Two writes per entry: two slices and one more entry.
         for index in (2..).take(slice + 1) {
             let payload = Payload::pack(Default::default(), &[write(2 * index), write(2 * index + 1)]).remove(0);
-            sender.publish(vec![Commit::Apply { index, term: 1, payload, replies: Vec::new() }]).unwrap();
+            sender
+                .publish(vec![Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: Vec::new() }])
+                .unwrap();
         }
         let mut running = pin!(applier.run(receiver));
         for expected in [slice, 2 * slice, 2 * slice + 2] {
@@ -608,7 +617,7 @@ mod tests {
         let write = |counter| (RequestId { node: 1, boot: index, counter }, Bytes::from_static(b"x"));
         let writes: Vec<_> = (1..=len as u64).map(write).collect();
         let payload = Payload::pack(Default::default(), &writes).remove(0);
-        Commit::Apply { index, term: 1, payload, replies: Vec::new() }
+        Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: Vec::new() }
     }
 
     #[test]
@@ -665,7 +674,7 @@ mod tests {
         let (disconnected, _) = oneshot::channel();
         let commits = [(2, None), (3, Some(disconnected)), (4, None)].map(|(index, reply)| {
             let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, Bytes::from_static(b"x"));
-            Commit::Apply { index, term: 1, payload, replies: vec![reply] }
+            Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![reply] }
         });
         Applier::new(Referenced::initial(1)).apply(commits).unwrap();
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use raftkv_base::blocking;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::{StateCopy, WriteSnapshot};
+use raftkv_cluster::LogPosition;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot;
 use raftkv_wal::snapshot::Meta;
@@ -23,7 +24,7 @@ pub struct Backup {
 
 impl Backup {
     pub(super) fn new(copy: StateCopy, write_data: WriteSnapshot, checks: Arc<StateChecks>) -> Self {
-        let StateCopy { index, term, cluster_id, command_format, members, .. } = copy;
+        let StateCopy { position: LogPosition { index, term }, cluster_id, command_format, members, .. } = copy;
         let meta = Meta { index, term, cluster_id, command_format, ..Meta::bootstrap(&members) };
         Backup { meta, write_data, checks }
     }

@@ -442,7 +442,7 @@ impl DataDir {
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let newest = newest_intact_snapshot(&snapshots, &mut corruption)?;
         let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
-        let continues = recovered.entries.continues(base.index, base.term);
+        let continues = recovered.entries.continues(base);
         if !continues && newest.is_none() {
             return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());
         }
@@ -497,7 +497,7 @@ impl DataDir {
         let applier = Applier::new(S::initial(BOOTSTRAP.index));
         let (meta, snapshot_bytes) = match newest {
             Some(meta) => {
-                let (_, mut data) = snapshots.read(meta.index, meta.term)?;
+                let (_, mut data) = snapshots.read(meta.position())?;
                 let bytes = data.size_bytes();
                 if bytes >= LARGE_BYTES {
                     info!(index = meta.index, bytes, "reading the snapshot");
@@ -575,8 +575,8 @@ impl DataDir {
 /// Returns the newest snapshot that passes verification. Adds the errors of newer ones to
 /// `corruption`.
 fn newest_intact_snapshot(snapshots: &Snapshots, corruption: &mut Vec<wal::Error>) -> Result<Option<Meta>, StartError> {
-    for LogPosition { index, term } in snapshots.list()?.into_iter().rev() {
-        match snapshots.verify(index, term) {
+    for position in snapshots.list()?.into_iter().rev() {
+        match snapshots.verify(position) {
             Ok(meta) => return Ok(Some(meta)),
             Err(error) => corruption.push(error),
         }

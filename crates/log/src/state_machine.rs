@@ -177,10 +177,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 /// A committed log entry: a batch of zero or more commands.
 #[derive(Debug, Clone, Copy)]
 pub struct Entry<'a> {
-    /// The log index. Entries are applied in index order, without gaps.
-    pub index: u64,
-    /// The term of the leader that appended the entry.
-    pub term: u64,
+    /// The index and the term. Entries are applied in index order, without gaps.
+    pub position: LogPosition,
     pub(crate) payload: &'a Payload,
 }
 
@@ -213,7 +211,7 @@ impl<'a> Entry<'a> {
     /// Returns the hash of the log through this entry, given the `previous` hash. Members compare
     /// it to verify that they applied the same log.
     pub fn chain_hash(&self, previous: u64) -> u64 {
-        let seed = xxh3_64_with_seed(self.payload.context(), previous.rotate_left(1) ^ self.term);
+        let seed = xxh3_64_with_seed(self.payload.context(), previous.rotate_left(1) ^ self.position.term);
         xxh3_64_with_seed(self.payload.commands(), seed)
     }
 }
@@ -229,7 +227,7 @@ pub fn apply_entry<S: StateMachine>(
     let now = entry.time().map_or(previous, |time| previous.advance_to(time));
     state.before_entry(entry, &commands);
     for command in commands {
-        on_output(state.apply(LogPosition { term: entry.term, index: entry.index }, command, now));
+        on_output(state.apply(entry.position, command, now));
     }
     state.after_entry();
 }

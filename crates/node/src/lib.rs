@@ -71,7 +71,7 @@ use raftkv_channels::{
     ChangeFailure, CommitSender, Failure, Leadership, ProposeReceiver, Rejection, Request, Space, StateCopy,
 };
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
-use raftkv_cluster::{ClusterId, PeerUrl, Process};
+use raftkv_cluster::{ClusterId, LogPosition, PeerUrl, Process};
 use raftkv_transport as transport;
 use raftkv_transport::Peers;
 use raftkv_wal as wal;
@@ -533,7 +533,13 @@ impl<A: Send + 'static> Node<A> {
         self.commits.request_snapshot(reply);
         let cluster_id = self.members.cluster_id();
         let command_format = self.members.command_format();
-        Ok(StateCopy { index, term, cluster_id, command_format, members: self.members.list(), data })
+        Ok(StateCopy {
+            position: LogPosition { index, term },
+            cluster_id,
+            command_format,
+            members: self.members.list(),
+            data,
+        })
     }
 
     /// Returns why local and forwarded writes are currently rejected, if they are.

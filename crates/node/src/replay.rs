@@ -164,7 +164,7 @@ impl Replay {
 
     /// Returns the metadata for a snapshot of the current state.
     pub fn meta(&self) -> Meta {
-        let meta = self.members.meta(self.applied.index, self.applied.term, self.applied_hash, self.raft.conf_state());
+        let meta = self.members.meta(self.applied, self.applied_hash, self.raft.conf_state());
         Meta { term_hashes: self.term_hashes.clone(), ..meta }
     }
 
@@ -315,7 +315,7 @@ mod tests {
         let append = Append { entries: entries.to_vec(), hard_state: Some(hard_state), ..Append::default() };
         wal.append(&[append]).unwrap();
         if let Some(last) = entries.iter().find(|entry| entry.index == base) {
-            wal.compact(base, last.term).unwrap();
+            wal.compact(LogPosition { index: base, term: last.term }).unwrap();
         }
         Wal::open(disk, &options, 2, Arc::default()).unwrap().1
     }
@@ -348,7 +348,7 @@ mod tests {
             position = LogPosition { term: entry.term, index: entry.index };
             commits.push(format!("{:?}", commit::<()>(entry, &mut members, |_| None).unwrap()));
         }
-        (commits, members.meta(position.index, position.term, 0, core.conf_state()))
+        (commits, members.meta(position, 0, core.conf_state()))
     }
 
     /// Skipping an entry that another version applies would make the replicas diverge.

@@ -249,15 +249,15 @@ impl Wal {
         })
     }
 
-    /// Removes the entries up to `index`, which has the term `term`. The compaction is durable
-    /// before any segment is removed.
-    pub fn compact(&mut self, index: u64, term: u64) -> Result<(), Error> {
-        if index <= self.checkpoint.base.index {
+    /// Removes the entries up to `position`. The compaction is durable before any segment is
+    /// removed.
+    pub fn compact(&mut self, position: LogPosition) -> Result<(), Error> {
+        if position.index <= self.checkpoint.base.index {
             return Ok(());
         }
         self.run_or_stop(|wal| {
-            wal.write_compaction(index, term)?;
-            wal.free_segments(index)
+            wal.write_compaction(position)?;
+            wal.free_segments(position.index)
         })
     }
 
@@ -313,8 +313,8 @@ impl Wal {
     fn append_batch(&mut self, batch: &[Append]) -> Result<(), Error> {
         self.begin_frame();
         for append in batch {
-            if let Some(LogPosition { index, term }) = append.snapshot {
-                self.reset_to_snapshot(index, term)?;
+            if let Some(snapshot) = append.snapshot {
+                self.reset_to_snapshot(snapshot)?;
             }
             // Entries precede the hard state, as in etcd, so that a commit index is never durable
             // before its entry.
@@ -351,14 +351,15 @@ impl Wal {
 
     /// Replaces the whole log with a snapshot. Entries after the snapshot's index are removed too,
     /// because they conflict with its history.
-    fn reset_to_snapshot(&mut self, index: u64, term: u64) -> Result<(), Error> {
+    fn reset_to_snapshot(&mut self, snapshot: LogPosition) -> Result<(), Error> {
+        let index = snapshot.index;
         let base = self.checkpoint.base.index;
         let commit = self.checkpoint.hard_state.as_ref().map_or(0, |state| state.commit);
         assert!(
             base.max(commit) <= index,
             "a snapshot at {index} is older than the log, which begins after {base} and has committed {commit}"
         );
-        self.checkpoint.base = LogPosition { index, term };
+        self.checkpoint.base = snapshot;
         self.checkpoint.last_index = index;
         self.put_checkpoint()?;
         self.frame_last_index = 0;
@@ -366,9 +367,9 @@ impl Wal {
         Ok(())
     }
 
-    fn write_compaction(&mut self, index: u64, term: u64) -> Result<(), Error> {
-        self.checkpoint.base = LogPosition { index, term };
-        self.checkpoint.last_index = self.checkpoint.last_index.max(index);
+    fn write_compaction(&mut self, base: LogPosition) -> Result<(), Error> {
+        self.checkpoint.base = base;
+        self.checkpoint.last_index = self.checkpoint.last_index.max(base.index);
         self.begin_frame();
         self.put_checkpoint()?;
         self.flush()
@@ -383,7 +384,7 @@ impl Wal {
         record::put_boot(&mut records, checkpoint.boot);
         // This record comes before the hard state, whose commit index refers to entries that are in
         // the log or compacted.
-        record::put_compacted(&mut records, checkpoint.base.index, checkpoint.base.term, checkpoint.last_index);
+        record::put_compacted(&mut records, checkpoint.base, checkpoint.last_index);
         if let Some(state) = &checkpoint.hard_state {
             record::put_hard_state(&mut records, state);
         }

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
-use raftkv_cluster::Member;
+use raftkv_cluster::{LogPosition, Member};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The maximum length of a frame, including its header. It is the same on all nodes and exceeds
@@ -43,12 +43,10 @@ pub enum Record {
         member: u64,
         directory_id: u64,
     },
-    /// The entries up to `index`, which has the term `term`, were compacted away. The log holds the
-    /// entries after `index` up to `last`. If `last` equals `index`, a snapshot replaced the whole
-    /// log.
+    /// The entries up to `base` were compacted away. The log holds the entries after `base` up to
+    /// the index `last`. If that is the index of `base`, a snapshot replaced the whole log.
     Compacted {
-        index: u64,
-        term: u64,
+        base: LogPosition,
         last: u64,
     },
 }
@@ -173,8 +171,8 @@ pub fn put_directory_id(out: &mut Vec<u8>, member: u64, directory_id: u64) {
     put_numbers(out, KIND_DIRECTORY_ID, &[member, directory_id]);
 }
 
-pub fn put_compacted(out: &mut Vec<u8>, index: u64, term: u64, last: u64) {
-    put_numbers(out, KIND_COMPACTED, &[index, term, last]);
+pub fn put_compacted(out: &mut Vec<u8>, base: LogPosition, last: u64) {
+    put_numbers(out, KIND_COMPACTED, &[base.index, base.term, last]);
 }
 
 /// Appends the initial members as JSON, as in the snapshot metadata.
@@ -239,7 +237,9 @@ impl<'a> RecordDecoder<'a> {
             }
             KIND_BOOT => Record::Boot(body.u64()?),
             KIND_DIRECTORY_ID => Record::DirectoryId { member: body.u64()?, directory_id: body.u64()? },
-            KIND_COMPACTED => Record::Compacted { index: body.u64()?, term: body.u64()?, last: body.u64()? },
+            KIND_COMPACTED => {
+                Record::Compacted { base: LogPosition { index: body.u64()?, term: body.u64()? }, last: body.u64()? }
+            }
             _ => return Err(Malformed("a record has an unknown type")),
         };
         if body.0.is_empty() { Ok(record) } else { Err(Malformed("a record is too long for its type")) }
@@ -311,7 +311,7 @@ mod tests {
             Record::HardState(state) => put_hard_state(out, state),
             Record::Boot(number) => put_boot(out, *number),
             Record::DirectoryId { member, directory_id } => put_directory_id(out, *member, *directory_id),
-            Record::Compacted { index, term, last } => put_compacted(out, *index, *term, *last),
+            Record::Compacted { base, last } => put_compacted(out, *base, *last),
         }
     }
 
@@ -346,7 +346,8 @@ mod tests {
             any::<[u64; 3]>().prop_map(|[term, vote, commit]| Record::HardState(hard_state(term, vote, commit))),
             any::<u64>().prop_map(Record::Boot),
             any::<[u64; 2]>().prop_map(|[member, directory_id]| Record::DirectoryId { member, directory_id }),
-            any::<[u64; 3]>().prop_map(|[index, term, last]| Record::Compacted { index, term, last }),
+            any::<[u64; 3]>()
+                .prop_map(|[index, term, last]| Record::Compacted { base: LogPosition { index, term }, last }),
         ]
     }
 
@@ -391,7 +392,7 @@ mod tests {
         put_hard_state(&mut frame, &hard_state(2, 1, 3));
         put_boot(&mut frame, 7);
         put_directory_id(&mut frame, 2, 0x0123_4567_89ab_cdef);
-        put_compacted(&mut frame, 3, 2, 9);
+        put_compacted(&mut frame, LogPosition { index: 3, term: 2 }, 9);
         seal_frame(&mut frame, 0x5a17, 42);
         let hex: Vec<String> =
             frame.chunks(16).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect()).collect();

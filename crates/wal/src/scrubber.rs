@@ -147,12 +147,11 @@ impl Scrubber {
             return Ok(());
         }
         let snapshots = Snapshots::open_read_only(self.disk.clone(), &self.data_dir);
-        let LogPosition { index, term } = position;
-        let path = snapshots.path(index, term);
-        let opened = self.drop_from_page_cache(&path).and_then(|()| snapshots.read(index, term));
+        let path = snapshots.path(position);
+        let opened = self.drop_from_page_cache(&path).and_then(|()| snapshots.read(position));
         let verified = match opened {
             // The member has purged this snapshot in the meantime: only newer ones are left.
-            Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
+            Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > position.index) => Ok(()),
             Err(error) => Err(error),
             // Reading verifies each block. `Throttle` acts as a rate-limited `io::sink`.
             Ok((_, mut data)) => match io::copy(&mut data, &mut Throttle::default()) {

@@ -65,7 +65,7 @@ impl ExpectedState {
                 envelopes.push(Envelope::decode(command).expect("the leader has checked the command"));
             }
         }
-        let entry = Entry::new(index, term, payload);
+        let entry = Entry::new(position, payload);
         self.store.before_entry(&entry, &envelopes);
         self.model.begin_entry(&entry);
         let auth_version = self.model.auth.version;

@@ -245,13 +245,13 @@ impl Oracle {
                 self.check_leader(from, term);
                 let mut before = message.log_term;
                 let mut index = message.index;
-                self.check_completeness(from, term, index, before);
+                self.check_completeness(from, term, LogPosition { index, term: before });
                 for entry in &message.entries {
                     self.expect(entry.index == index + 1, || {
                         format!("node {from} sends entry {} after entry {index}", entry.index)
                     });
                     self.entry(from, entry, before);
-                    self.check_completeness(from, term, entry.index, entry.term);
+                    self.check_completeness(from, term, position(entry));
                     (before, index) = (entry.term, entry.index);
                 }
             }
@@ -288,7 +288,7 @@ impl Oracle {
             });
             self.changes.insert(position(entry), change);
             // A single voter commits the entry before any message about the commit.
-            self.change(entry.index, entry.term);
+            self.change(position(entry));
         }
         let first = *self.entries.entry(position(entry)).or_insert(sent);
         if first != sent {
@@ -315,7 +315,8 @@ impl Oracle {
     /// Leader completeness: a leader has every entry that was known to be committed in an earlier
     /// term. The check compares terms and not times, because a late election of an old term is
     /// legal.
-    fn check_completeness(&mut self, leader: u64, term: u64, index: u64, entry_term: u64) {
+    fn check_completeness(&mut self, leader: u64, term: u64, entry: LogPosition) {
+        let LogPosition { index, term: entry_term } = entry;
         let Some(committed) = self.at(index) else { return };
         let holds = committed.known_in >= term || committed.term == entry_term;
         let (expected, known_in) = (committed.term, committed.known_in);
@@ -339,9 +340,9 @@ impl Oracle {
     /// State machine safety: every node publishes the same entries, in order and without a gap.
     /// `term` is the current term of the node.
     pub fn committed<A>(&mut self, host: u64, term: u64, commit: &Commit<A>) {
-        let (index, entry_term, what) = match commit {
-            Commit::Apply { index, term, payload, .. } => (*index, *term, Some(payload)),
-            Commit::Skip { index, term } | Commit::Identify { index, term, .. } => (*index, *term, None),
+        let (position, what) = match commit {
+            Commit::Apply { position, payload, .. } => (*position, Some(payload)),
+            Commit::Skip { position } | Commit::Identify { position, .. } => (*position, None),
             Commit::Restore { index, .. } => {
                 let next = self.next[&host];
                 self.expect(*index >= next, || {
@@ -355,6 +356,7 @@ impl Oracle {
             }
             Commit::Joined | Commit::Barrier { .. } | Commit::Snapshot { .. } => return,
         };
+        let LogPosition { index, term: entry_term } = position;
         let next = self.next.insert(host, index + 1).expect("the host has started");
         self.expect(index == next, || format!("host {host} publishes entry {index} instead of {next}"));
         let hash = what.map_or(0, |payload| {
@@ -364,7 +366,6 @@ impl Oracle {
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
             let none = raftkv_channels::Payload::none();
-            let position = LogPosition { index, term: entry_term };
             self.apply(position, what.unwrap_or(&none));
             if what.is_none()
                 && let Some(automation) = &mut self.automation
@@ -376,7 +377,7 @@ impl Oracle {
             let bytes = what.map_or(0, |payload| payload.iter().map(|(_, command)| command.len() as u64).sum());
             let known_in = term.max(entry_term);
             self.committed.push(Committed { term: entry_term, known_in, hash, revision, writes, bytes });
-            self.change(index, entry_term);
+            self.change(position);
             return;
         }
         let same = {
@@ -389,9 +390,9 @@ impl Oracle {
     }
 
     /// Applies a membership change once it was sent by a leader and is committed.
-    fn change(&mut self, index: u64, term: u64) {
+    fn change(&mut self, position: LogPosition) {
+        let LogPosition { index, term } = position;
         let committed = self.at(index).is_some_and(|committed| committed.term == term);
-        let position = LogPosition { term, index };
         let Some(change) = self.changes.get(&position).cloned() else { return };
         if !committed || !self.changed.insert(index) {
             return;

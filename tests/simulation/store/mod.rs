@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Payload, RequestId};
+use raftkv_cluster::LogPosition;
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
@@ -397,7 +398,7 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
         for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
             let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
             let payload = Payload::pack(Stamp { time, is_transferred }, &[write]).remove(0);
-            let entry = Entry::new(store.summary().applied + 1, term, &payload);
+            let entry = Entry::new(LogPosition { index: store.summary().applied + 1, term }, &payload);
             apply_entry(&mut store, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
             model.begin_entry(&entry);
             results.iter_mut().for_each(models::store::clear_expiries);

@@ -11,6 +11,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Payload, RequestId};
+use raftkv_cluster::LogPosition;
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
@@ -165,7 +166,7 @@ fn apply(actions: &[(Action, &str)]) -> Vec<Applied> {
         let kinds = Vec::from_iter(envelope.commands.iter().map(|command| kind(command, store.expect_loaded())));
         let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
         let payload = Payload::pack(Stamp { time, is_transferred: false }, &[write]).remove(0);
-        let entry = Entry::new(store.summary().applied + 1, term, &payload);
+        let entry = Entry::new(LogPosition { index: store.summary().applied + 1, term }, &payload);
         let mut results = Results::new();
         apply_entry(&mut store, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
         if store.summary().journal.is_recording {

@@ -521,11 +521,11 @@ fn check_commit(world: &mut World, id: u64, generation: u64, term: u64, commit: 
     let known_format = world.hosts[&id].command_format();
     let process = world.process_mut(id);
     match commit {
-        Commit::Apply { index, payload, .. } => {
+        Commit::Apply { position, payload, .. } => {
             process.writes += payload.count() as u64;
             let is_too_new = |(_, command)| format(command).is_none_or(|format| format > known_format);
             if payload.iter().any(is_too_new) {
-                world.oracle.fail(format!("the version of host {id} cannot apply entry {index}"));
+                world.oracle.fail(format!("the version of host {id} cannot apply entry {}", position.index));
             }
         }
         Commit::Skip { .. } | Commit::Identify { .. } => process.writes += 1,

@@ -24,7 +24,7 @@ use raftkv_channels::{
     ChangeFailure, ClusterChange, Commit, CommitSender, Conflict, Failure, Leadership, Payload, Rejection, Request,
     RequestId, StateCopy,
 };
-use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
+use raftkv_cluster::{ClientUrl, ClusterId, LogPosition, Member, PeerUrl, Profile};
 use raftkv_front_end::http::options::Options;
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
@@ -220,7 +220,9 @@ impl Node {
                 self.index += 1;
                 let request = RequestId { node: 1, boot: 1, counter: self.index };
                 let (index, payload, replies) = (self.index, Payload::one(request, command), vec![Some(reply)]);
-                self.commits.publish(vec![Commit::Apply { index, term: 3, payload, replies }]).unwrap();
+                self.commits
+                    .publish(vec![Commit::Apply { position: LogPosition { index, term: 3 }, payload, replies }])
+                    .unwrap();
             }
             (Request::Read { reply }, _) => {
                 self.commits.publish(vec![Commit::Barrier { replies: vec![reply] }]).unwrap();
@@ -264,7 +266,13 @@ impl Node {
                 let (snapshot_reply, data) = oneshot::channel();
                 self.commits.publish(vec![Commit::Snapshot { reply: snapshot_reply }]).unwrap();
                 let members = vec![Member { id: 1, urls: Vec::new() }];
-                let copy = StateCopy { index: self.index, term: 3, cluster_id: None, command_format: 1, members, data };
+                let copy = StateCopy {
+                    position: LogPosition { index: self.index, term: 3 },
+                    cluster_id: None,
+                    command_format: 1,
+                    members,
+                    data,
+                };
                 channel::respond(reply, Ok(copy));
             }
         }

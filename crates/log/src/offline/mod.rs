@@ -152,7 +152,7 @@ pub fn contents(data_dir: &Path) -> Result<DirectoryContents, wal::Error> {
     let snapshot_dir = Snapshots::open_read_only(disk, data_dir);
     let mut snapshots = Vec::new();
     for position in snapshot_dir.list()? {
-        snapshots.push((position, snapshot_dir.path(position.index, position.term)));
+        snapshots.push((position, snapshot_dir.path(position)));
     }
     Ok(DirectoryContents { entries: bounds, segments, corruption, snapshots })
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_channels::{Leadership, Payload, ProposeSender};
+use raftkv_cluster::LogPosition;
 use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
 use tokio::sync::watch;
@@ -14,8 +15,8 @@ use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl<'a> Entry<'a> {
     /// Returns the entry that holds these writes.
-    pub fn new(index: u64, term: u64, payload: &'a Payload) -> Self {
-        Entry { index, term, payload }
+    pub fn new(position: LogPosition, payload: &'a Payload) -> Self {
+        Entry { position, payload }
     }
 }
 

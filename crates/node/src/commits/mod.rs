@@ -10,7 +10,7 @@ pub mod deadlines;
 use raft::eraftpb::{Entry, EntryType};
 use raftkv_channels as channel;
 use raftkv_channels::{Commit, CommitSender, Payload, ReadReply, RequestId, WriteReply};
-use raftkv_cluster::ClusterId;
+use raftkv_cluster::{ClusterId, LogPosition};
 
 use self::commit_notifier::CommitNotifier;
 use crate::Stopped;
@@ -146,10 +146,11 @@ pub fn commit<A>(
     mut reply_to: impl FnMut(RequestId) -> Option<WriteReply<A>>,
 ) -> Result<Commit<A>, Stopped> {
     let Entry { index, term, .. } = entry;
+    let position = LogPosition { index, term };
     match entry.get_entry_type() {
         EntryType::EntryNormal => {}
         // The core applies membership changes.
-        EntryType::EntryConfChangeV2 => return Ok(Commit::Skip { index, term }),
+        EntryType::EntryConfChangeV2 => return Ok(Commit::Skip { position }),
         EntryType::EntryConfChange => return Err(Stopped::NewerEntry { index }),
     }
 
@@ -159,18 +160,18 @@ pub fn commit<A>(
             Some(Notice::Bootstrap { id, command_format }) => {
                 let is_first = members.learn_cluster_id(id, command_format);
                 if is_first {
-                    return Ok(Commit::Identify { index, term, cluster_id: id });
+                    return Ok(Commit::Identify { position, cluster_id: id });
                 }
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
             Some(Notice::Probe) | None => {}
         }
-        return Ok(Commit::Skip { index, term });
+        return Ok(Commit::Skip { position });
     }
 
     let payload = Payload::read(entry.context, entry.data).ok_or(Stopped::NewerEntry { index })?;
     let replies = payload.iter().map(|(request, _)| reply_to(request)).collect();
-    Ok(Commit::Apply { index, term, payload, replies })
+    Ok(Commit::Apply { position, payload, replies })
 }
 
 #[cfg(test)]
@@ -207,9 +208,11 @@ mod tests {
             (request.counter != 2).then_some(reply)
         };
         let commit: Commit<u64> = commit(writes(3, 1), &mut members(), reply_to).unwrap();
-        let Commit::Apply { index: 2, term: 3, payload, replies } = commit else { panic!("{commit:?}") };
+        let Commit::Apply { position: LogPosition { index: 2, term: 3 }, payload, replies } = commit else {
+            panic!("{commit:?}")
+        };
         for ((request, _), reply) in payload.iter().zip(replies) {
-            let applied = Applied { index: 2, term: 3, output: request.counter };
+            let applied = Applied { position: LogPosition { index: 2, term: 3 }, output: request.counter };
             reply.into_iter().for_each(|reply| channel::respond(reply, Ok(applied.clone())));
             let received = clients.get_mut(&request.counter).unwrap().try_recv().ok();
             assert_eq!(received, (request.counter != 2).then_some(Ok(applied)));
@@ -223,10 +226,10 @@ mod tests {
             let entry = Entry { index: 2, term: 1, data: notice.to_owned().into(), ..Entry::default() };
             commit::<()>(entry, &mut members, |_| None)
         };
-        assert!(matches!(commit(""), Ok(Commit::Skip { index: 2, term: 1 })));
+        assert!(matches!(commit(""), Ok(Commit::Skip { position: LogPosition { index: 2, term: 1 } })));
         assert!(matches!(
             commit(r#"{"bootstrap":{"id":5,"command_format":1}}"#),
-            Ok(Commit::Identify { index: 2, .. })
+            Ok(Commit::Identify { position: LogPosition { index: 2, .. }, .. })
         ));
         assert!(
             matches!(commit(r#"{"bootstrap":{"id":6,"command_format":1}}"#), Ok(Commit::Skip { .. })),

@@ -18,8 +18,8 @@ use raft::eraftpb::HardState;
 use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::Space;
-use raftkv_cluster::quorum;
 use raftkv_cluster::status::WalStatus;
+use raftkv_cluster::{LogPosition, quorum};
 use raftkv_transport::{DiskLatency, PeerCheck};
 use raftkv_wal::writer::{WalEvent, Writer};
 use raftkv_wal::{Append, FreeSpace};
@@ -307,9 +307,9 @@ impl DurableLog {
         is_rejected.then_some(member)
     }
 
-    /// Drops the entries up to `index`, whose term is `term`.
-    pub fn compact(&self, index: u64, term: u64) {
-        self.writer.compact(index, term);
+    /// Drops the entries up to `position`.
+    pub fn compact(&self, position: LogPosition) {
+        self.writer.compact(position);
     }
 
     /// Makes the WAL continue in a new segment, so that a compaction can drop all current ones.

@@ -182,6 +182,7 @@ impl CommitTimer {
 mod tests {
     use bytes::Bytes;
     use raftkv_channels::{Payload, RequestId};
+    use raftkv_cluster::LogPosition;
 
     use super::*;
     use crate::fixtures::{agree, new_core, new_log, settle};
@@ -235,7 +236,7 @@ mod tests {
         settle(&mut core, &[2, 3]);
         let last = core.status().last;
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
-        wal.compact(1, 1);
+        wal.compact(LogPosition { index: 1, term: 1 });
         disk.work().await;
         for now in 0..60 {
             hung_disk.tick(&wal, &mut core, now);
@@ -251,7 +252,7 @@ mod tests {
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
         for now in 0..100 {
             if now % 9 == 0 {
-                wal.compact(now, 1);
+                wal.compact(LogPosition { index: now, term: 1 });
                 disk.work().await;
             }
             hung_disk.tick(&wal, &mut core, now);

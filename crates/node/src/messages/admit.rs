@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raftkv_channels::{COMMAND_BYTES_MAX, Payload, RequestId};
-use raftkv_cluster::BOOTSTRAP;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
 
 use crate::core::Core;
 
@@ -164,7 +164,7 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
         return reject("snapshot position");
     }
     // Raft would discard the log from this index on.
-    if conflicts_with_committed(metadata.index, metadata.term, core) {
+    if conflicts_with_committed(LogPosition { index: metadata.index, term: metadata.term }, core) {
         return reject("committed entry");
     }
 
@@ -207,20 +207,20 @@ fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
         }
         term = entry.term;
         check_entry(entry)?;
-        if conflicts_with_committed(index, entry.term, core) {
+        if conflicts_with_committed(LogPosition { index, term: entry.term }, core) {
             return reject("committed entry");
         }
     }
     // Raft compares the previous entry before it appends, and panics on a conflict with a committed
     // one.
-    if conflicts_with_committed(message.index, message.log_term, core) {
+    if conflicts_with_committed(LogPosition { index: message.index, term: message.log_term }, core) {
         return reject("committed entry");
     }
     Ok(())
 }
 
 /// Whether this node has committed an entry of another term at `index`.
-fn conflicts_with_committed(index: u64, term: u64, core: &Core) -> bool {
+fn conflicts_with_committed(LogPosition { index, term }: LogPosition, core: &Core) -> bool {
     index <= core.commit_index() && core.term_at(index).is_some_and(|own_term| own_term != term)
 }
 

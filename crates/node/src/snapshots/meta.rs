@@ -4,6 +4,7 @@
 
 use raft::eraftpb::{ConfState, SnapshotMetadata};
 use raftkv_channels::WriteSnapshot;
+use raftkv_cluster::LogPosition;
 use raftkv_wal::snapshot::Meta;
 use tokio::sync::oneshot;
 
@@ -34,7 +35,7 @@ pub fn meta_at(index: u64, core: &Core, members: &Members) -> Meta {
     let term = core.term_at(index).expect("the last entry applied is held");
     let log_hash = core.log_hash(index).expect("the last entry applied is held");
     let term_hashes = core.term_hashes().clone();
-    Meta { term_hashes, ..members.meta(index, term, log_hash, core.conf_state()) }
+    Meta { term_hashes, ..members.meta(LogPosition { index, term }, log_hash, core.conf_state()) }
 }
 
 /// Converts snapshot metadata to raft's type.

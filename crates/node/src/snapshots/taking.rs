@@ -291,7 +291,7 @@ impl LocalSnapshots {
     /// Drops the entries up to `position` from the WAL, if it still has any of them.
     fn compact(&mut self, position: LogPosition, wal: &DurableLog) {
         if position.index > self.log_base {
-            wal.compact(position.index, position.term);
+            wal.compact(position);
             self.log_base = position.index;
         }
     }

@@ -121,7 +121,7 @@ impl SnapshotTasks {
     pub fn open(&mut self, position: LogPosition, message: Message) {
         let files = self.files.clone();
         self.running.spawn(async move {
-            let opened = blocking::run(move || files.read(position.index, position.term)).await;
+            let opened = blocking::run(move || files.read(position)).await;
             let received = opened.map(|(meta, data)| {
                 let size_bytes = data.size_bytes();
                 Received { meta: Box::new(meta), size_bytes, data: Box::new(data) }

@@ -287,6 +287,7 @@ mod tests {
 
     use proptest::prelude::*;
     use raftkv_channels::Applied;
+    use raftkv_cluster::LogPosition;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 
@@ -468,7 +469,7 @@ mod tests {
                         if let Some(counter) = in_log {
                             let (reply, _) =
                                 pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
-                            reply.send(Ok(Applied { index: 2, term: 1, output: () })).unwrap();
+                            reply.send(Ok(Applied { position: LogPosition { index: 2, term: 1 }, output: () })).unwrap();
                         }
                     }
                     9 => {

@@ -280,7 +280,7 @@ fn received_snapshot_must_be_restorable() {
         sender.write(&meta, |out| out.write_all(&[&[0; 8], state.as_bytes()].concat())).unwrap();
         for receiver in [&created.snapshots, &recovered.snapshots] {
             let mut incoming = receiver.receive().unwrap();
-            incoming.write(&disk.content(&sender.path(5, 1)).unwrap()).unwrap();
+            incoming.write(&disk.content(&sender.path(meta.position())).unwrap()).unwrap();
             assert_eq!(matches!(incoming.finish(), Err(wal::Error::IncomingCorrupt { .. })), !is_valid);
             assert_eq!(receiver.list().unwrap().len(), usize::from(is_valid));
         }

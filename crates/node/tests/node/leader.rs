@@ -111,7 +111,7 @@ impl Leader {
     pub async fn replace_log_of(&mut self, node: &TestNode, index: u64) {
         let status = node.status().await;
         let snapshots = Snapshots::open_read_only(Arc::new(node.disk.clone()), "/data".as_ref());
-        let newest = snapshots.list().unwrap().pop().map(|newest| snapshots.verify(newest.index, newest.term).unwrap());
+        let newest = snapshots.list().unwrap().pop().map(|newest| snapshots.verify(newest).unwrap());
         let (log, _) = Recovered::read(Arc::new(node.disk.clone()), "/data/wal".as_ref()).unwrap();
         let committed = log.entries.read().map(Result::unwrap).filter(|entry| entry.index <= status.commit);
         self.history = with_entries(newest.unwrap_or_default(), &Vec::from_iter(committed));

@@ -16,7 +16,7 @@ fn written(revision: u64) -> Results {
 fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<Results> {
     let request = RequestId { node: 1, boot: 1, counter: index };
     let payload = Payload::one(request, Command::Put { key, value }.encode().unwrap());
-    Commit::Apply { index, term: 1, payload, replies: vec![None] }
+    Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![None] }
 }
 
 #[tokio::test]
@@ -31,13 +31,20 @@ async fn write_is_visible_before_its_response() {
     let command = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
     sender
         .publish(vec![
-            Commit::Apply { index: 2, term: 1, payload: Payload::one(request, command), replies: vec![Some(reply)] },
+            Commit::Apply {
+                position: LogPosition { index: 2, term: 1 },
+                payload: Payload::one(request, command),
+                replies: vec![Some(reply)],
+            },
             Commit::Barrier { replies: vec![read_reply] },
         ])
         .unwrap();
     assert_eq!(read.await.unwrap(), Ok(()));
     assert_eq!(view.state().expect_loaded().get(b"k").unwrap().value, "v");
-    assert_eq!(response.await.unwrap(), Ok(Applied { index: 2, term: 1, output: written(2) }));
+    assert_eq!(
+        response.await.unwrap(),
+        Ok(Applied { position: LogPosition { index: 2, term: 1 }, output: written(2) })
+    );
     drop(sender);
     task.await.unwrap().unwrap();
 }
@@ -67,10 +74,10 @@ async fn each_write_of_entry_gets_its_own_result() {
         results.push(result);
     }
     let payload = Payload::pack(Default::default(), &writes).remove(0);
-    store.apply([Commit::Apply { index: 2, term: 1, payload, replies }]).unwrap();
+    store.apply([Commit::Apply { position: LogPosition { index: 2, term: 1 }, payload, replies }]).unwrap();
     for (nth, result) in (0..).zip(results) {
         let revision = 2 + nth;
-        let expected = Applied { index: 2, term: 1, output: written(revision) };
+        let expected = Applied { position: LogPosition { index: 2, term: 1 }, output: written(revision) };
         assert_eq!(result.await.ok(), (nth != 2).then_some(Ok(expected)));
     }
 }
@@ -103,7 +110,9 @@ async fn snapshot_has_state_at_its_log_position() {
     let (copy_view, (sender, receiver)) = (copy.view(), commit_channel());
     let (read_reply, read) = oneshot::channel();
     let restore = Commit::Restore { index: 2, cluster_id: None, data: Box::new(std::io::Cursor::new(data)) };
-    sender.publish(vec![Commit::Skip { index: 2, term: 9 }, restore, put(3, b"a", b"2")]).unwrap();
+    sender
+        .publish(vec![Commit::Skip { position: LogPosition { index: 2, term: 9 } }, restore, put(3, b"a", b"2")])
+        .unwrap();
     sender.publish(vec![Commit::Barrier { replies: vec![read_reply] }]).unwrap();
     drop(sender);
     copy.run(receiver).await.unwrap();
@@ -132,7 +141,7 @@ async fn state_is_restored_from_snapshot_file() {
         let copy = Applier::new(Store::initial(1));
         let (copy_view, (sender, receiver)) = (copy.view(), commit_channel());
         let mut changes = copy_view.changes();
-        let (_, data) = snapshots.read(2, 1).unwrap();
+        let (_, data) = snapshots.read(LogPosition { index: 2, term: 1 }).unwrap();
         sender.publish(vec![Commit::Restore { index: 2, cluster_id: None, data: Box::new(data) }]).unwrap();
         drop(sender);
         let outcome = copy.run(receiver).await.map_err(|error| error.to_string());

@@ -172,7 +172,7 @@ impl State {
     pub(crate) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
         let (envelope, index) = (envelope.into(), self.applied() + 1);
         let payload = crate::testing::payload(index, self.log_time().after(millis), &envelope);
-        self.before_entry(&Entry::new(index, 1, &payload), std::slice::from_ref(&envelope), &());
+        self.before_entry(&Entry::new(LogPosition { index, term: 1 }, &payload), std::slice::from_ref(&envelope), &());
         let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
         self.after_entry(&());
         results

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Commit, Payload, Request, RequestId, WriteReply};
 use raftkv_log::testing::Applier;
-use raftkv_log::{Handle, Timestamp};
+use raftkv_log::{Handle, LogPosition, Timestamp};
 use raftkv_memory_budget::Budget;
 use tokio::sync::{mpsc, watch};
 
@@ -102,7 +102,7 @@ impl Member {
 
     fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<WriteReply<Results>>) {
         let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, command);
-        let commit = Commit::Apply { index, term: 1, payload, replies: vec![reply] };
+        let commit = Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![reply] };
         self.applier.apply([commit]).expect("the command is valid");
     }
 }

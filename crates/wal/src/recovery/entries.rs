@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::eraftpb::Entry;
+use raftkv_cluster::LogPosition;
 
 use super::frame_reader::FrameReader;
 use super::terms::Terms;
@@ -31,13 +32,13 @@ impl Entries {
         Entries { disk, dir: dir.to_owned(), segments, terms }
     }
 
-    /// Returns whether these entries can be applied on top of a snapshot at `index` and `term`:
-    /// they begin right after it, or contain its last entry.
-    pub fn continues(&self, index: u64, term: u64) -> bool {
+    /// Returns whether these entries can be applied on top of a snapshot: they begin right after
+    /// it, or contain its last entry.
+    pub fn continues(&self, snapshot: LogPosition) -> bool {
         match self.terms.first() {
             None => true,
-            Some(first) if index + 1 == first => true,
-            Some(_) => self.terms.at(index) == Some(term),
+            Some(first) if snapshot.index + 1 == first => true,
+            Some(_) => self.terms.at(snapshot.index) == Some(snapshot.term),
         }
     }
 

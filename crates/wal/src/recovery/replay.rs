@@ -43,14 +43,15 @@ impl RecordReplay {
             Record::DirectoryId { member, directory_id } => {
                 self.directory_ids.insert(member, directory_id);
             }
-            Record::Entry(entry) => self.apply_entry(entry.index, entry.term)?,
-            Record::Compacted { index, term, last } => self.apply_compaction(index, term, last)?,
+            Record::Entry(entry) => self.apply_entry(LogPosition { index: entry.index, term: entry.term })?,
+            Record::Compacted { base, last } => self.apply_compaction(base, last)?,
         }
         Ok(())
     }
 
     /// Adds an entry. It replaces an existing entry at its index and all entries after that.
-    fn apply_entry(&mut self, index: u64, term: u64) -> Result<(), String> {
+    fn apply_entry(&mut self, position: LogPosition) -> Result<(), String> {
+        let index = position.index;
         // The lowest index that this entry may have.
         let first = match (self.base, self.entries.first()) {
             (Some(base), _) => base.index.saturating_add(1),
@@ -64,12 +65,13 @@ impl RecordReplay {
             return Err(format!("found entry {index}, expected {first} to {next}"));
         }
         self.entries.truncate_from(index);
-        self.entries.push(index, term);
+        self.entries.push(position);
         Ok(())
     }
 
-    /// Keeps only the entries after `index` up to `last`, and checks that none of them is missing.
-    fn apply_compaction(&mut self, index: u64, term: u64, last: u64) -> Result<(), String> {
+    /// Keeps only the entries after `position` up to `last`, and checks that none is missing.
+    fn apply_compaction(&mut self, position: LogPosition, last: u64) -> Result<(), String> {
+        let index = position.index;
         if last < index || self.base.is_some_and(|base| index < base.index) {
             let LogPosition { index: base, term: base_term } = self.base.unwrap_or_default();
             return Err(format!(
@@ -85,7 +87,7 @@ impl RecordReplay {
 
         let ends_at = self.entries.last();
         if self.entries.len() == last - index {
-            self.base = Some(LogPosition { index, term });
+            self.base = Some(position);
             Ok(())
         } else if self.base.is_none() && ends_at.is_none_or(|end| end == last) {
             // Only the oldest entries are missing, or all of them. A later compaction may have
@@ -99,7 +101,7 @@ impl RecordReplay {
     /// Returns true if the record says that a snapshot replaced the whole log, including entries
     /// with a higher index.
     pub fn is_reset(record: &Record) -> bool {
-        matches!(record, Record::Compacted { index, last, .. } if last == index)
+        matches!(record, Record::Compacted { base, last } if *last == base.index)
     }
 
     /// Returns the hard state with a commit index that covers all compacted entries. A compaction
@@ -188,7 +190,14 @@ mod tests {
 
     #[test]
     fn compaction_keeps_entries_up_to_last() {
-        let log = |last| vec![entry(1, 2), entry(1, 3), entry(1, 4), Record::Compacted { index: 3, term: 1, last }];
+        let log = |last| {
+            vec![
+                entry(1, 2),
+                entry(1, 3),
+                entry(1, 4),
+                Record::Compacted { base: LogPosition { index: 3, term: 1 }, last },
+            ]
+        };
         assert_eq!(replay(true, log(4)).unwrap(), [entry(1, 4)]);
         // A snapshot replaced the log, because its entries conflicted with the snapshot.
         assert_eq!(replay(true, log(3)).unwrap(), []);
@@ -198,7 +207,7 @@ mod tests {
     /// The oldest segments were removed. Only the compaction record says where the log begins.
     #[test]
     fn log_without_first_segments_needs_a_compaction() {
-        let compacted = Record::Compacted { index: 7, term: 1, last: 8 };
+        let compacted = Record::Compacted { base: LogPosition { index: 7, term: 1 }, last: 8 };
         assert_eq!(
             replay(false, vec![entry(1, 6), entry(1, 7), entry(1, 8), compacted.clone()]).unwrap(),
             [entry(1, 8)]
@@ -220,7 +229,7 @@ mod tests {
     /// removed the segments with the entries that the old one kept.
     #[test]
     fn old_compaction_record_needs_the_later_one() {
-        let compacted = |index, last| Record::Compacted { index, term: 1, last };
+        let compacted = |index, last| Record::Compacted { base: LogPosition { index, term: 1 }, last };
         let log = vec![entry(1, 7), compacted(3, 7), entry(1, 8), compacted(7, 8), entry(1, 9)];
         assert_eq!(replay(false, log).unwrap(), [entry(1, 8), entry(1, 9)]);
         let log = vec![compacted(3, 7), entry(1, 8), entry(1, 9), compacted(8, 9)];
@@ -237,7 +246,7 @@ mod tests {
 
     #[test]
     fn compaction_that_goes_backwards_is_an_error() {
-        let compacted = |index, last| Record::Compacted { index, term: 2, last };
+        let compacted = |index, last| Record::Compacted { base: LogPosition { index, term: 2 }, last };
         assert_eq!(replay(true, vec![compacted(5, 5), compacted(5, 5)]).unwrap(), []);
         for (index, last) in [(4, 4), (7, 6)] {
             let error = replay(true, vec![compacted(5, 5), compacted(index, last)]).unwrap_err();

@@ -45,14 +45,15 @@ impl Terms {
     }
 
     /// Appends an entry. Its index follows the last one, if there is one.
-    pub fn push(&mut self, index: u64, term: u64) {
+    pub fn push(&mut self, position: LogPosition) {
+        let LogPosition { index, term } = position;
         if self.len == 0 {
             self.first = index;
         }
         let Terms { first, len, .. } = *self;
         assert_eq!(index - first, len, "entry {index} does not follow the {len} entries from index {first}");
         if self.runs.last().is_none_or(|last| last.term != term) {
-            self.runs.push(LogPosition { index, term });
+            self.runs.push(position);
         }
         self.len += 1;
     }
@@ -111,7 +112,7 @@ mod tests {
                     _ => {
                         let next = map.last_key_value().map_or(Some(at), |(last, _)| last.checked_add(1));
                         let Some(next) = next else { continue };
-                        terms.push(next, number / 10);
+                        terms.push(LogPosition { index: next, term: number / 10 });
                         map.insert(next, number / 10);
                     }
                 }

@@ -114,10 +114,10 @@ impl Snapshots {
     }
 
     /// Opens a snapshot for restoring. Truncation is detected only when the reader reaches the end.
-    pub fn read(&self, index: u64, term: u64) -> Result<(Meta, SnapshotReader), Error> {
-        let path = self.path(index, term);
+    pub fn read(&self, position: LogPosition) -> Result<(Meta, SnapshotReader), Error> {
+        let path = self.path(position);
         let (meta, reader) = SnapshotReader::open(self.disk.open(&path)?, &path)?;
-        if (meta.index, meta.term) != (index, term) {
+        if meta.position() != position {
             let why =
                 format!("the file was renamed: it contains the snapshot of entry {}, term {}", meta.index, meta.term);
             return Err(Error::Corrupt { file: path, offset: 0, why });
@@ -126,8 +126,8 @@ impl Snapshots {
     }
 
     /// Verifies all checksums of a snapshot, and returns its metadata.
-    pub fn verify(&self, index: u64, term: u64) -> Result<Meta, Error> {
-        let (meta, reader) = self.read(index, term)?;
+    pub fn verify(&self, position: LogPosition) -> Result<Meta, Error> {
+        let (meta, reader) = self.read(position)?;
         reader.verify()?;
         Ok(meta)
     }
@@ -151,17 +151,18 @@ impl Snapshots {
         term_at: impl Fn(u64) -> Option<u64>,
     ) -> Result<Option<Meta>, Error> {
         let mut first_corruption = None;
-        for LogPosition { index, term } in self.list()?.into_iter().rev() {
+        for position in self.list()?.into_iter().rev() {
+            let LogPosition { index, term } = position;
             let logged_term = if index == base.index { Some(base.term) } else { term_at(index) };
             let is_in_log = (base.index..=last).contains(&index) && logged_term == Some(term);
             if !is_in_log {
-                if index > base.index && self.is_local(index, term)? {
-                    return Err(Error::LogBehindSnapshot { snapshot: self.path(index, term), index });
+                if index > base.index && self.is_local(position)? {
+                    return Err(Error::LogBehindSnapshot { snapshot: self.path(position), index });
                 }
                 tracing::info!(index, term, "skipped a snapshot that does not match the WAL");
                 continue;
             }
-            match self.verify(index, term) {
+            match self.verify(position) {
                 Ok(meta) => return Ok(Some(meta)),
                 Err(error @ Error::Corrupt { .. }) => {
                     tracing::warn!(%error, "a snapshot is corrupt; looking for an older one");
@@ -182,8 +183,8 @@ impl Snapshots {
     }
 
     /// Returns whether the metadata of a snapshot is intact, and has [`Meta::is_local`] set.
-    fn is_local(&self, index: u64, term: u64) -> Result<bool, Error> {
-        match self.read(index, term) {
+    fn is_local(&self, position: LogPosition) -> Result<bool, Error> {
+        match self.read(position) {
             Err(Error::Corrupt { .. }) => Ok(false),
             read => Ok(read?.0.is_local),
         }
@@ -214,24 +215,25 @@ impl Snapshots {
         if surplus == 0 {
             return Ok(());
         }
-        for LogPosition { index, term } in &found[..surplus] {
-            self.disk.remove(&self.path(*index, *term))?;
-            tracing::info!(index, "deleted an old snapshot");
+        for position in &found[..surplus] {
+            self.disk.remove(&self.path(*position))?;
+            tracing::info!(index = position.index, "deleted an old snapshot");
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
 
     /// Removes snapshots that the log does not need. Missing files are ignored.
     pub fn remove(&self, snapshots: &[LogPosition]) -> Result<(), Error> {
-        for LogPosition { index, term } in snapshots {
-            self.disk.remove_if_exists(&self.path(*index, *term))?;
-            tracing::info!(index, "deleted an unused snapshot");
+        for position in snapshots {
+            self.disk.remove_if_exists(&self.path(*position))?;
+            tracing::info!(index = position.index, "deleted an unused snapshot");
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
 
     /// Returns the path of a snapshot.
-    pub fn path(&self, index: u64, term: u64) -> PathBuf {
+    pub fn path(&self, position: LogPosition) -> PathBuf {
+        let LogPosition { index, term } = position;
         self.dir.join(format!("{term:016x}-{index:016x}{SUFFIX}"))
     }
 }
@@ -271,7 +273,7 @@ impl Unfinished {
     fn publish(mut self, meta: &Meta) -> Result<(), Error> {
         self.file.sync()?;
         let Snapshots { disk, dir, .. } = &self.snapshots;
-        disk.rename(&self.path, &self.snapshots.path(meta.index, meta.term))?;
+        disk.rename(&self.path, &self.snapshots.path(meta.position()))?;
         self.published = true;
         Ok(disk.sync_dir(dir)?)
     }

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_cluster::{Member, PeerUrl, Process};
+use raftkv_cluster::{LogPosition, Member, PeerUrl, Process};
 
 use super::format::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
@@ -55,7 +55,7 @@ fn write(snapshots: &Snapshots, index: u64, term: u64) -> Result<u64, Error> {
 }
 
 fn read(snapshots: &Snapshots, index: u64, term: u64) -> Result<Vec<u8>, String> {
-    let (found, mut data) = snapshots.read(index, term).map_err(|error| error.to_string())?;
+    let (found, mut data) = snapshots.read(LogPosition { index, term }).map_err(|error| error.to_string())?;
     assert_eq!(found, meta(index, term));
     let mut bytes = Vec::new();
     data.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
@@ -134,7 +134,10 @@ fn snapshot_of_any_size_is_read_back() {
         let written =
             snapshots.write(&meta(5, 1), |out| bytes.chunks(70_001).try_for_each(|chunk| out.write_all(chunk)));
         assert_eq!(disk.size(&path(5, 1)).unwrap(), Some(written.unwrap()));
-        assert_eq!(snapshots.read(5, 1).unwrap().1.size_bytes(), disk.size(&path(5, 1)).unwrap().unwrap());
+        assert_eq!(
+            snapshots.read(LogPosition { index: 5, term: 1 }).unwrap().1.size_bytes(),
+            disk.size(&path(5, 1)).unwrap().unwrap()
+        );
         assert!(read(&snapshots, 5, 1).unwrap() == bytes, "{size} bytes");
         let received = receive(&open(&MemoryDisk::new()), &disk.content(&path(5, 1)).unwrap()).unwrap();
         assert_eq!(received, meta(5, 1));

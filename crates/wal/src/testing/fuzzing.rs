@@ -67,7 +67,7 @@ fn put(out: &mut Vec<u8>, record: &Record) {
         Record::HardState(state) => record::put_hard_state(out, state),
         Record::Boot(number) => record::put_boot(out, *number),
         Record::DirectoryId { member, directory_id } => record::put_directory_id(out, *member, *directory_id),
-        Record::Compacted { index, term, last } => record::put_compacted(out, *index, *term, *last),
+        Record::Compacted { base, last } => record::put_compacted(out, *base, *last),
     }
 }
 
@@ -191,7 +191,7 @@ fn write_history(u: &mut Unstructured<'_>, disk: &MemoryDisk, mut wal: Wal) -> R
             5 if commit > base => {
                 base = base + 1 + u64::from(count) % (commit - base);
                 let term = term_at(&history[history.len() - 1], base);
-                wal.compact(base, term).expect("the memory disk does not fail");
+                wal.compact(LogPosition { index: base, term }).expect("the memory disk does not fail");
                 history.push(reopened(disk));
                 continue;
             }
@@ -330,7 +330,7 @@ pub fn snapshot(bytes: &[u8]) {
     let snapshots =
         Snapshots::open(Arc::new(disk.clone()), Path::new(DATA_DIR)).expect("the memory disk does not fail");
     disk.set_content(&snapshot_path(2, 1), bytes.to_vec());
-    if let Ok((meta, data)) = snapshots.read(2, 1) {
+    if let Ok((meta, data)) = snapshots.read(LogPosition { index: 2, term: 1 }) {
         assert_eq!(meta.check(), Ok(()));
         drop(read_all(data));
     }
@@ -348,7 +348,7 @@ fn corrupt_snapshot(u: &mut Unstructured<'_>, disk: &MemoryDisk, snapshots: &Sna
     if result.is_err() {
         return Ok(());
     }
-    let (read, data) = snapshots.read(meta.index, meta.term).expect("a written snapshot is readable");
+    let (read, data) = snapshots.read(meta.position()).expect("a written snapshot is readable");
     assert_eq!((&read, read_all(data).as_deref()), (&meta, Some(&written[..])));
 
     let path = snapshot_path(meta.index, meta.term);
@@ -367,7 +367,7 @@ fn corrupt_snapshot(u: &mut Unstructured<'_>, disk: &MemoryDisk, snapshots: &Sna
     let same = bytes == whole;
     assert_eq!(incoming.finish().is_ok(), same, "a snapshot is accepted if and only if it is intact");
     disk.set_content(&path, bytes);
-    let delivered = snapshots.read(meta.index, meta.term).ok().and_then(|(meta, data)| Some((meta, read_all(data)?)));
+    let delivered = snapshots.read(meta.position()).ok().and_then(|(meta, data)| Some((meta, read_all(data)?)));
     assert_eq!(delivered, same.then_some((meta, written)));
     Ok(())
 }
@@ -393,7 +393,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         Record::Entry(entry),
         Record::HardState(state),
         Record::DirectoryId { member: 2, directory_id: 9 },
-        Record::Compacted { index: 2, term: 2, last: 2 },
+        Record::Compacted { base: LogPosition { index: 2, term: 2 }, last: 2 },
     ];
     let payloads = records.map(|record| {
         let mut payload = Vec::new();

@@ -146,7 +146,7 @@ fn directory() -> Directory {
         model = model.with(append);
         if nth == 4 {
             snapshots.write(&meta(OLDER), |out| out.write_all(&data(OLDER))).unwrap();
-            wal.compact(OLDER.index, OLDER.term).unwrap();
+            wal.compact(OLDER).unwrap();
             model = model.above(OLDER.index);
             add_frame(&wal, &model);
         }
@@ -341,7 +341,7 @@ fn start(disk: &MemoryDisk) -> Result<(Wal, Started), Error> {
         .newest(base, last, |index| recovered.entries.term(index))?
         .expect("a compacted log without a snapshot is rejected");
     let mut bytes = Vec::new();
-    let (_, mut data) = snapshots.read(meta.index, meta.term)?;
+    let (_, mut data) = snapshots.read(meta.position())?;
     data.read_to_end(&mut bytes).expect("the snapshot is verified");
     let log = Model::from(&recovered);
     let Recovered { initial_members, compacted, cut_bytes, .. } = recovered;

@@ -59,7 +59,7 @@ proptest! {
                 Step::Compact { below } => {
                     let index = committed.saturating_sub(below).max(base);
                     if let Some(entry) = model.entries.get(&index) {
-                        wal.compact(index, entry.term).unwrap();
+                        wal.compact(LogPosition { index, term: entry.term }).unwrap();
                         model = model.above(index);
                         base = index;
                     }

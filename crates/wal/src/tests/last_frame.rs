@@ -54,7 +54,7 @@ fn log_with_small_frames(is_recycled: bool) -> (MemoryDisk, Model) {
             break;
         }
         if wal.closed.len() == 1 {
-            wal.compact(index - 1, 1).unwrap();
+            wal.compact(position(index - 1, 1)).unwrap();
             model = model.above(index - 1);
         }
     }

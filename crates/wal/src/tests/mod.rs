@@ -198,7 +198,7 @@ fn log_on_real_disk_is_recovered_after_compaction() {
         let entries = vec![entry(1, index, vec![7; 4 << 20])];
         wal.append(&[Append { number: index, entries, ..Append::default() }]).unwrap();
     }
-    wal.compact(8, 1).unwrap();
+    wal.compact(position(8, 1)).unwrap();
     drop(wal);
     assert!(Wal::exists(disk.as_ref(), &options.dir).unwrap());
     let (_, recovered) = Wal::open(disk, &options, 1, Arc::default()).unwrap();
@@ -280,7 +280,7 @@ fn frame_is_filled_exactly_to_its_limit() {
 fn append_size_is_the_size_of_its_records() {
     let append = Append { snapshot: Some(position(5, 1)), directory_ids: [(2, 7), (3, 7)].into(), ..append(1, 6..7) };
     let mut records = Vec::new();
-    record::put_compacted(&mut records, 5, 1, 5);
+    record::put_compacted(&mut records, position(5, 1), 5);
     record::put_entry(&mut records, &append.entries[0]);
     record::put_hard_state(&mut records, &HardState::new());
     record::put_directory_id(&mut records, 2, 7);
@@ -307,14 +307,14 @@ fn entries_continue_only_a_state_of_their_history() {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
     wal.append(&[append(2, 2..7)]).unwrap();
-    wal.compact(4, 2).unwrap();
+    wal.compact(position(4, 2)).unwrap();
     let mut entries = open(&disk).unwrap().1.entries;
     for (index, term, continues) in [(3, 2, false), (4, 2, true), (5, 1, false), (6, 2, true), (7, 2, false)] {
-        assert_eq!(entries.continues(index, term), continues, "entry {index} of term {term}");
+        assert_eq!(entries.continues(position(index, term)), continues, "entry {index} of term {term}");
     }
     assert!(!entries.is_empty());
     entries.clear();
-    assert!(entries.is_empty() && entries.continues(7, 2));
+    assert!(entries.is_empty() && entries.continues(position(7, 2)));
 }
 
 #[test]
@@ -472,7 +472,7 @@ fn old_frames_in_a_recycled_file_are_ignored() {
     let Sample { disk, after, .. } = sample();
     let (mut wal, _) = open(&disk).unwrap();
     let last = *after.entries.keys().last().unwrap();
-    wal.compact(last, 9).unwrap();
+    wal.compact(position(last, 9)).unwrap();
     assert_eq!(wal.closed.len(), 0);
     assert_eq!(disk.size(&options().dir.join("spare")).unwrap(), Some(SEGMENT_BYTES));
 
@@ -511,9 +511,9 @@ fn log_continues_with_another_segment_size() {
         more.iter().for_each(|append| wal.append(std::slice::from_ref(append)).unwrap());
         let size = |id| disk.size(&segment_path(id)).unwrap();
         assert_eq!((size(3), size(4), size(5)), (Some(SEGMENT_BYTES), Some(segment_bytes), Some(segment_bytes)));
-        wal.compact(last, 9).unwrap();
+        wal.compact(position(last, 9)).unwrap();
         assert_eq!(disk.size(&options().dir.join("spare")).unwrap(), None, "all freed segments have the old size");
-        wal.compact(last + 18, 9).unwrap();
+        wal.compact(position(last + 18, 9)).unwrap();
         assert_eq!(disk.size(&options().dir.join("spare")).unwrap(), Some(segment_bytes));
         let model = more.iter().fold(after, |model, append| model.with(append)).above(last + 18);
         assert_eq!(Model::from(&open_with(&disk, segment_bytes).unwrap().1), model);
@@ -527,8 +527,8 @@ fn compaction_removes_segments_and_keeps_state() {
     for index in 1..=last + 2 {
         let disk = disk.fork();
         let (mut wal, _) = open(&disk).unwrap();
-        wal.compact(index, 7).unwrap();
-        wal.compact(index, 7).unwrap();
+        wal.compact(position(index, 7)).unwrap();
+        wal.compact(position(index, 7)).unwrap();
         let more = append(9, index.max(last) + 1..index.max(last) + 2);
         wal.append(std::slice::from_ref(&more)).unwrap();
         let segments = wal.closed.len() + 1;
@@ -574,7 +574,7 @@ fn installed_snapshot_replaces_the_log() {
             crashed_before_removal += usize::from(wal.closed.len() > 1);
             let more = self::append(10, index + 1 + entries..index + 2 + entries);
             wal.append(std::slice::from_ref(&more)).unwrap();
-            wal.compact(index + 1, 10).unwrap();
+            wal.compact(position(index + 1, 10)).unwrap();
             assert!(wal.closed.len() <= 1, "{case}: {} segments are left after the compaction", wal.closed.len() + 1);
             drop(wal);
             let model = after.with(&append).with(&more).above(index + 1);
@@ -636,7 +636,7 @@ fn full_disk_at_rotation_stops_the_log() {
     };
     assert!(error.is_disk_full(), "{error}");
     assert!(matches!(wal.append(&[append(9, 2..3)]), Err(Error::Stopped)));
-    assert!(matches!(wal.compact(3, 1), Err(Error::Stopped)));
+    assert!(matches!(wal.compact(position(3, 1)), Err(Error::Stopped)));
     disk.set_capacity(None);
     assert_eq!(Model::from(&open(&disk).unwrap().1), after);
 }
@@ -688,7 +688,7 @@ fn run(disk: &MemoryDisk) -> Run {
         }
         if turn % 8 == 7 {
             run.compacted = next - 2;
-            if wal.compact(run.compacted, run.durable.entries[&run.compacted].term).is_err() {
+            if wal.compact(position(run.compacted, run.durable.entries[&run.compacted].term)).is_err() {
                 return run;
             }
         }

@@ -54,8 +54,8 @@ fn scrubber_names_each_bad_or_missing_file() {
     for (path, offset) in [
         ("/data/identity".into(), 45),
         ("/data/wal/identity".into(), 45),
-        (snapshots.path(4, 1), 30),
-        (snapshots.path(4, 1), 900),
+        (snapshots.path(position(4, 1)), 30),
+        (snapshots.path(position(4, 1)), 900),
         (segment_path(1), 24),
         (segment_path(1), 512),
         (segment_path(2), HEADER_BYTES + 30),
@@ -102,7 +102,7 @@ fn scrubber_sets_all_bad_files_aside_durably() {
     let Running { disk, snapshots, scrubber, last_frame, .. } = running();
     let faults = [
         ("/data/identity".into(), 45),
-        (snapshots.path(4, 1), 900),
+        (snapshots.path(position(4, 1)), 900),
         (segment_path(2), HEADER_BYTES + 30),
         (segment_path(3), last_frame + 30),
     ];
@@ -158,7 +158,7 @@ fn scrubber_ignores_released_files_and_old_frames() {
     snapshots.remove(&[SNAPSHOT]).unwrap();
     for index in 6..50 {
         wal.append(&[append(2, index..index + 1)]).unwrap();
-        wal.compact(index, 2).unwrap();
+        wal.compact(position(index, 2)).unwrap();
         scrubber.verify(SNAPSHOT).unwrap();
     }
 }
@@ -169,7 +169,7 @@ fn crash_while_retiring_segments_loses_nothing() {
         for seed in 0..8 {
             let Running { disk, mut wal, model, .. } = running();
             disk.stop_at(disk.operations() + step);
-            let result = wal.retire_segments().and_then(|()| wal.compact(5, 2));
+            let result = wal.retire_segments().and_then(|()| wal.compact(position(5, 2)));
             let mut random = Random::new(seed);
             disk.heal();
             disk.crash(&mut || random.below(7) < seed);
@@ -203,7 +203,7 @@ fn retiring_and_compacting_repairs_a_lost_segment() {
         disk.remove(&segment_path(missing)).unwrap();
         wal.retire_segments().unwrap();
         wal.append(&[append(2, 6..7)]).unwrap();
-        wal.compact(5, 2).unwrap();
+        wal.compact(position(5, 2)).unwrap();
         scrubber.verify(SNAPSHOT).unwrap();
         assert_eq!(segment::ids(&disk, &options().dir).unwrap(), [4]);
         assert_eq!(disk.size(&options().dir.join("spare")).unwrap(), None, "no retired file is recycled");

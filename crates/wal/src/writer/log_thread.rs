@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 
 use raftkv_base::rare_paths::Threshold;
+use raftkv_cluster::LogPosition;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::segment::FIRST_ID;
@@ -90,7 +91,7 @@ impl LogThread {
                     bytes += append.size_bytes();
                     self.batch.push(append);
                 }
-                Work::Compact { .. } | Work::RetireSegments | Work::Close => return (bytes, Some(work)),
+                Work::Compact(_) | Work::RetireSegments | Work::Close => return (bytes, Some(work)),
                 // This only wakes the thread: `iterate` checks the space after every batch.
                 Work::CheckSpace => {}
                 Work::NeedSpare => self.request_spare(),
@@ -123,7 +124,7 @@ impl LogThread {
     /// Runs the command that has ended the batch, if that command releases segments.
     fn release_segments(&mut self, next: Option<&Work>) -> Result<(), Error> {
         match next {
-            Some(Work::Compact { index, term }) => self.wal.compact(*index, *term),
+            Some(Work::Compact(position)) => self.wal.compact(*position),
             Some(Work::RetireSegments) => self.wal.retire_segments(),
             Some(Work::Append(_) | Work::CheckSpace | Work::NeedSpare | Work::Close) | None => Ok(()),
         }
@@ -161,10 +162,7 @@ pub type EventHandler = Box<dyn Fn(WalEvent) + Send>;
 /// A command in the queue of the log thread.
 pub enum Work {
     Append(Append),
-    Compact {
-        index: u64,
-        term: u64,
-    },
+    Compact(LogPosition),
     /// See [`Wal::retire_segments`].
     RetireSegments,
     /// Report the free space if it has changed.

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::thread::{self, JoinHandle};
 
+use raftkv_cluster::LogPosition;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::WalStatus;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -94,8 +95,8 @@ impl Writer {
     /// Queues a compaction after the appends so far, see [`Wal::compact`]. This never blocks.
     ///
     /// A snapshot at `index` or a higher one must already be durable.
-    pub fn compact(&self, index: u64, term: u64) {
-        self.send(Work::Compact { index, term });
+    pub fn compact(&self, position: LogPosition) {
+        self.send(Work::Compact(position));
     }
 
     /// Queues [`Wal::retire_segments`] after the appends so far. This never blocks.
@@ -277,7 +278,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let (writer, events) = spawn(&disk);
         (2..90).for_each(|index| writer.append(append(index)));
-        writer.compact(80, 1);
+        writer.compact(LogPosition { index: 80, term: 1 });
         writer.append(append(90));
         while !matches!(wait(&events), WalEvent::Persisted { number: 90 }) {}
         let status = writer.status();
@@ -295,7 +296,7 @@ mod tests {
         let disk = MemoryDisk::new();
         let (writer, events) = spawn(&disk);
         disk.stop_at(disk.operations());
-        writer.compact(2, 1);
+        writer.compact(LogPosition { index: 2, term: 1 });
         assert!(matches!(wait(&events), WalEvent::Failed(Error::Disk(_))));
         writer.close();
         assert!(events.recv().is_err(), "the failure is the last event");

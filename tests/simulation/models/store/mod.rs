@@ -100,10 +100,10 @@ impl StoreModel {
         let elapsed_millis = self.advance_clock(entry_time);
         // A leadership transfer accounts for one new term. Any other is an unplanned election.
         let planned_term = if entry.is_transferred() { self.term + 1 } else { self.term };
-        if entry.term > planned_term {
+        if entry.position.term > planned_term {
             self.add_grace(elapsed_millis);
         }
-        self.term = entry.term;
+        self.term = entry.position.term;
         self.expire_stored_results();
         self.expire_oldest(EXPIRED_MAX.get());
     }

@@ -107,11 +107,11 @@ impl<S: StateMachine> Checker<S> {
 /// Returns the index of a log entry, and a commit that applies it without responding to clients.
 fn copy_entry<A>(commit: &Commit<A>) -> Option<(u64, Commit<A>)> {
     match *commit {
-        Commit::Apply { index, term, ref payload, .. } => {
-            Some((index, Commit::Apply { index, term, payload: payload.clone(), replies: Vec::new() }))
+        Commit::Apply { position, ref payload, .. } => {
+            Some((position.index, Commit::Apply { position, payload: payload.clone(), replies: Vec::new() }))
         }
-        Commit::Skip { index, term } | Commit::Identify { index, term, .. } => {
-            Some((index, Commit::Skip { index, term }))
+        Commit::Skip { position } | Commit::Identify { position, .. } => {
+            Some((position.index, Commit::Skip { position }))
         }
         Commit::Joined | Commit::Barrier { .. } | Commit::Snapshot { .. } | Commit::Restore { .. } => None,
     }

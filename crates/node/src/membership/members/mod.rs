@@ -130,11 +130,11 @@ impl Members {
         self.publish_settings();
     }
 
-    /// Returns the metadata for a snapshot at this index and term.
-    pub fn meta(&self, index: u64, term: u64, log_hash: u64, conf_state: &ConfState) -> Meta {
+    /// Returns the metadata for a snapshot at this position.
+    pub fn meta(&self, position: LogPosition, log_hash: u64, conf_state: &ConfState) -> Meta {
         Meta {
-            index,
-            term,
+            index: position.index,
+            term: position.term,
             log_hash,
             cluster_id: self.cluster_id,
             voters: conf_state.voters.clone(),

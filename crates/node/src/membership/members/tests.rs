@@ -195,7 +195,7 @@ fn own_move_is_pending_until_log_has_it() {
     }
     let conf_state = conf_state(&from_log);
     from_log.apply(&ClusterChange::Move(moved), &conf_state);
-    from_snapshot.restore(&from_log.meta(9, 2, 0, &conf_state));
+    from_snapshot.restore(&from_log.meta(LogPosition { index: 9, term: 2 }, 0, &conf_state));
     assert_eq!((from_log.pending_move(), from_snapshot.pending_move()), (None, None));
     from_log.apply(&ClusterChange::Add(member(1, 7001)), &conf_state);
     assert_eq!(from_log.pending_move(), None, "the member does not undo an operator's change");
@@ -237,7 +237,7 @@ fn membership_survives_snapshot() {
     three.apply(&ClusterChange::Remove(3), &(vec![1, 2], vec![]).into());
     three.apply(&ClusterChange::Add(member(4, 9004)), &(vec![1, 2], vec![4]).into());
     three.learn(2, process(77));
-    let meta = three.meta(9, 2, 0, &(vec![1, 2], vec![4]).into());
+    let meta = three.meta(LogPosition { index: 9, term: 2 }, 0, &(vec![1, 2], vec![4]).into());
     let mut other = members(2, 3, true);
     other.restore(&meta);
     assert_eq!(other.list(), three.list());
@@ -327,7 +327,7 @@ fn new_format_is_used_once_all_members_know_it() {
     three.apply(&removed, &(vec![2, 3], vec![4]).into());
     assert_eq!(three.command_format(), 6, "the old member is gone");
     let mut other = members(2, 3, true);
-    other.restore(&three.meta(9, 2, 0, &(vec![2, 3], vec![4]).into()));
+    other.restore(&three.meta(LogPosition { index: 9, term: 2 }, 0, &(vec![2, 3], vec![4]).into()));
     assert_eq!((other.command_format(), other.profile(4)), (6, three.profile(4)));
 }
 
@@ -368,7 +368,7 @@ fn snapshot_has_only_the_newest_replacements() {
     let (mut many, conf_state) = (members(1, 66, false), ConfState::default());
     (2..=66).for_each(|id| many.apply(&replacement(id, 100 + id), &conf_state));
     let mut other = members(1, 3, false);
-    other.restore(&many.meta(9, 2, 0, &conf_state));
+    other.restore(&many.meta(LogPosition { index: 9, term: 2 }, 0, &conf_state));
     assert_eq!([2, 3, 66].map(|id| other.replaced(id).is_some()), [false, true, true]);
     assert!(other.is_removed(2));
 }
@@ -384,7 +384,7 @@ fn log_profiles(members: &mut Members) -> Meta {
     while let Some((id, process)) = members.pending_update() {
         members.learn(id, process);
     }
-    members.meta(9, 2, 0, &(vec![1, 2], vec![]).into())
+    members.meta(LogPosition { index: 9, term: 2 }, 0, &(vec![1, 2], vec![]).into())
 }
 
 #[test]
@@ -430,7 +430,7 @@ fn lost_disk_changes_no_setting() {
         let join = JoinRequest { id, directory, replaces: Some(id - 1), ..JoinRequest::default() };
         let conf_state = (vec![1], vec![id]).into();
         two.apply(&ClusterChange::Join(join), &conf_state);
-        two.restore(&two.meta(9, 2, 0, &conf_state));
+        two.restore(&two.meta(LogPosition { index: 9, term: 2 }, 0, &conf_state));
         assert_eq!(two.settings().agreed("retention"), Some(90));
     }
     two.check_process(4, with_retention(4, 1, 30));

@@ -344,7 +344,7 @@ impl TestNode {
             return;
         }
         let term = self.core.term_at(self.published).expect("the last applied entry is in memory");
-        let meta = self.members.meta(self.published, term, 0, self.core.conf_state());
+        let meta = self.members.meta(LogPosition { index: self.published, term }, 0, self.core.conf_state());
         assert_eq!(meta.check(), Ok(()), "an invalid snapshot: {meta:?}");
         self.taking = Some(meta);
     }
@@ -419,7 +419,7 @@ pub fn start_from_meta(bytes: &[u8]) {
         Disk { base: meta.position(), snapshot: meta.clone(), hard_state: HardState::default(), entries: Vec::new() };
     let (mut core, members) = disk.start();
     assert_eq!(core.conf_state(), &conf_state(&meta));
-    let written = members.meta(meta.index, meta.term, 0, core.conf_state());
+    let written = members.meta(meta.position(), 0, core.conf_state());
     assert_eq!(written.check(), Ok(()));
     core.campaign();
     core.handle_ready();
@@ -488,7 +488,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         events.extend(bytes);
         events.extend([201, 1, 237, 0, 245, 0]);
     }
-    let meta = node.members.meta(7, 2, 0, node.core.conf_state());
+    let meta = node.members.meta(LogPosition { index: 7, term: 2 }, 0, node.core.conf_state());
     let member = |id| Member { id, urls: vec![PeerUrl::parse("http://b:1").expect("a URL")] };
     let request = RequestId { node: 2, boot: 1, counter: 1 };
     let directory = Some(JoinerDirectory { directory_id: 7, command_format: 1 });

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::{Threshold, count_reached};
-use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, Rejection, Space};
 use raftkv_memory_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
@@ -341,7 +341,7 @@ impl Service {
 /// Returns the result of an envelope's only command.
 #[inline]
 fn only_result(applied: Applied<Results>) -> Committed {
-    let Applied { index, term, mut output } = applied;
+    let Applied { position: LogPosition { index, term }, mut output } = applied;
     let CommandResult { revision, result, .. } = output.pop().expect("a deferred command is retried");
     Revisioned { header: Header { index, term, revision }, value: result }
 }

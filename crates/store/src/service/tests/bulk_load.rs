@@ -1,7 +1,7 @@
 //! Large writes on a link with limited bandwidth. The clock is simulated.
 
 use raftkv_channels::{Applied, propose_channel, respond};
-use raftkv_log::Handle;
+use raftkv_log::{Handle, LogPosition};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -21,7 +21,7 @@ fn behind_link(bytes_per_second: u32) -> Service {
             sent_at = sent_at.max(Instant::now()) + Duration::from_secs(command.len() as u64) / bytes_per_second;
             tokio::spawn(async move {
                 tokio::time::sleep_until(sent_at + ROUND_TRIP).await;
-                respond(reply, Ok(Applied { index: 2, term: 1, output: Default::default() }));
+                respond(reply, Ok(Applied { position: LogPosition { index: 2, term: 1 }, output: Default::default() }));
             });
         }
     });

@@ -74,7 +74,13 @@ impl Fixture {
     fn apply<'a>(&self, index: u64, envelope: impl Into<Envelope<'a>>) {
         let request = RequestId { node: 1, boot: 1, counter: index };
         let payload = Payload::one(request, envelope.into().encode().unwrap());
-        self.applier.apply([Commit::<Results>::Apply { index, term: 1, writes, replies: vec![None] }]).unwrap();
+        self.applier
+            .apply([Commit::<Results>::Apply {
+                position: raftkv_log::LogPosition { index, term: 1 },
+                payload,
+                replies: vec![None],
+            }])
+            .unwrap();
     }
 }
 

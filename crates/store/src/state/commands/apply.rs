@@ -38,8 +38,8 @@ struct EnvelopeContext<'a> {
 impl State {
     /// Advances the applied index and the clock, and expires what is overdue.
     pub(crate) fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>], observer: &dyn Observer) {
-        assert_eq!(entry.index, self.applied + 1, "entries are applied in order and without a gap");
-        self.applied = entry.index;
+        assert_eq!(entry.position.index, self.applied + 1, "entries are applied in order and without a gap");
+        self.applied = entry.position.index;
         self.log_hash = entry.chain_hash(self.log_hash);
         self.advance_time(entry);
 

@@ -111,11 +111,11 @@ impl State {
         let Some(log_time) = entry.time() else { return };
         let now = self.time_at(log_time).clock_millis;
         // A planned election is a leadership transfer with no other term in between.
-        let is_planned = entry.is_transferred() && entry.term == self.time_term + 1;
-        if entry.term > self.time_term && !is_planned {
+        let is_planned = entry.is_transferred() && entry.position.term == self.time_term + 1;
+        if entry.position.term > self.time_term && !is_planned {
             // Since its last entry, the previous leader may have been without a quorum.
             let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now - self.clock_millis);
-            self.leases.on_election(entry.term, grace_millis as u32);
+            self.leases.on_election(entry.position.term, grace_millis as u32);
         }
 
         let is_first_entry = self.revision == 1 && self.time_term == 0;
@@ -125,11 +125,11 @@ impl State {
         let log_time = self.log_time.advance_to(log_time);
         if log_time.unix_millis < self.log_time.unix_millis {
             // The leader has set Unix time back. A point-in-time restore must know where.
-            self.journal.step_back = (entry.index, log_time.unix_millis);
+            self.journal.step_back = (entry.position.index, log_time.unix_millis);
         }
         self.clock_millis = now;
         self.log_time = log_time;
-        self.time_term = entry.term;
+        self.time_term = entry.position.term;
 
         self.stored_results.expire(now, EXPIRED_MAX.get());
         self.auth.tokens.expire(now, EXPIRED_MAX.get());

@@ -3,7 +3,7 @@ use std::pin::pin;
 use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
 use raftkv_channels::{Commit, Request};
-use raftkv_log::{Rejection, Timestamp};
+use raftkv_log::{LogPosition, Rejection, Timestamp};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -36,7 +36,9 @@ impl Member {
     fn set_clock(&self, now_millis: u64) {
         let index = self.service.position().index + 1;
         let payload = crate::testing::payload(index, Timestamp::default().after(now_millis), &Envelope::default());
-        self.applier.apply([Commit::Apply { index, term: 1, payload, replies: vec![None] }]).unwrap();
+        self.applier
+            .apply([Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![None] }])
+            .unwrap();
     }
 
     fn has_token(&self, token: &str) -> bool {

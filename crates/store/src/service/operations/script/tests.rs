@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
 use raftkv_channels::{Commit, Request};
-use raftkv_log::{Failure, Timestamp};
+use raftkv_log::{Failure, LogPosition, Timestamp};
 
 use super::*;
 use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};
@@ -53,7 +53,10 @@ async fn ttl_of_script_after_a_gap_is_whole() {
     let mut member = Member::start();
     member.apply(2, Command::Grant { lease: 7, ttl_millis: 100_000 });
     let payload = payload(3, Timestamp::default().after(60_000), &Envelope::default());
-    member.applier.apply([Commit::Apply { index: 3, term: 1, payload, replies: vec![None] }]).unwrap();
+    member
+        .applier
+        .apply([Commit::Apply { position: LogPosition { index: 3, term: 1 }, payload, replies: vec![None] }])
+        .unwrap();
 
     let service = member.service.clone();
     let script = run_as(&service, "", 1, |context, _| {
