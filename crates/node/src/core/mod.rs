@@ -3,13 +3,16 @@
 //! The core holds each message until the state that it depends on is durable. For that purpose it
 //! numbers its *disk writes*: the appends to the write-ahead log that it asks the caller for.
 //!
-//! The core is pure: it has no clock, no I/O and no channels. The node's task drives it.
+//! The core is pure: it has no clock, no randomness, no I/O and no channels. The node's task drives
+//! it.
 //!
 //! The caller alternates between two steps:
 //!
 //! 1. Feed in events with [`Core::tick`], [`Core::step`], [`Core::propose`] and the like.
 //! 2. Call [`Core::handle_ready`] and do what it asks for. Make the disk writes durable in their
 //!    order, and report each by its number to [`Core::persisted`].
+
+#![warn(clippy::disallowed_methods)]
 
 mod disk_writes;
 mod flow_control;

@@ -23,6 +23,8 @@
 //! summary.rs     position and size
 //! ```
 
+#![warn(clippy::disallowed_methods)]
+
 mod auth;
 mod commands;
 mod copies;
