@@ -3,7 +3,8 @@
 //! A follower forwards its clients' writes to the leader. If the connection breaks before the
 //! response arrives, it sends them again, and the log may then contain both copies. Each write has
 //! a [`RequestId`] for this reason: member 2 sends its write number 7, and every member applies
-//! "number 7 of member 2" only once.
+//! "number 7 of member 2" only once. This is the session of section 6.3 of the Raft thesis, with
+//! the member in the role of the client.
 //!
 //! A member counts its writes from 1 after each start. Its *boot* number tells the starts apart.
 

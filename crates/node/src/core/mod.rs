@@ -1,7 +1,8 @@
 //! The core: one node's raft state machine, built on raft-rs (see [`raft_rs`]).
 //!
-//! The core holds each message until the state that it depends on is durable. For that purpose it
-//! numbers its *disk writes*: the appends to the write-ahead log that it asks the caller for.
+//! The core holds each message until the state that it depends on is durable (Raft paper, figure 2;
+//! Raft thesis, section 3.8). For that purpose it numbers its *disk writes*: the appends to the
+//! write-ahead log that it asks the caller for.
 //!
 //! The core is pure: it has no clock, no randomness, no I/O and no channels. The node's task drives
 //! it.
@@ -74,7 +75,8 @@ pub struct Core {
     /// may have carried a newer one.
     sent_commit: u64,
     /// For each follower being probed, the index that precedes the entries of its last
-    /// unacknowledged append. A leader *probes* a follower to find out where their logs match.
+    /// unacknowledged append. A leader *probes* a follower to find out where their logs match
+    /// (Raft paper, section 5.3).
     unacked_probes: BTreeMap<u64, u64>,
     /// The last read-index request of each follower, until this leader has committed in its term.
     early_reads: BTreeMap<u64, Message>,
@@ -157,7 +159,9 @@ impl Core {
             max_election_tick: 3 * election_ticks,
             heartbeat_tick: 1,
             applied: applied.index,
+            // A leader that hears from no quorum steps down (Raft thesis, section 6.2).
             check_quorum: true,
+            // A member that cannot win does not raise the term (Raft thesis, section 9.6).
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
             max_size_per_msg: message_bytes_max,
@@ -326,7 +330,7 @@ impl Core {
     /// term.
     ///
     /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
-    /// timeout is also between one and two times the minimum (Raft paper, §5.2).
+    /// timeout is also between one and two times the minimum (Raft paper, section 5.2).
     ///
     /// A follower that campaigns late waits one minimum timeout longer. As a candidate, it retries
     /// as early as any other, because no other voter has won by then.
@@ -358,7 +362,8 @@ impl Core {
     /// Ends the lease of a leader that is presumed dead.
     ///
     /// The *lease* is the minimum election timeout after the leader's last message, during which a
-    /// follower ignores candidates. Afterwards, only the random part of its own timeout remains.
+    /// follower ignores candidates (Raft thesis, section 4.2.3). Afterwards, only the random part
+    /// of its own timeout remains.
     pub fn end_lease(&mut self) {
         self.raft.end_lease();
     }
@@ -450,7 +455,8 @@ impl Core {
 
     /// Proposes a membership change.
     ///
-    /// This node must be the leader, and no other change may be pending.
+    /// This node must be the leader, and no other change may be pending. With one change of
+    /// one voter at a time, the old and the new majority overlap (Raft thesis, section 4.1).
     pub fn propose_change(&mut self, change: ConfChangeV2) -> raft::Result<()> {
         // While another change is pending, raft would silently append an empty entry instead.
         if !self.may_change() {
@@ -479,7 +485,7 @@ impl Core {
     }
 
     /// Whether this node has applied an entry of its current term. A leader then knows everything
-    /// committed in earlier terms.
+    /// committed in earlier terms (Raft paper, sections 5.4.2 and 8).
     pub fn has_applied_own_term(&self) -> bool {
         self.term_at(self.raft.applied_index()) == Some(self.raft.term())
     }
@@ -497,6 +503,9 @@ impl Core {
 
     /// Starts a leadership transfer to the voter with the longest log among the candidates. Ties
     /// rotate from the highest ID to the lowest, because a voter may reject the transfer.
+    ///
+    /// The leader stops taking proposals, completes the voter's log, and tells it to campaign at
+    /// once (Raft thesis, section 3.10).
     ///
     /// Returns that voter, or `None` if there is none.
     pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> Option<u64> {

@@ -21,7 +21,7 @@ impl Core {
     /// Egalitarian Paxos). The caller must retry soon if one of those members does not respond.
     pub fn read_index(&mut self, context: RequestId, is_thrifty: bool) -> bool {
         // Raft silently drops the request if there is no leader, or if this leader has not
-        // committed an entry in its term yet.
+        // committed an entry in its term yet (Raft paper, section 8).
         if self.raft.leader() == raft::INVALID_ID || (self.is_leader() && !self.raft.has_committed_in_term()) {
             return false;
         }

@@ -54,8 +54,9 @@ impl Core {
             self.issue_disk_write(&mut ready, &mut effects);
             effects.reads.append(&mut ready.take_read_states());
 
-            // A leader's messages (`take_messages`) rely on its term and vote only. Most others
-            // (`take_persisted_messages`) rely on everything written before.
+            // A leader's messages (`take_messages`) rely on its term and vote only, so it writes
+            // entries in parallel with its followers (Raft thesis, section 10.2.1). Most other
+            // messages (`take_persisted_messages`) rely on everything written before.
             let mut messages = ready.take_messages();
             self.strip_duplicate_probes(&mut messages);
             self.send_after(self.disk_writes.vote, messages, &mut effects);
@@ -229,7 +230,7 @@ impl Core {
             |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
         if self.is_leader() && change.changes.iter().any(takes_own_vote) {
             // An earlier leader has proposed this. Raft does not make a leader step down when it
-            // loses its vote.
+            // loses its vote, as section 4.2.2 of the Raft thesis requires.
             self.raft.become_leaderless_follower();
         }
 
@@ -252,8 +253,9 @@ impl Core {
     /// Passes a membership change to raft, and returns the new voters and learners.
     fn change_membership(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
         match change.get_changes() {
-            // A replacement changes only one voter, so it needs no joint consensus. Raft would
-            // enter joint consensus for any two changes, so it gets them one at a time.
+            // A replacement changes only one voter, so it needs no joint consensus (Raft thesis,
+            // sections 4.1 and 4.3). Raft would enter it for any two changes, so it gets them one
+            // at a time.
             [removal, addition] if addition.get_change_type() == ConfChangeType::AddLearnerNode => {
                 self.raft.apply_conf_change(&change_of(removal))?;
                 self.raft.apply_conf_change(&change_of(addition))

@@ -62,7 +62,7 @@ impl Comparisons {
     pub fn compare(&mut self, peer: u64, header: &MessageHeader, core: &Core, now: u64) {
         let Some(Hashes { index, log, state, term }) = header.hashes else { return };
         let status = core.status();
-        // A leader has every entry that was committed up to its term (Raft paper, §5.4).
+        // A leader has every entry that was committed up to its term (Raft paper, section 5.4).
         let is_complete = core.is_leader() && header.term <= status.term;
         let must_match_through = if is_complete { u64::MAX } else { status.commit };
 

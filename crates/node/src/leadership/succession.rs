@@ -1,5 +1,7 @@
 //! Decides when the leader transfers leadership, and to which voter.
 //!
+//! The transfer itself follows section 3.10 of the Raft thesis.
+//!
 //! The main rule is that a leader transfers leadership to a voter that has a higher priority and
 //! has caught up. Each message reports its sender's health, from which the leader derives the
 //! sender's [`LeaderPriority`]. Elections ignore priority, because the voter with the lowest one

@@ -3,7 +3,7 @@
 //! The leader measures *rounds*. In each round, the learner receives everything that was committed
 //! when the round began. The rounds get shorter, because fewer entries were written during the
 //! previous one. Once a round takes less than an election timeout, the learner has caught up (Raft
-//! dissertation, 4.2.1).
+//! thesis, section 4.2.1).
 
 use std::collections::BTreeMap;
 use std::mem;

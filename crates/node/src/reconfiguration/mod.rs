@@ -1,5 +1,8 @@
 //! Adds, promotes, replaces and removes members.
 //!
+//! Each change affects one voter at most (Raft thesis, section 4.1). A new member starts as a
+//! learner, so that the cluster stays available while it catches up (section 4.2.1).
+//!
 //! `changes` tracks each change from request to commit. The leader validates it with `decision`,
 //! and waits for a `liveness_check` or a learner's `catch_up`. `replaced` is the view of a member
 //! that was removed.

@@ -1,4 +1,4 @@
-//! Takes, sends and installs snapshots, and compacts the log behind them.
+//! Takes, sends and installs snapshots, and compacts the log behind them (Raft paper, section 7).
 //!
 //! The service returns a function that serializes its state. That function runs on another thread,
 //! so writes continue. A snapshot is always of the *published* index: the last committed entry that

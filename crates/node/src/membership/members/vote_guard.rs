@@ -1,9 +1,10 @@
 //! Decides from the peers' handshakes when this node may vote and campaign.
 //!
 //! A member whose data directory was wiped has forgotten its votes, so it must not vote again under
-//! its old ID. For example, member 3 votes for member 1 and then loses its disk. After a restart
-//! with an empty directory, it could vote for member 2 in the same term and elect a second leader.
-//! But members 1 and 2 remember its old directory ID, and reject the new one.
+//! its old ID (Raft thesis, section 3.8). For example, member 3 votes for member 1 and then loses
+//! its disk. After a restart with an empty directory, it could vote for member 2 in the same term
+//! and elect a second leader. But members 1 and 2 remember its old directory ID, and reject the new
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
