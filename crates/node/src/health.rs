@@ -85,7 +85,7 @@ impl<A: Send + 'static> Node<A> {
         symptoms.extend(clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
         // A change of this member's peer URLs begins at startup, and needs a leader to commit it.
         if let Some(own) = self.members.pending_move()
-            && self.now > self.request_ticks
+            && self.now.ticks_since_start() > self.request_ticks
             && self.election.leader() != 0
         {
             symptoms.push(Symptom::MoveOverdue { urls: format_urls(&own.urls) });

@@ -2,7 +2,7 @@
 //!
 //! It receives client requests and peer messages, persists entries, sends messages, and publishes
 //! commits. It only waits for events, and never blocks on the disk, a peer or the service. The
-//! *service* is the replicated application, such as the key-value store. A `now` is a count of
+//! *service* is the replicated application, such as the key-value store. Time is counted in
 //! *ticks*, the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
 //!
 //! `Node::serve` is the event loop, and `iteration` has the steps that follow each event. Each job
@@ -106,6 +106,7 @@ pub use self::stopped::Stopped;
 use self::writes::backlog::UncommittedBacklog;
 use self::writes::proposals::Proposals;
 pub use self::writes::rules::Rules;
+use crate::timer::Tick;
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };
@@ -164,12 +165,11 @@ pub struct NodeIo<A> {
 /// The node's task. `A` is the result of a write, which the service defines.
 pub struct Node<A> {
     settings: Settings,
-    /// Ticks since startup.
-    now: u64,
+    now: Tick,
     /// The request timeout in ticks.
     request_ticks: u64,
     /// The tick at which shutdown completes, even if the leadership transfer has not.
-    stop_by: Option<u64>,
+    stop_by: Option<Tick>,
     /// The last log index at startup, until that entry is applied or overwritten. The transport is
     /// then reset to the applied membership, because overwritten entries may have listed others.
     last_index_at_start: Option<u64>,
@@ -232,7 +232,7 @@ impl<A: Send + 'static> Node<A> {
             last_index_at_start,
             connected_voters: 0,
             foreign_members: Vec::new(),
-            now: 0,
+            now: Tick::START,
             request_ticks,
             stop_by: None,
             core,

@@ -21,7 +21,7 @@ use raftkv_channels::{ReadReply, Rejection, RequestId};
 use tokio::time::Instant;
 
 use crate::core::Core;
-use crate::timer::Timer;
+use crate::timer::{Tick, Timer};
 
 /// Maximum number of reads waiting for the leader. Further reads are rejected as busy.
 const READS_MAX: usize = 65_536;
@@ -54,7 +54,7 @@ struct Confirmed {
 }
 
 struct SentRequest {
-    tick: u64,
+    tick: Tick,
     /// When the next request may be sent, even if this one has no response yet.
     due: Instant,
     /// Whether the next request waits for this one, at most until the next tick. A late response
@@ -67,7 +67,7 @@ struct SentRequest {
 
 struct PendingRead {
     reply: ReadReply,
-    deadline: u64,
+    deadline: Tick,
     /// The first read-index request that may serve this read: the next one after its arrival.
     request: u64,
 }
@@ -84,7 +84,7 @@ impl Reads {
     /// Accepts a read, or rejects it if too many wait.
     ///
     /// Deadlines must not decrease.
-    pub fn accept(&mut self, reply: ReadReply, deadline: u64) {
+    pub fn accept(&mut self, reply: ReadReply, deadline: Tick) {
         if self.waiting.len() >= READS_MAX {
             channel::respond(reply, Err(Rejection::Busy));
             return;
@@ -93,7 +93,7 @@ impl Reads {
     }
 
     /// Asks the leader for its commit index if reads wait for it.
-    pub fn request_index(&mut self, core: &mut Core, now: u64) {
+    pub fn request_index(&mut self, core: &mut Core, now: Tick) {
         let Some(newest) = self.waiting.back() else { return };
         let has_new_reads = newest.request > self.last_request;
         // Stop waiting for the open request at its due time if another request would help: one that
@@ -118,7 +118,7 @@ impl Reads {
     }
 
     /// Whether reads wait for a request that can be sent now.
-    pub fn need_request(&self, now: u64) -> bool {
+    pub fn need_request(&self, now: Tick) -> bool {
         self.next_request(now).is_some()
     }
 
@@ -130,7 +130,7 @@ impl Reads {
     /// Handles the leader's responses, and returns the reads to serve now, with their deadlines.
     ///
     /// `published` is the index of the last entry published to the service.
-    pub fn release(&mut self, responses: Vec<ReadState>, published: u64) -> Vec<(ReadReply, u64)> {
+    pub fn release(&mut self, responses: Vec<ReadState>, published: u64) -> Vec<(ReadReply, Tick)> {
         for response in responses {
             self.on_response(&response.request_ctx, response.index);
         }
@@ -140,7 +140,7 @@ impl Reads {
     /// Returns the context of the read-index request to send now, if one is needed.
     ///
     /// A request may get lost, so the node retries on the next tick.
-    fn next_request(&self, now: u64) -> Option<RequestId> {
+    fn next_request(&self, now: Tick) -> Option<RequestId> {
         let is_blocked = self.sent.as_ref().is_some_and(|sent| sent.blocks_next && sent.tick == now);
         if self.waiting.is_empty() || is_blocked {
             return None;
@@ -149,7 +149,7 @@ impl Reads {
     }
 
     /// Records that the next request was sent.
-    fn requested(&mut self, now: u64, is_thrifty: bool) {
+    fn requested(&mut self, now: Tick, is_thrifty: bool) {
         self.last_request += 1;
         let due = Instant::now() + Duration::from_millis(WAIT_MILLIS_MAX.get());
         self.sent = Some(SentRequest { tick: now, due, blocks_next: true, is_thrifty, was_quick: false });
@@ -190,7 +190,7 @@ impl Reads {
     }
 
     /// Removes and returns the reads whose index is at most `published`.
-    fn ready(&mut self, published: u64) -> Vec<(ReadReply, u64)> {
+    fn ready(&mut self, published: u64) -> Vec<(ReadReply, Tick)> {
         let mut ready = Vec::new();
         while let Some(confirmed) = self.confirmed.pop_front_if(|confirmed| confirmed.index <= published) {
             ready.extend(confirmed.reads.into_iter().map(|waiting| (waiting.reply, waiting.deadline)));
@@ -201,7 +201,7 @@ impl Reads {
     /// Rejects the reads whose deadline has passed, and returns how many.
     ///
     /// Either no leader has responded, or this node has not caught up with the read index.
-    pub fn expire(&mut self, now: u64) -> u64 {
+    pub fn expire(&mut self, now: Tick) -> u64 {
         let mut expired = 0;
         let mut reject = |waiting: PendingRead, rejection| {
             expired += 1;
@@ -233,13 +233,13 @@ mod tests {
 
     type ReadReceiver = oneshot::Receiver<Result<(), Rejection>>;
 
-    fn read(reads: &mut Reads, deadline: u64) -> ReadReceiver {
+    fn read(reads: &mut Reads, deadline: Tick) -> ReadReceiver {
         let (reply, response) = oneshot::channel();
         reads.accept(reply, deadline);
         response
     }
 
-    fn request(reads: &mut Reads, now: u64) -> [u8; RequestId::BYTES] {
+    fn request(reads: &mut Reads, now: Tick) -> [u8; RequestId::BYTES] {
         let context = reads.next_request(now).expect("a request is needed");
         reads.requested(now, false);
         context.to_bytes()
@@ -250,25 +250,25 @@ mod tests {
     #[test]
     fn response_serves_only_reads_before_its_request() {
         let mut reads = Reads::new(1, 7);
-        let _before = (read(&mut reads, 9), read(&mut reads, 9));
-        let first = request(&mut reads, 0);
-        let _after = read(&mut reads, 9);
-        assert_eq!(reads.next_request(0), None, "one request is open");
+        let _before = (read(&mut reads, Tick(9)), read(&mut reads, Tick(9)));
+        let first = request(&mut reads, Tick(0));
+        let _after = read(&mut reads, Tick(9));
+        assert_eq!(reads.next_request(Tick(0)), None, "one request is open");
         reads.on_response(&first, 5);
         assert_eq!(reads.ready(4).len(), 0, "entry 5 is not published yet");
         assert_eq!(reads.ready(5).len(), 2);
-        let second = request(&mut reads, 0);
+        let second = request(&mut reads, Tick(0));
         reads.on_response(&second, 5);
         assert_eq!(reads.ready(5).len(), 1);
-        assert_eq!(reads.next_request(1), None);
+        assert_eq!(reads.next_request(Tick(1)), None);
     }
 
     #[test]
     fn late_response_counts_after_retry() {
         let mut reads = Reads::new(1, 7);
-        let _read = read(&mut reads, 9);
-        let first = request(&mut reads, 0);
-        let second = request(&mut reads, 1);
+        let _read = read(&mut reads, Tick(9));
+        let first = request(&mut reads, Tick(0));
+        let second = request(&mut reads, Tick(1));
         assert_ne!(first, second, "each request has a context of its own");
         reads.on_response(&first, 5);
         assert_eq!(reads.ready(5).len(), 1);
@@ -280,8 +280,8 @@ mod tests {
     #[test]
     fn response_to_unknown_request_is_ignored() {
         let mut reads = Reads::new(1, 7);
-        let _read = read(&mut reads, 9);
-        let sent = RequestId::from_bytes(&request(&mut reads, 0)).unwrap();
+        let _read = read(&mut reads, Tick(9));
+        let sent = RequestId::from_bytes(&request(&mut reads, Tick(0))).unwrap();
         reads.on_response(&RequestId { boot: 6, ..sent }.to_bytes(), 5);
         reads.on_response(&RequestId { counter: 2, ..sent }.to_bytes(), 5);
         reads.on_response(b"", 5);
@@ -291,14 +291,14 @@ mod tests {
     #[test]
     fn expired_read_is_rejected_with_reason() {
         let mut reads = Reads::new(1, 7);
-        let mut confirmed = read(&mut reads, 3);
-        let context = request(&mut reads, 0);
+        let mut confirmed = read(&mut reads, Tick(3));
+        let context = request(&mut reads, Tick(0));
         reads.on_response(&context, 5);
-        let mut waiting = read(&mut reads, 4);
-        assert_eq!(reads.expire(3), 1);
+        let mut waiting = read(&mut reads, Tick(4));
+        assert_eq!(reads.expire(Tick(3)), 1);
         assert_eq!(confirmed.try_recv().unwrap(), Err(Rejection::Behind));
         assert_eq!(waiting.try_recv(), Err(TryRecvError::Empty));
-        assert_eq!(reads.expire(4), 1);
+        assert_eq!(reads.expire(Tick(4)), 1);
         assert_eq!(waiting.try_recv().unwrap(), Err(Rejection::NoLeader));
         assert_eq!(reads.len(), 0);
     }
@@ -306,11 +306,11 @@ mod tests {
     #[test]
     fn new_leader_is_asked_immediately() {
         let mut reads = Reads::new(1, 7);
-        let _read = read(&mut reads, 9);
-        request(&mut reads, 0);
-        assert_eq!(reads.next_request(0), None);
+        let _read = read(&mut reads, Tick(9));
+        request(&mut reads, Tick(0));
+        assert_eq!(reads.next_request(Tick(0)), None);
         reads.leader_changed();
-        let new = request(&mut reads, 0);
+        let new = request(&mut reads, Tick(0));
         reads.on_response(&new, 5);
         assert_eq!(reads.ready(9).len(), 1);
     }
@@ -318,10 +318,10 @@ mod tests {
     #[test]
     fn each_open_request_serves_its_reads() {
         let mut reads = Reads::new(1, 7);
-        let _first = read(&mut reads, 9);
-        let first = request(&mut reads, 0);
-        let _second = read(&mut reads, 9);
-        let second = request(&mut reads, 1);
+        let _first = read(&mut reads, Tick(9));
+        let first = request(&mut reads, Tick(0));
+        let _second = read(&mut reads, Tick(9));
+        let second = request(&mut reads, Tick(1));
         reads.on_response(&first, 5);
         assert_eq!(reads.ready(5).len(), 1);
         reads.on_response(&second, 5);
@@ -331,32 +331,32 @@ mod tests {
     #[test]
     fn reads_beyond_limit_are_rejected() {
         let mut reads = Reads::new(1, 7);
-        let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, 3)).collect();
+        let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, Tick(3))).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
-        assert_eq!((reads.len(), reads.expire(3), reads.len()), (READS_MAX, READS_MAX as u64, 0));
+        assert_eq!((reads.len(), reads.expire(Tick(3)), reads.len()), (READS_MAX, READS_MAX as u64, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn new_read_waits_2_ms_for_open_request() {
         let mut core = new_core(&[1, 2, 3], &[]);
         let mut reads = Reads::new(1, 7);
-        let _first = read(&mut reads, 9);
-        reads.request_index(&mut core, 0);
-        assert!(reads.need_request(0), "no leader is known");
+        let _first = read(&mut reads, Tick(9));
+        reads.request_index(&mut core, Tick(0));
+        assert!(reads.need_request(Tick(0)), "no leader is known");
         core.campaign();
         settle(&mut core, &[2]);
-        reads.request_index(&mut core, 0);
-        assert!(!reads.need_request(0));
+        reads.request_index(&mut core, Tick(0));
+        assert!(!reads.need_request(Tick(0)));
 
-        let _second = read(&mut reads, 9);
-        reads.request_index(&mut core, 0);
+        let _second = read(&mut reads, Tick(9));
+        reads.request_index(&mut core, Tick(0));
         assert_eq!(reads.last_request, 1);
         timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap();
-        reads.request_index(&mut core, 0);
+        reads.request_index(&mut core, Tick(0));
         assert_eq!(reads.last_request, 2);
 
         timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap_err();
-        reads.request_index(&mut core, 0);
+        reads.request_index(&mut core, Tick(0));
         assert_eq!(reads.last_request, 2, "no read has arrived since");
     }
 
@@ -369,9 +369,9 @@ mod tests {
         let slow = WAIT_MILLIS_MAX.get();
         let requests = [(0, 1, false), (0, 1, true), (0, slow, true), (0, 1, false), (0, 1, true), (1, 1, false)];
         for (tick, round_trip_millis, is_thrifty) in requests {
-            let _read = read(&mut reads, 9);
-            let context = reads.next_request(tick).unwrap();
-            reads.request_index(&mut core, tick);
+            let _read = read(&mut reads, Tick(9));
+            let context = reads.next_request(Tick(tick)).unwrap();
+            reads.request_index(&mut core, Tick(tick));
             assert_eq!(reads.sent.as_ref().unwrap().is_thrifty, is_thrifty, "request {}", context.counter);
             advance(Duration::from_millis(round_trip_millis)).await;
             reads.on_response(&context.to_bytes(), 1);
@@ -387,7 +387,7 @@ mod tests {
             let mut reads = Reads::new(1, 7);
             let mut committed = 1;
             let mut published = 1;
-            let mut now = 0;
+            let mut now = Tick::START;
             // The clients that wait, with the commit index at their arrival.
             let mut clients: Vec<(ReadReceiver, u64)> = Vec::new();
             // Requests to the leader, which may arrive late or twice, and its responses.

@@ -41,7 +41,7 @@ impl<A: Send + 'static> Node<A> {
             progress: self.core.progress(member.id),
             connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
         });
-        let oldest_finding = self.now.saturating_sub(ticks(FINDING_AGE_MAX, self.settings.tick));
+        let oldest_finding = self.now.earlier_by(ticks(FINDING_AGE_MAX, self.settings.tick));
         NodeStatus {
             id: core.id,
             bootstrap_hash: format!("{:016x}", self.settings.bootstrap_hash),

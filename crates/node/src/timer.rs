@@ -1,10 +1,63 @@
 //! Time in the node: ticks, and optional timers for its `select!` loop.
 
+use std::fmt;
 use std::future::pending;
+use std::ops::{Add, AddAssign, Sub};
 use std::pin::Pin;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, Sleep, sleep_until};
+
+/// A point in the node's time: the number of ticks since startup.
+///
+/// A length of time is a plain `u64`, with `ticks` in its name. Adding one to a `Tick` gives a later
+/// `Tick`, and the difference of two `Tick`s is such a length.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Tick(pub u64);
+
+impl Tick {
+    pub const START: Tick = Tick(0);
+    pub const NEVER: Tick = Tick(u64::MAX);
+
+    /// Returns the time that is this many ticks earlier, but not before the start.
+    pub fn earlier_by(self, ticks: u64) -> Tick {
+        Tick(self.0.saturating_sub(ticks))
+    }
+
+    pub fn ticks_since_start(self) -> u64 {
+        self.0
+    }
+}
+
+impl Add<u64> for Tick {
+    type Output = Tick;
+
+    fn add(self, ticks: u64) -> Tick {
+        Tick(self.0 + ticks)
+    }
+}
+
+impl AddAssign<u64> for Tick {
+    fn add_assign(&mut self, ticks: u64) {
+        self.0 += ticks;
+    }
+}
+
+impl Sub for Tick {
+    type Output = u64;
+
+    fn sub(self, earlier: Tick) -> u64 {
+        self.0 - earlier.0
+    }
+}
+
+impl fmt::Display for Tick {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 /// Converts a duration to ticks, rounding up.
 pub fn ticks(time: Duration, tick: Duration) -> u64 {

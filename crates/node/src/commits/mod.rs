@@ -18,6 +18,7 @@ use crate::core::Core;
 use crate::formats::notice::Notice;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 
 /// The sending side of the commit channel.
 pub struct Commits<A> {
@@ -57,7 +58,7 @@ impl<A> Commits<A> {
     }
 
     /// Sends the commit index to the followers if it cannot wait for the next batch.
-    pub fn notify_followers(&mut self, core: &mut Core, peers: &PeerTable, now: u64) {
+    pub fn notify_followers(&mut self, core: &mut Core, peers: &PeerTable, now: Tick) {
         let unsent = core.unsent_commits();
         if !unsent.is_empty() && peers.any_has_watchers(now) {
             self.notifier.await_commit(unsent.start);

@@ -17,6 +17,7 @@ use raftkv_wal::Append;
 use super::*;
 use crate::fixtures::{new_core, settle};
 use crate::messages::admit::admit;
+use crate::timer::Tick;
 
 /// Returns the synthetic snapshot that every initial member starts from.
 pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
@@ -604,9 +605,9 @@ async fn frequent_reads_ask_a_quorum_while_it_responds() {
             let retry = tokio::time::timeout(std::time::Duration::from_millis(5), reads.due());
             retry.await.expect("the leader does not wait for a tick");
         } else {
-            reads.accept(tokio::sync::oneshot::channel().0, u64::MAX);
+            reads.accept(tokio::sync::oneshot::channel().0, crate::timer::Tick::NEVER);
         }
-        reads.request_index(&mut core, 0);
+        reads.request_index(&mut core, Tick(0));
         let mut heartbeats = core.handle_ready().messages;
         heartbeats.retain(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
         heartbeats.sort_by_key(|heartbeat| heartbeat.to);

@@ -22,6 +22,7 @@ use tracing::{info, warn};
 use super::durable_log::DurableLog;
 use crate::core::{Core, CoreStatus};
 use crate::formats::notice::Notice;
+use crate::timer::Tick;
 
 /// The hung disk detector. Times are in ticks.
 pub struct HungDisk {
@@ -41,7 +42,7 @@ struct Write {
     /// The WAL thread's number for this write, or 0 if the disk is idle.
     number: u64,
     /// The tick at which the node first saw this write in progress.
-    began: u64,
+    began: Tick,
     /// The shortest time in which others committed an entry that this disk does not have yet.
     others_took: Option<u64>,
     is_late: bool,
@@ -82,7 +83,7 @@ impl HungDisk {
     }
 
     /// Checks the write in progress.
-    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, now: u64) {
+    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, now: Tick) {
         let number = wal.current_write();
         if number != self.write.number {
             if self.write.is_late {
@@ -156,16 +157,16 @@ struct CommitTimer {
 struct Appended {
     index: u64,
     /// The tick before the append.
-    tick: u64,
+    tick: Tick,
 }
 
 impl CommitTimer {
-    fn tick(&mut self, core: &Core, now: u64) {
+    fn tick(&mut self, core: &Core, now: Tick) {
         let CoreStatus { commit, last, .. } = core.status();
         // A new leader may have truncated the log.
         self.appended.retain(|appended| appended.index <= last);
         if last > self.last {
-            self.appended.push_back(Appended { index: self.last + 1, tick: now.saturating_sub(1) });
+            self.appended.push_back(Appended { index: self.last + 1, tick: now.earlier_by(1) });
         }
         if commit > self.commit {
             while self.appended.get(1).is_some_and(|next| next.index <= commit) {
@@ -195,14 +196,14 @@ mod tests {
         core.campaign();
         settle(&mut core, &[2, 3]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
-        hung_disk.tick(&wal, &mut core, 0);
+        hung_disk.tick(&wal, &mut core, Tick(0));
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         core.propose(vec![Payload::one(request, Bytes::from_static(b"x"))]).unwrap();
         let effects = core.handle_ready();
         wal.write(effects.disk_writes);
         disk.work().await;
-        for now in 1..=ticks {
-            if committed == Some(now) {
+        for now in (1..=ticks).map(Tick) {
+            if committed == Some(now.0) {
                 effects.messages.iter().filter_map(agree).for_each(|response| core.step(response));
             }
             hung_disk.tick(&wal, &mut core, now);
@@ -238,9 +239,9 @@ mod tests {
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
         wal.compact(LogPosition { index: 1, term: 1 });
         disk.work().await;
-        for now in 0..60 {
+        for now in (0..60).map(Tick) {
             hung_disk.tick(&wal, &mut core, now);
-            assert_eq!(core.status().last, last + u64::from(now >= 50), "tick {now}");
+            assert_eq!(core.status().last, last + u64::from(now >= Tick(50)), "tick {now}");
         }
     }
 
@@ -250,9 +251,9 @@ mod tests {
         let (wal, mut disk) = new_log(64 << 10, 0);
         let mut core = new_core(&[1], &[]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
-        for now in 0..100 {
-            if now % 9 == 0 {
-                wal.compact(LogPosition { index: now, term: 1 });
+        for now in (0..100).map(Tick) {
+            if now.0 % 9 == 0 {
+                wal.compact(LogPosition { index: now.0, term: 1 });
                 disk.work().await;
             }
             hung_disk.tick(&wal, &mut core, now);

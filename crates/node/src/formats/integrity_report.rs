@@ -10,12 +10,14 @@ use raftkv_cluster::status::FindingKind;
 use raftkv_transport::MessageHeader;
 use serde::{Deserialize, Serialize};
 
+use crate::timer::Tick;
+
 /// What a member knows about its own integrity. It is both the request and the response.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct IntegrityReport {
     pub member: u64,
     /// The sender's boot number and tick. They order reports that overtake each other.
-    pub sent_at: (u64, u64),
+    pub sent_at: (u64, Tick),
     pub header: MessageHeader,
     pub voters: Vec<u64>,
     pub faults: Faults,

@@ -16,6 +16,7 @@ use super::log_comparison::{LogComparison, PeerEntry, compare_logs, continues_lo
 use crate::core::Core;
 use crate::core::memory_log::extend_hash;
 use crate::formats::integrity_report::{Comparison, is_quorum};
+use crate::timer::Tick;
 
 /// How a peer differs from this member.
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +25,7 @@ pub struct PeerDifference {
     pub kind: FindingKind,
     pub index: u64,
     /// The tick at which the difference was found.
-    pub since: u64,
+    pub since: Tick,
     /// Whether a quorum has since agreed with this member.
     pub is_peer_at_fault: bool,
 }
@@ -43,7 +44,7 @@ pub struct Comparisons {
 struct Recorded {
     comparison: Comparison,
     /// The tick at which the comparison was recorded.
-    since: u64,
+    since: Tick,
 }
 
 impl Comparisons {
@@ -59,7 +60,7 @@ impl Comparisons {
 
     /// Compares the hashes at a peer's applied index. If this member has not applied that entry
     /// yet, the peer does the comparison instead, at this member's applied index.
-    pub fn compare(&mut self, peer: u64, header: &MessageHeader, core: &Core, now: u64) {
+    pub fn compare(&mut self, peer: u64, header: &MessageHeader, core: &Core, now: Tick) {
         let Some(Hashes { index, log, state, term }) = header.hashes else { return };
         let status = core.status();
         // A leader has every entry that was committed up to its term (Raft paper, section 5.4).
@@ -81,7 +82,7 @@ impl Comparisons {
 
     /// Checks the part of an append that overlaps the log. `hash` is that of the leader's log
     /// before the entries.
-    pub fn compare_append(&mut self, append: &Message, hash: u64, core: &Core, now: u64) {
+    pub fn compare_append(&mut self, append: &Message, hash: u64, core: &Core, now: Tick) {
         let status = core.status();
         if append.get_msg_type() != MessageType::MsgAppend || append.term < status.term {
             return;
@@ -99,7 +100,7 @@ impl Comparisons {
     }
 
     /// Checks that a peer's snapshot includes the entries that this member has published.
-    pub fn compare_snapshot(&mut self, peer: u64, snapshot: &Meta, published: u64, core: &Core, now: u64) {
+    pub fn compare_snapshot(&mut self, peer: u64, snapshot: &Meta, published: u64, core: &Core, now: Tick) {
         if !continues_log(core, published, snapshot) {
             self.record(peer, Comparison { index: published, difference: Some(FindingKind::Log) }, now);
         }
@@ -107,13 +108,13 @@ impl Comparisons {
 
     /// Adopts the peer's result if it is for a later entry. Often only the member that is ahead has
     /// the hashes to compare.
-    pub fn adopt(&mut self, peer: u64, theirs: Comparison, now: u64) {
+    pub fn adopt(&mut self, peer: u64, theirs: Comparison, now: Tick) {
         if self.peers.get(&peer).is_none_or(|own| own.comparison.index < theirs.index) {
             self.record(peer, theirs, now);
         }
     }
 
-    fn record(&mut self, peer: u64, new: Comparison, now: u64) {
+    fn record(&mut self, peer: u64, new: Comparison, now: Tick) {
         let recorded = Recorded { comparison: new, since: now };
         let stored = self.peers.entry(peer).or_insert(recorded);
         let known = stored.comparison;
@@ -238,7 +239,7 @@ mod tests {
             let header =
                 MessageHeader { term, hashes: Some(Hashes { index, log, state, term: 0 }), ..MessageHeader::default() };
             let mut comparisons = comparisons();
-            comparisons.compare(2, &header, core, 0);
+            comparisons.compare(2, &header, core, Tick(0));
             assert_eq!(result(&comparisons), expected, "{case}");
         }
     }
@@ -253,7 +254,7 @@ mod tests {
             let header =
                 MessageHeader { hashes: Some(Hashes { index, log: 0, state: 0, term }), ..MessageHeader::default() };
             let mut comparisons = comparisons();
-            comparisons.compare(2, &header, &core, 0);
+            comparisons.compare(2, &header, &core, Tick(0));
             assert_eq!(result(&comparisons), expected, "entry {index}");
         }
     }
@@ -273,7 +274,7 @@ mod tests {
         ] {
             let hash = core.log_hash(append.index).unwrap_or(0) ^ u64::from(has_other_log);
             let mut comparisons = comparisons();
-            comparisons.compare_append(&append, hash, &core, 0);
+            comparisons.compare_append(&append, hash, &core, Tick(0));
             assert_eq!(result(&comparisons), expected.map(|index| (index, Some(Log))), "{case}");
         }
     }
@@ -289,11 +290,11 @@ mod tests {
             (8, Some(State), (7, Some(Log))),
             (7, None, (7, None)),
         ] {
-            comparisons.record(2, Comparison { index, difference }, 0);
+            comparisons.record(2, Comparison { index, difference }, Tick(0));
             assert_eq!(result(&comparisons), Some(expected));
         }
         for (index, is_adopted) in [(7, false), (8, true)] {
-            comparisons.adopt(2, Comparison { index, difference: Some(Log) }, 0);
+            comparisons.adopt(2, Comparison { index, difference: Some(Log) }, Tick(0));
             assert_eq!(comparisons.difference(2).is_some(), is_adopted);
         }
     }

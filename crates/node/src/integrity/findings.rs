@@ -12,6 +12,7 @@ use raftkv_cluster::status::{Finding, FindingKind};
 use tracing::{error, info};
 
 use crate::formats::integrity_report::Faults;
+use crate::timer::Tick;
 
 /// The last finding of each member and kind.
 pub struct Findings {
@@ -22,8 +23,8 @@ pub struct Findings {
 
 struct RecordedFinding {
     finding: Finding,
-    /// The tick at which the finding was closed, or `u64::MAX` while it is open.
-    open_until: u64,
+    /// The tick at which the finding was closed, or [`Tick::NEVER`] while it is open.
+    open_until: Tick,
 }
 
 impl Findings {
@@ -36,7 +37,7 @@ impl Findings {
     }
 
     /// Opens a finding for each new fault of a member, and closes its other findings.
-    pub fn update(&mut self, member: u64, faults: &Faults, now: u64) {
+    pub fn update(&mut self, member: u64, faults: &Faults, now: Tick) {
         for kind in FindingKind::ALL {
             let open = self.all.get_mut(&(member, kind)).filter(|record| record.finding.is_open);
             match (open, faults.get(&kind).cloned()) {
@@ -49,7 +50,7 @@ impl Findings {
                     self.metrics.integrity_open_findings.inc();
                     let unix_millis = self.clock.now().unix_millis;
                     let finding = Finding { member, kind, detail, unix_millis, is_open: true };
-                    self.all.insert((member, kind), RecordedFinding { finding, open_until: u64::MAX });
+                    self.all.insert((member, kind), RecordedFinding { finding, open_until: Tick::NEVER });
                 }
                 (Some(RecordedFinding { finding, open_until }), None) => {
                     info!(kind = kind.name(), "the integrity problem of member {member} is resolved");
@@ -63,7 +64,7 @@ impl Findings {
     }
 
     /// Returns the findings that are still open, or were closed after `tick`.
-    pub fn open_after(&self, tick: u64) -> Vec<Finding> {
+    pub fn open_after(&self, tick: Tick) -> Vec<Finding> {
         let records = self.all.values().filter(|record| record.open_until > tick);
         records.map(|record| record.finding.clone()).collect()
     }

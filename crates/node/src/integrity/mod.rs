@@ -40,6 +40,7 @@ use crate::core::Core;
 use crate::formats::call::{Call, to_json};
 use crate::formats::integrity_report::{Faults, IntegrityReport};
 use crate::membership::members::Members;
+use crate::timer::Tick;
 use crate::{NodeIo, Settings, Stopped};
 
 /// Election timeouts to wait for the reports that show which of two differing members is wrong.
@@ -88,14 +89,14 @@ pub struct Loss {
     /// The last index in this member's log.
     pub last: u64,
     /// The tick at which the claim arrived.
-    pub since: u64,
+    pub since: Tick,
 }
 
 /// A client that waits for the verification of all members.
 struct PendingVerification {
     reply: oneshot::Sender<Verification>,
     request: u64,
-    since: u64,
+    since: Tick,
 }
 
 impl Integrity {
@@ -154,7 +155,7 @@ impl Integrity {
     }
 
     /// Resolves a loss once the logs are compared, or the time for that is up.
-    fn check_loss(&mut self, now: u64) -> Result<(), Stopped> {
+    fn check_loss(&mut self, now: Tick) -> Result<(), Stopped> {
         let Some(Loss { leader, since, .. }) = self.loss else { return Ok(()) };
         let is_compared = self.contradicts(leader) || self.comparisons.agrees_at(leader, self.checks.applied());
         if is_compared || now - since >= COMPARISON_TICKS_MAX { self.resolve_loss() } else { Ok(()) }
@@ -172,7 +173,7 @@ impl Integrity {
     }
 
     /// Compares the hashes in a packet. Returns whether raft may see its message.
-    pub fn admit(&mut self, packet: &Packet, core: &Core, now: u64) -> bool {
+    pub fn admit(&mut self, packet: &Packet, core: &Core, now: Tick) -> bool {
         let Packet { header, message } = packet;
         self.comparisons.compare(message.from, header, core, now);
         if let Some(hash) = header.previous_log_hash {
@@ -204,14 +205,14 @@ impl Integrity {
     }
 
     /// Makes all members verify themselves.
-    pub fn verify_all(&mut self, reply: oneshot::Sender<Verification>, now: u64) {
+    pub fn verify_all(&mut self, reply: oneshot::Sender<Verification>, now: Tick) {
         self.last_request += 1;
         self.verifier.request(self.id, self.last_request);
         self.waiting.push(PendingVerification { reply, request: self.last_request, since: now });
     }
 
     /// Returns this member's report for its peers.
-    pub fn report(&self, header: MessageHeader, core: &Core, now: u64) -> IntegrityReport {
+    pub fn report(&self, header: MessageHeader, core: &Core, now: Tick) -> IntegrityReport {
         let client_request = self.waiting.last().map(|waiting| waiting.request);
         IntegrityReport {
             member: self.id,
@@ -228,7 +229,7 @@ impl Integrity {
     }
 
     /// Handles a peer's report, which arrived as a call or as a response.
-    pub fn on_report(&mut self, report: &IntegrityReport, core: &Core, now: u64) {
+    pub fn on_report(&mut self, report: &IntegrityReport, core: &Core, now: Tick) {
         let peer = report.member;
         if peer == self.id {
             return;
@@ -256,10 +257,10 @@ impl Integrity {
         core: &Core,
         members: &Members,
         peers: &dyn Peers,
-        now: u64,
+        now: Tick,
     ) -> Result<(), Stopped> {
         self.verify_if_suspect();
-        if now == UNCONFIRMED_TIMEOUTS * self.election_ticks {
+        if now.ticks_since_start() == UNCONFIRMED_TIMEOUTS * self.election_ticks {
             self.checks.is_unconfirmed.store(false, Relaxed);
         }
 
@@ -316,8 +317,8 @@ impl Integrity {
     ///
     /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed
     /// with it within an election timeout.
-    fn update_faults(&mut self, core: &Core, now: u64) {
-        let recent_reports = self.reports.since(now.saturating_sub(self.election_ticks));
+    fn update_faults(&mut self, core: &Core, now: Tick) {
+        let recent_reports = self.reports.since(now.earlier_by(self.election_ticks));
         let outvoted = self.outvoted(&recent_reports, core);
         self.comparisons.find_peers_at_fault(core);
         let lacks_quorum =
@@ -378,9 +379,9 @@ impl Integrity {
     }
 
     /// Returns why this member must stop, once a quorum of others has passed its verification.
-    fn verdict(&self, core: &Core, now: u64) -> Option<Stopped> {
+    fn verdict(&self, core: &Core, now: Tick) -> Option<Stopped> {
         let request = self.fault_request?;
-        let mut verified = self.reports.since(now.saturating_sub(self.election_ticks));
+        let mut verified = self.reports.since(now.earlier_by(self.election_ticks));
         verified.retain(|report| report.has_served(self.id, request));
         let kind = match self.outvoted(&verified, core) {
             Some(PeerDifference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
@@ -398,9 +399,9 @@ impl Integrity {
 
     /// Responds to each client's verification request once every member has verified itself or is
     /// unreachable.
-    fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: u64) {
+    fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: Tick) {
         let report_age_ticks_max = VERDICT_TIMEOUTS * self.election_ticks;
-        let mut reports = self.reports.since(now.saturating_sub(report_age_ticks_max));
+        let mut reports = self.reports.since(now.earlier_by(report_age_ticks_max));
         reports.push(own);
         for waiting in std::mem::take(&mut self.waiting) {
             let report_of = |id: &u64| reports.iter().find(|report| report.member == *id);

@@ -11,6 +11,7 @@ use raftkv_transport::Peers;
 use tokio::task::JoinSet;
 
 use crate::formats::integrity_report::IntegrityReport;
+use crate::timer::Tick;
 
 /// The last report of each peer, and the calls that ask for the next ones.
 #[derive(Default)]
@@ -24,7 +25,7 @@ pub struct Reports {
 struct ReceivedReport {
     report: IntegrityReport,
     /// The tick at which the report arrived.
-    arrived_at: u64,
+    arrived_at: Tick,
 }
 
 struct ReportResponse {
@@ -61,7 +62,7 @@ impl Reports {
     }
 
     /// Stores a report. Returns false if it is out of date.
-    pub fn insert(&mut self, report: &IntegrityReport, now: u64) -> bool {
+    pub fn insert(&mut self, report: &IntegrityReport, now: Tick) -> bool {
         let is_new = self.received.get(&report.member).is_none_or(|known| known.report.sent_at <= report.sent_at);
         if is_new {
             self.received.insert(report.member, ReceivedReport { report: report.clone(), arrived_at: now });
@@ -70,7 +71,7 @@ impl Reports {
     }
 
     /// Returns the reports that have arrived at this tick or later.
-    pub fn since(&self, tick: u64) -> Vec<&IntegrityReport> {
+    pub fn since(&self, tick: Tick) -> Vec<&IntegrityReport> {
         let recent = self.received.values().filter(|received| received.arrived_at >= tick);
         recent.map(|received| &received.report).collect()
     }
@@ -83,9 +84,12 @@ mod tests {
     #[test]
     fn overtaken_or_old_report_does_not_count() {
         let mut reports = Reports::default();
-        for (now, sent_at, is_new) in [(1, (1, 8), true), (2, (1, 7), false), (3, (2, 0), true), (4, (1, 9), false)] {
-            assert_eq!(reports.insert(&IntegrityReport { sent_at, ..IntegrityReport::default() }, now), is_new);
+        for (now, (boot, tick), is_new) in
+            [(1, (1, 8), true), (2, (1, 7), false), (3, (2, 0), true), (4, (1, 9), false)]
+        {
+            let report = IntegrityReport { sent_at: (boot, Tick(tick)), ..IntegrityReport::default() };
+            assert_eq!(reports.insert(&report, Tick(now)), is_new);
         }
-        assert_eq!([3, 4].map(|tick| reports.since(tick).len()), [1, 0]);
+        assert_eq!([3, 4].map(|tick| reports.since(Tick(tick)).len()), [1, 0]);
     }
 }

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::commits::Commits;
 use crate::formats::integrity_report::Faults;
-use crate::timer::ticks;
+use crate::timer::{Tick, ticks};
 
 /// Backoff before files that were bad or unreadable are verified again. The regular verification
 /// takes place even if the backoff is longer.
@@ -35,7 +35,7 @@ pub struct Verifier {
     scrubber: Scrubber,
     tick: Duration,
     interval_ticks: u64,
-    due_at: u64,
+    due_at: Tick,
     running: JoinSet<VerificationOutcome>,
     /// The number of the last complete verification.
     completed: u64,
@@ -77,7 +77,7 @@ impl Verifier {
             scrubber,
             tick,
             interval_ticks,
-            due_at: interval_ticks - seed % interval_ticks.div_ceil(2),
+            due_at: Tick(interval_ticks - seed % interval_ticks.div_ceil(2)),
             running: JoinSet::new(),
             completed: 0,
             requests: BTreeMap::new(),
@@ -101,7 +101,7 @@ impl Verifier {
 
     /// Makes the next verification due now.
     pub fn expedite(&mut self) {
-        self.due_at = 0;
+        self.due_at = Tick::START;
     }
 
     /// Schedules a verification at the request of `member`. Ignores duplicate and stale requests.
@@ -126,7 +126,7 @@ impl Verifier {
     }
 
     /// Starts a verification if one is due. `snapshot` is the one that a restart would load.
-    pub fn start_if_due<A>(&mut self, commits: &mut Commits<A>, snapshot: LogPosition, now: u64) {
+    pub fn start_if_due<A>(&mut self, commits: &mut Commits<A>, snapshot: LogPosition, now: Tick) {
         if now < self.due_at || !self.is_idle() {
             return;
         }
@@ -135,7 +135,7 @@ impl Verifier {
         commits.request_snapshot(reply);
 
         let scrubber = self.scrubber.clone();
-        let may_clear_reloaded = now >= RELOADED_INTERVALS * self.interval_ticks;
+        let may_clear_reloaded = now.ticks_since_start() >= RELOADED_INTERVALS * self.interval_ticks;
         self.running.spawn(async move {
             // The service only drops the request when the process exits.
             let Ok(write_state) = copy.await else { return std::future::pending().await };
@@ -160,7 +160,7 @@ impl Verifier {
 
     /// Records the result of a finished verification. Returns `false` if none has finished, or if
     /// the attempt was inconclusive and will be retried.
-    pub fn collect(&mut self, now: u64) -> bool {
+    pub fn collect(&mut self, now: Tick) -> bool {
         let Some(VerificationOutcome { memory, files }) = self.running.try_join_next().and_then(blocking::outcome)
         else {
             return false;
@@ -206,7 +206,7 @@ impl Verifier {
         true
     }
 
-    fn retry_after(&mut self, delay: Duration, now: u64) {
+    fn retry_after(&mut self, delay: Duration, now: Tick) {
         self.due_at = self.due_at.min(now + ticks(delay, self.tick));
     }
 }

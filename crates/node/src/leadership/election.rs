@@ -20,6 +20,7 @@ use super::failure_detector::FailureDetector;
 use crate::core::Core;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 
 /// Leadership as this member sees it.
 pub struct Election {
@@ -67,7 +68,7 @@ impl Election {
     }
 
     /// Advances the election clock by one tick.
-    pub fn tick(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
+    pub fn tick(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: Tick) {
         // A new member must not campaign before it may vote.
         if members.may_vote() || core.is_leader() {
             core.tick();
@@ -305,7 +306,7 @@ mod tests {
                 follow(&mut core, &mut election, term);
                 settle(&mut core, &[]);
                 let ticks = (1..99).find(|_| {
-                    election.tick(&mut core, &members, &PeerTable::new(1, 10), 1);
+                    election.tick(&mut core, &members, &PeerTable::new(1, 10), Tick(1));
                     core.role() == RaftRole::Candidate
                 });
                 assert!(ticks.is_some_and(|ticks| expected.contains(&ticks)), "{ticks:?} in term {term}");
@@ -334,7 +335,7 @@ mod tests {
         core.step(Message { msg_type: MessageType::MsgRequestVote, from: 3, term: 3, context, ..Message::default() });
         assert_eq!(election.publish_change(&core).unwrap().leader, 0);
         settle(&mut core, &[]);
-        election.tick(&mut core, &members, &table, 1);
+        election.tick(&mut core, &members, &table, Tick(1));
         assert_eq!(core.role(), RaftRole::Follower);
     }
 
@@ -345,7 +346,7 @@ mod tests {
             let mut election = election();
             let members = members(is_fresh);
             let mut core = new_core(&[1, 2, 3], &[]);
-            (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(1, 10), 1));
+            (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(1, 10), Tick(1)));
             assert_eq!(core.role() == RaftRole::Follower, is_fresh);
         }
     }

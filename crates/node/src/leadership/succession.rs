@@ -32,6 +32,7 @@ use tracing::{info, warn};
 use super::failure_detector::EARLY_TIMEOUT_TICKS_MIN;
 use crate::core::{Core, CoreStatus};
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 
 /// A disk is slow if its median append takes this many times as long as the slowest appends of a
 /// majority, and at least [`SLOW_MILLIS_MIN`] longer.
@@ -47,7 +48,7 @@ const ELECTABLE_MILLIS_MAX: u32 = 250;
 const BACKOFF_TIMEOUTS_MIN: u64 = 60;
 const BACKOFF_TIMEOUTS_MAX: u64 = 3600;
 
-/// Decides on leadership transfers, and tracks the backoffs. Times are in ticks.
+/// Decides on leadership transfers, and tracks the backoffs.
 #[derive(Default)]
 pub struct Succession {
     /// The commit index, sampled once per election timeout.
@@ -57,11 +58,11 @@ pub struct Succession {
     /// Whether this member's disk was slow at the last tick.
     is_slow: bool,
     /// Since when a higher-priority voter could have taken over from this leader.
-    outranked_since: Option<u64>,
+    outranked_since: Option<Tick>,
     /// When this leader may follow a failed transfer with another one.
-    retry_at: u64,
+    retry_at: Tick,
     /// When this member may next transfer leadership to a better connected voter.
-    better_connected_retry_at: u64,
+    better_connected_retry_at: Tick,
     /// The voter to which this member is transferring leadership.
     successor: Option<u64>,
     /// The last known leader, or 0.
@@ -74,14 +75,14 @@ pub struct Succession {
 /// The last period for which a member was avoided as a transfer target.
 struct BackoffPeriod {
     timeouts: u64,
-    until: u64,
+    until: Tick,
 }
 
 impl Succession {
     /// Starts a leadership transfer if one is due.
-    pub fn tick(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+    pub fn tick(&mut self, core: &mut Core, table: &PeerTable, now: Tick) {
         let status = core.status();
-        if now.is_multiple_of(table.timeout_ticks()) {
+        if now.ticks_since_start().is_multiple_of(table.timeout_ticks()) {
             self.caught_up_index = self.sampled_commit;
             self.sampled_commit = status.commit;
         }
@@ -89,7 +90,7 @@ impl Succession {
 
         if !core.is_leader() {
             self.outranked_since = None;
-            self.retry_at = 0;
+            self.retry_at = Tick::START;
         } else if !core.is_transferring() {
             self.end_transfer(core, table, now);
             self.transfer_if_outranked(core, table, now);
@@ -101,7 +102,7 @@ impl Succession {
     ///
     /// That may not help, because the additional voters may be unable to store entries, too. So
     /// each member tries it at most once per `BACKOFF_TIMEOUTS_MIN`.
-    pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+    pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: Tick) {
         if now < self.better_connected_retry_at || core.is_transferring() {
             return;
         }
@@ -122,7 +123,7 @@ impl Succession {
         }
     }
 
-    fn transfer_if_outranked(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+    fn transfer_if_outranked(&mut self, core: &mut Core, table: &PeerTable, now: Tick) {
         let id = core.status().id;
         let candidates = self.preferred_voters(id, core, table, now);
         if candidates.is_empty() {
@@ -143,7 +144,7 @@ impl Succession {
 
     /// Starts a transfer to the best other voter, because this leader is leaving. Returns false if
     /// no other voter is reachable.
-    pub fn transfer_to_best(&self, core: &mut Core, table: &PeerTable, now: u64) -> bool {
+    pub fn transfer_to_best(&self, core: &mut Core, table: &PeerTable, now: Tick) -> bool {
         let mut others = table.reachable_voters(core, now);
         others.retain(|id| *id != core.status().id);
         self.transfer_among(&others, core, table, now).is_some()
@@ -151,7 +152,7 @@ impl Succession {
 
     /// Starts an operator's transfer, unless `member` is unreachable or would not keep the
     /// leadership.
-    pub fn transfer_to(&self, member: u64, core: &mut Core, table: &PeerTable, now: u64) -> Result<(), Conflict> {
+    pub fn transfer_to(&self, member: u64, core: &mut Core, table: &PeerTable, now: Tick) -> Result<(), Conflict> {
         if !table.is_reachable(member, now) {
             return Err(Conflict::DoesNotTakeOver(member));
         }
@@ -165,7 +166,7 @@ impl Succession {
     }
 
     /// Starts a transfer to the best of `voters`, and returns that one.
-    fn transfer_among(&self, voters: &[u64], core: &mut Core, table: &PeerTable, now: u64) -> Option<u64> {
+    fn transfer_among(&self, voters: &[u64], core: &mut Core, table: &PeerTable, now: Tick) -> Option<u64> {
         // A lagging voter would not take over in time, but one that cannot store writes is worse.
         let rank = |id| {
             let priority = self.priority_as_successor(id, core, table, now);
@@ -177,7 +178,7 @@ impl Succession {
     }
 
     /// Returns the voters to which `leader` would transfer leadership.
-    fn preferred_voters(&self, leader: u64, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
+    fn preferred_voters(&self, leader: u64, core: &Core, table: &PeerTable, now: Tick) -> Vec<u64> {
         let priority = priority(leader, core, table, now);
         let stores_writes = priority > LeaderPriority::FullDisk;
         let mut voters = table.reachable_voters(core, now);
@@ -194,7 +195,7 @@ impl Succession {
     /// During its backoff, a member ranks no higher than one with a slow disk. A working leader
     /// therefore skips it. A leader with a hung disk, a full disk or a failed integrity check can
     /// still choose it.
-    fn priority_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPriority {
+    fn priority_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
         let priority = priority(member, core, table, now);
         let is_backing_off = self.backoffs.get(&member).is_some_and(|backoff| now < backoff.until);
         if is_backing_off { priority.min(LeaderPriority::SlowDisk) } else { priority }
@@ -206,7 +207,7 @@ impl Succession {
     }
 
     /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
-    pub fn leader_changed(&mut self, leader: u64, core: &Core, table: &PeerTable, now: u64) {
+    pub fn leader_changed(&mut self, leader: u64, core: &Core, table: &PeerTable, now: Tick) {
         // A leader that shuts down gracefully exits as soon as it has a successor, which may be
         // before this member hears from that successor. So it also counts as reachable if it was at
         // the start of the election.
@@ -232,7 +233,7 @@ impl Succession {
     }
 
     /// Starts the backoff of the last transfer's target, unless that member has become the leader.
-    fn end_transfer(&mut self, core: &Core, table: &PeerTable, now: u64) {
+    fn end_transfer(&mut self, core: &Core, table: &PeerTable, now: Tick) {
         if let Some(successor) = self.successor.take()
             && successor != core.status().leader
         {
@@ -247,7 +248,7 @@ impl Succession {
 
     /// Starts a backoff for `member` that is twice as long as its previous one. The length returns
     /// to the minimum after `BACKOFF_TIMEOUTS_MAX` without a failure.
-    fn back_off(&mut self, member: u64, reason: &str, core: &Core, table: &PeerTable, now: u64) {
+    fn back_off(&mut self, member: u64, reason: &str, core: &Core, table: &PeerTable, now: Tick) {
         let timeouts = match self.backoffs.get(&member) {
             Some(last) if now <= last.until + BACKOFF_TIMEOUTS_MAX * table.timeout_ticks() => {
                 BACKOFF_TIMEOUTS_MAX.min(2 * last.timeouts)
@@ -279,7 +280,7 @@ fn delay_timeouts(priority: LeaderPriority) -> u64 {
     }
 }
 
-fn priority(member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPriority {
+fn priority(member: u64, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
     match table.get(member).health {
         ReportedHealth { is_hung: true, .. } => LeaderPriority::HungDisk,
         ReportedHealth { is_full: true, .. } => LeaderPriority::FullDisk,
@@ -293,7 +294,7 @@ fn priority(member: u64, core: &Core, table: &PeerTable, now: u64) -> LeaderPrio
 }
 
 /// Whether a majority of the voters has much faster disks than `member`.
-fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: Tick) -> bool {
     let latency = |id| table.get(id).health.disk_latency;
     let median_millis = latency(member).map_or(0, |latency| latency.median_millis);
     // Another disk is much faster if even its slowest appends take less than this. A median of
@@ -305,7 +306,7 @@ fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool 
 }
 
 /// Whether the disks allow a quick election of `member`. See [`ELECTABLE_MILLIS_MAX`].
-fn would_win_quickly(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+fn would_win_quickly(member: u64, core: &Core, table: &PeerTable, now: Tick) -> bool {
     let latency = |id| table.get(id).health.disk_latency;
     let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
     let fast_voters = table.reachable_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
@@ -361,7 +362,7 @@ mod tests {
             let mut table = PeerTable::new(1, 10);
             for (id, health) in ALL.into_iter().zip(health) {
                 table.note_health(id, health);
-                table.note_message(id, 0);
+                table.note_message(id, Tick(0));
             }
             let commit = core.status().commit;
             let succession = Succession { sampled_commit: commit, caught_up_index: commit, ..Succession::default() };
@@ -371,11 +372,11 @@ mod tests {
         /// Returns the tick and the target of each transfer. No target takes over.
         fn transfers(&mut self, ticks: Range<u64>) -> Vec<(u64, u64)> {
             let mut transfers = Vec::new();
-            for now in ticks {
+            for now in ticks.map(Tick) {
                 self.core.tick();
                 ALL.into_iter().for_each(|id| self.table.note_message(id, now));
                 self.succession.tick(&mut self.core, &self.table, now);
-                transfers.extend(self.targets().into_iter().map(|to| (now, to)));
+                transfers.extend(self.targets().into_iter().map(|to| (now.0, to)));
             }
             transfers
         }
@@ -394,7 +395,7 @@ mod tests {
         }
 
         /// Member 1 succeeds member 2, whose last message had this health. Then member 2 recovers.
-        fn succeed(&mut self, health: ReportedHealth, heard_at: u64, now: u64) {
+        fn succeed(&mut self, health: ReportedHealth, heard_at: Tick, now: Tick) {
             self.table.note_health(2, health);
             self.table.note_message(2, heard_at);
             for leader in [2, 1] {
@@ -453,11 +454,11 @@ mod tests {
             let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
             cluster.core.step(agree(&append).unwrap());
             let mut transfers = Vec::new();
-            for now in 0..700 {
+            for now in (0..700).map(Tick) {
                 cluster.core.tick();
                 reachable.iter().for_each(|id| cluster.table.note_message(*id, now));
                 cluster.succession.transfer_to_better_connected(&mut cluster.core, &cluster.table, now);
-                transfers.extend(cluster.targets().into_iter().map(|to| (now, to)));
+                transfers.extend(cluster.targets().into_iter().map(|to| (now.0, to)));
             }
             assert_eq!(transfers, expected);
         }
@@ -478,7 +479,7 @@ mod tests {
             ([NORMAL, APPLY_BACKLOG, FULL], &ALL, 2),
         ] {
             let mut cluster = Cluster::new(health, followers);
-            assert!(cluster.succession.transfer_to_best(&mut cluster.core, &cluster.table, 0));
+            assert!(cluster.succession.transfer_to_best(&mut cluster.core, &cluster.table, Tick(0)));
             assert_eq!(cluster.targets(), [expected]);
         }
     }
@@ -500,7 +501,7 @@ mod tests {
             [(NORMAL, 96, 110), (LAST_RESORT, 100, 110), (NORMAL, 95, 710), (slow, 100, 710), (FULL, 100, 710)]
         {
             let mut cluster = Cluster::new([LAST_RESORT; 3], &ALL);
-            cluster.succeed(health, heard_at, 100);
+            cluster.succeed(health, Tick(heard_at), Tick(100));
             assert_eq!(cluster.transfers(100..711)[0], (expected, 2), "{health:?}, heard at {heard_at}");
         }
     }
@@ -513,7 +514,7 @@ mod tests {
                 if leader == 3 || (leader == 0 && exits_first) {
                     cluster.table.note_unreachable(2);
                 }
-                cluster.succession.leader_changed(leader, &cluster.core, &cluster.table, 0);
+                cluster.succession.leader_changed(leader, &cluster.core, &cluster.table, Tick(0));
             }
             assert_eq!(cluster.transfers(0..611)[0], (expected, 2));
         }
@@ -525,8 +526,8 @@ mod tests {
         let capped = [4800, 9600, 19_200, 36_000, 36_000].map(|ticks| (40_000, ticks));
         let periods = [(0, 600), (1000, 1200), (38_200, 2400)].into_iter().chain(capped).chain([(112_001, 600)]);
         for (start, ticks) in periods {
-            cluster.succeed(FULL, start, start);
-            assert_eq!(cluster.succession.backoffs[&2].until, start + ticks, "from {start}");
+            cluster.succeed(FULL, Tick(start), Tick(start));
+            assert_eq!(cluster.succession.backoffs[&2].until, Tick(start + ticks), "from {start}");
         }
     }
 
@@ -534,7 +535,7 @@ mod tests {
     fn backoff_does_not_keep_a_failing_leader() {
         for (own, expected) in [(FULL, Some((0, 2))), (CORRUPT, Some((0, 2))), (SLOW, None)] {
             let mut cluster = Cluster::new([own, NORMAL, FULL], &ALL);
-            cluster.succeed(FULL, 0, 0);
+            cluster.succeed(FULL, Tick(0), Tick(0));
             assert_eq!(cluster.transfers(0..60).first().copied(), expected, "{own:?}");
         }
     }
@@ -564,7 +565,7 @@ mod tests {
             ([FULL, FULL, NORMAL], refusal(LeaderPriority::FullDisk, 3)),
         ] {
             let mut cluster = Cluster::new(health, &ALL);
-            assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, 0), expected);
+            assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, Tick(0)), expected);
             assert_eq!(cluster.core.is_transferring(), expected.is_ok(), "{health:?}");
         }
     }
@@ -572,7 +573,7 @@ mod tests {
     #[test]
     fn operators_transfer_ignores_the_targets_backoff() {
         let mut cluster = Cluster::new([NORMAL; 3], &ALL);
-        cluster.succeed(FULL, 0, 0);
-        assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, 0), Ok(()));
+        cluster.succeed(FULL, Tick(0), Tick(0));
+        assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, Tick(0)), Ok(()));
     }
 }

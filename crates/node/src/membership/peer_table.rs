@@ -15,6 +15,7 @@ use raftkv_transport::ReportedHealth;
 use super::members::Members;
 use crate::core::{Core, raft_rs};
 use crate::recent_indexes::RecentIndexes;
+use crate::timer::Tick;
 
 /// A member is stuck if it lacks an entry that was committed this many election timeouts ago.
 const STUCK_TIMEOUTS: u64 = 5;
@@ -39,18 +40,18 @@ pub struct Peer {
     /// Whether it knew no leader when it accepted the last handshake.
     pub is_leaderless: bool,
     /// When it last responded to an append.
-    pub append_response_at: u64,
+    pub append_response_at: Tick,
     /// The number of the newest liveness check to which it has responded.
     pub last_check: u64,
     /// Whether it had *watchers*, clients that wait for changes of its state, when it last
     /// responded to an append.
     has_watchers: bool,
     /// When its last message arrived, unless the connection has failed since.
-    heard_at: Option<u64>,
+    heard_at: Option<Tick>,
     /// The first whole tick without a message.
-    idle_since: Option<u64>,
+    idle_since: Option<Tick>,
     /// The last tick at which it was reachable, or else its first tick under the current leader.
-    last_reachable_at: Option<u64>,
+    last_reachable_at: Option<Tick>,
     last_advance: Option<Advance>,
     /// The last index that it has stored. Only the leader knows it.
     matched: Option<u64>,
@@ -60,7 +61,7 @@ pub struct Peer {
 #[derive(Clone, Copy)]
 struct Advance {
     reached: u64,
-    since: u64,
+    since: Tick,
 }
 
 impl PeerTable {
@@ -79,17 +80,17 @@ impl PeerTable {
     }
 
     /// Whether a member sent a message within the last election timeout, and is still connected.
-    pub fn is_reachable(&self, id: u64, now: u64) -> bool {
+    pub fn is_reachable(&self, id: u64, now: Tick) -> bool {
         self.was_reachable_within(1, id, now)
     }
 
     /// Like [`PeerTable::is_reachable`], for this many election timeouts.
-    pub fn was_reachable_within(&self, timeouts: u64, id: u64, now: u64) -> bool {
+    pub fn was_reachable_within(&self, timeouts: u64, id: u64, now: Tick) -> bool {
         id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
     }
 
     /// Returns whether a member can store new entries. To respond to heartbeats is not enough.
-    pub fn health(&self, id: u64, now: u64) -> MemberHealth {
+    pub fn health(&self, id: u64, now: Tick) -> MemberHealth {
         let peer = self.get(id);
         if !self.is_reachable(id, now) {
             MemberHealth::Unreachable
@@ -105,40 +106,40 @@ impl PeerTable {
     }
 
     /// Returns those of `ids` that cannot store new entries, each with the reason.
-    pub fn unhealthy(&self, ids: &[u64], now: u64) -> Vec<(u64, MemberHealth)> {
+    pub fn unhealthy(&self, ids: &[u64], now: Tick) -> Vec<(u64, MemberHealth)> {
         let all = ids.iter().map(|id| (*id, self.health(*id, now)));
         all.filter(|(_, health)| *health != MemberHealth::Healthy).collect()
     }
 
     /// Returns the reachable voters.
-    pub fn reachable_voters(&self, core: &Core, now: u64) -> Vec<u64> {
+    pub fn reachable_voters(&self, core: &Core, now: Tick) -> Vec<u64> {
         core.conf_state().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
     }
 
     /// Whether a reachable follower has watchers.
-    pub fn any_has_watchers(&self, now: u64) -> bool {
+    pub fn any_has_watchers(&self, now: Tick) -> bool {
         self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_reachable(*id, now))
     }
 
     /// Whether a member could serve as leader immediately: it is reachable, and has no large
     /// backlog of entries to apply.
-    pub fn may_lead(&self, id: u64, now: u64) -> bool {
+    pub fn may_lead(&self, id: u64, now: Tick) -> bool {
         self.is_reachable(id, now) && !self.get(id).health.has_apply_backlog
     }
 
     /// Returns the whole ticks since a member's last message.
-    pub fn idle_ticks(&self, id: u64, now: u64) -> u64 {
+    pub fn idle_ticks(&self, id: u64, now: Tick) -> u64 {
         if id == self.id {
             return 0;
         }
-        self.get(id).idle_since.map_or(0, |since| now.saturating_sub(since))
+        self.get(id).idle_since.map_or(0, |since| now.max(since) - since)
     }
 
     /// Returns for how long a member has been unreachable.
     ///
     /// Followers exchange no messages, so the count restarts with each leader and term. For a new
     /// member, it starts with the addition.
-    pub fn unreachable_ticks(&self, id: u64, now: u64) -> u64 {
+    pub fn unreachable_ticks(&self, id: u64, now: Tick) -> u64 {
         if self.is_reachable(id, now) {
             return 0;
         }
@@ -147,14 +148,14 @@ impl PeerTable {
 
     /// Returns for how long a reachable member that lacks entries has accepted none from this
     /// leader.
-    pub fn ticks_without_progress(&self, id: u64, now: u64) -> u64 {
+    pub fn ticks_without_progress(&self, id: u64, now: Tick) -> u64 {
         self.get(id).last_advance.map_or(0, |last| now - last.since)
     }
 
     /// Drops the rows of removed members, and records which members are reachable and advance.
     ///
     /// `published` is the index of the last entry that this node has passed to its state machine.
-    pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
+    pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: Tick) {
         self.commits.push(published);
 
         self.rows.retain(|id, _| !members.is_removed(*id));
@@ -181,7 +182,7 @@ impl PeerTable {
         }
     }
 
-    pub fn note_message(&mut self, id: u64, now: u64) {
+    pub fn note_message(&mut self, id: u64, now: Tick) {
         let peer = self.row(id);
         peer.heard_at = Some(now);
         peer.idle_since = Some(now + 1);
@@ -191,7 +192,7 @@ impl PeerTable {
         self.row(id).health = health;
     }
 
-    pub fn note_append_response(&mut self, response: &Message, now: u64) {
+    pub fn note_append_response(&mut self, response: &Message, now: Tick) {
         let peer = self.row(response.from);
         peer.append_response_at = now;
         if !response.reject {
@@ -252,7 +253,7 @@ mod tests {
     use crate::fixtures::{member, new_core, settle};
 
     /// Runs one tick on member 1, which leads. Member 3 has none of its entries.
-    fn tick(table: &mut PeerTable, ids: &[u64], now: u64) {
+    fn tick(table: &mut PeerTable, ids: &[u64], now: Tick) {
         let mut core = new_core(ids, &[]);
         core.campaign();
         settle(&mut core, &[2]);
@@ -263,75 +264,75 @@ mod tests {
     #[test]
     fn member_is_unreachable_after_timeout() {
         let mut table = PeerTable::new(1, 10);
-        assert!(table.is_reachable(1, 99) && !table.is_reachable(2, 0), "member 2 was never heard");
-        table.note_message(2, 5);
-        assert_eq!([15, 16].map(|now| table.is_reachable(2, now)), [true, false]);
-        assert_eq!([35, 36].map(|now| table.was_reachable_within(3, 2, now)), [true, false]);
-        assert!(table.may_lead(2, 15));
+        assert!(table.is_reachable(1, Tick(99)) && !table.is_reachable(2, Tick(0)), "member 2 was never heard");
+        table.note_message(2, Tick(5));
+        assert_eq!([15, 16].map(Tick).map(|now| table.is_reachable(2, now)), [true, false]);
+        assert_eq!([35, 36].map(Tick).map(|now| table.was_reachable_within(3, 2, now)), [true, false]);
+        assert!(table.may_lead(2, Tick(15)));
         table.note_health(2, ReportedHealth { has_apply_backlog: true, ..ReportedHealth::default() });
-        assert!(table.is_reachable(2, 15) && !table.may_lead(2, 15), "its service would respond late");
+        assert!(table.is_reachable(2, Tick(15)) && !table.may_lead(2, Tick(15)), "its service would respond late");
     }
 
     #[test]
     fn outage_counts_from_election_or_addition() {
         let mut table = PeerTable::new(1, 10);
-        table.note_message(2, 5);
+        table.note_message(2, Tick(5));
         table.leader_changed();
-        tick(&mut table, &[1, 2], 100);
-        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, 150)), [0, 50, 0]);
-        tick(&mut table, &[1, 2, 3], 150);
-        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, 170)), [0, 70, 20]);
+        tick(&mut table, &[1, 2], Tick(100));
+        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, Tick(150))), [0, 50, 0]);
+        tick(&mut table, &[1, 2, 3], Tick(150));
+        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, Tick(170))), [0, 70, 20]);
     }
 
     #[test]
     fn message_between_ticks_resets_idle_time() {
         let mut table = PeerTable::new(1, 10);
-        tick(&mut table, &[1, 2], 100);
-        table.note_message(2, 150);
+        tick(&mut table, &[1, 2], Tick(100));
+        table.note_message(2, Tick(150));
         table.note_unreachable(2);
-        tick(&mut table, &[1, 2], 151);
-        assert_eq!([150, 151, 152].map(|now| table.idle_ticks(2, now)), [0, 0, 1]);
-        assert_eq!(table.unreachable_ticks(2, 152), 52);
+        tick(&mut table, &[1, 2], Tick(151));
+        assert_eq!([150, 151, 152].map(Tick).map(|now| table.idle_ticks(2, now)), [0, 0, 1]);
+        assert_eq!(table.unreachable_ticks(2, Tick(152)), 52);
     }
 
     #[test]
     fn member_that_stores_nothing_is_unhealthy() {
         let mut table = PeerTable::new(1, 10);
-        assert_eq!(table.unhealthy(&[1, 2], 0), [(2, MemberHealth::Unreachable)]);
+        assert_eq!(table.unhealthy(&[1, 2], Tick(0)), [(2, MemberHealth::Unreachable)]);
         // The entries that member 3 lacks are committed at tick 1.
         table.commits.push(0);
-        for now in 1..=51 {
-            assert!(table.health(3, now - 1) != MemberHealth::Stuck, "at tick {now}");
+        for now in (1..=51).map(Tick) {
+            assert!(table.health(3, now.earlier_by(1)) != MemberHealth::Stuck, "at tick {now}");
             table.note_message(2, now);
             table.note_message(3, now);
             tick(&mut table, &[1, 2, 3], now);
             table.reset_progress_timer(3);
         }
-        assert_eq!(table.unhealthy(&[1, 2, 3], 51), [(3, MemberHealth::Stuck)]);
+        assert_eq!(table.unhealthy(&[1, 2, 3], Tick(51)), [(3, MemberHealth::Stuck)]);
 
         table.note_unreachable(3);
         table.leader_changed();
-        tick(&mut table, &[1, 2, 3], 51);
-        table.note_message(3, 51);
-        assert_eq!(table.health(3, 51), MemberHealth::Stuck, "a new stream or leader changes nothing");
-        table.note_append_response(&Message { from: 3, index: 1, ..Message::default() }, 51);
-        assert_eq!(table.health(3, 51), MemberHealth::Stuck, "nor does a part of the entries");
-        table.note_append_response(&Message { from: 3, index: 2, ..Message::default() }, 51);
-        assert_eq!(table.health(3, 51), MemberHealth::Healthy, "the missing entries do");
+        tick(&mut table, &[1, 2, 3], Tick(51));
+        table.note_message(3, Tick(51));
+        assert_eq!(table.health(3, Tick(51)), MemberHealth::Stuck, "a new stream or leader changes nothing");
+        table.note_append_response(&Message { from: 3, index: 1, ..Message::default() }, Tick(51));
+        assert_eq!(table.health(3, Tick(51)), MemberHealth::Stuck, "nor does a part of the entries");
+        table.note_append_response(&Message { from: 3, index: 2, ..Message::default() }, Tick(51));
+        assert_eq!(table.health(3, Tick(51)), MemberHealth::Healthy, "the missing entries do");
 
         table.note_health(1, ReportedHealth { is_hung: true, ..ReportedHealth::default() });
         table.note_health(2, ReportedHealth { is_full: true, ..ReportedHealth::default() });
-        assert_eq!(table.unhealthy(&[1, 2], 51), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
+        assert_eq!(table.unhealthy(&[1, 2], Tick(51)), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
     }
 
     /// Otherwise a member would get a snapshot as soon as it returns.
     #[test]
     fn unreachable_member_need_not_advance() {
         let mut table = PeerTable::new(1, 10);
-        tick(&mut table, &[1, 2, 3], 100);
-        table.note_message(3, 500);
-        tick(&mut table, &[1, 2, 3], 500);
-        tick(&mut table, &[1, 2, 3], 505);
-        assert_eq!(table.ticks_without_progress(3, 505), 5);
+        tick(&mut table, &[1, 2, 3], Tick(100));
+        table.note_message(3, Tick(500));
+        tick(&mut table, &[1, 2, 3], Tick(500));
+        tick(&mut table, &[1, 2, 3], Tick(505));
+        assert_eq!(table.ticks_without_progress(3, Tick(505)), 5);
     }
 }

@@ -12,6 +12,7 @@ use raftkv_cluster::status::{Progress, ProgressState};
 
 use crate::core::Core;
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 
 /// Election timeouts after which a round counts as stuck, for example on a full disk.
 const ROUND_TIMEOUTS_MAX: u64 = 120;
@@ -26,7 +27,7 @@ struct Round {
     /// The commit index when the round began.
     target: u64,
     /// The tick at which the round began.
-    since: u64,
+    since: Tick,
     /// Whether the learner has finished a round in time, and has not fallen behind since.
     has_caught_up: bool,
     /// Whether the leader has logged that the promotion waits for a repair.
@@ -40,7 +41,7 @@ impl CatchUp {
     }
 
     /// Updates the round of learner `id`. Returns whether the learner has finished it in time.
-    pub fn advance(&mut self, id: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+    pub fn advance(&mut self, id: u64, core: &Core, table: &PeerTable, now: Tick) -> bool {
         let commit = core.status().commit;
         let round = self.rounds.entry(id).or_insert(Round {
             target: commit,
@@ -83,7 +84,7 @@ impl CatchUp {
     }
 
     /// Whether the round of learner `id` has lasted so long that it may never end.
-    pub fn is_stuck(&self, id: u64, table: &PeerTable, now: u64) -> bool {
+    pub fn is_stuck(&self, id: u64, table: &PeerTable, now: Tick) -> bool {
         let ticks_max = ROUND_TIMEOUTS_MAX * table.timeout_ticks();
         self.rounds.get(&id).is_some_and(|round| now - round.since >= ticks_max)
     }

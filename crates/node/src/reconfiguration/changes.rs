@@ -37,6 +37,7 @@ use crate::formats::notice::Notice;
 use crate::leadership::succession::Succession;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 use crate::writes::attempts::Attempts;
 
 /// Maximum number of pending changes per member.
@@ -71,11 +72,11 @@ struct PendingChange {
     logged: LoggedChange,
     requester: ChangeRequester,
     /// The tick at which the request times out.
-    deadline: u64,
+    deadline: Tick,
     /// A leadership transfer that has begun also counts as an open attempt.
     attempts: Attempts,
     /// The earliest tick for the next forwarding attempt.
-    retry_at: u64,
+    retry_at: Tick,
 }
 
 impl PendingChange {
@@ -144,7 +145,7 @@ impl Changes {
     }
 
     /// Accepts a change from a local client.
-    pub fn accept(&mut self, change: ClusterChange, reply: ChangeReply, deadline: u64) {
+    pub fn accept(&mut self, change: ClusterChange, reply: ChangeReply, deadline: Tick) {
         let logged = LoggedChange { request: self.next_request(), change };
         self.wait(logged, ChangeRequester::Client(reply), deadline);
     }
@@ -156,7 +157,7 @@ impl Changes {
         logged: LoggedChange,
         reply: oneshot::Sender<Bytes>,
         leads: bool,
-        deadline: u64,
+        deadline: Tick,
     ) {
         if !leads {
             return respond(reply, &LeaderResponse::NotLeader);
@@ -169,7 +170,7 @@ impl Changes {
         RequestId { node: self.id, boot: self.boot, counter: self.last_counter }
     }
 
-    fn wait(&mut self, logged: LoggedChange, requester: ChangeRequester, deadline: u64) {
+    fn wait(&mut self, logged: LoggedChange, requester: ChangeRequester, deadline: Tick) {
         if self.waiting.len() >= CHANGES_MAX {
             return requester.reject(ChangeFailure::Rejected(Rejection::Busy));
         }
@@ -178,7 +179,7 @@ impl Changes {
             requester,
             deadline,
             attempts: Attempts::default(),
-            retry_at: 0,
+            retry_at: Tick::START,
         });
     }
 
@@ -191,7 +192,7 @@ impl Changes {
         table: &PeerTable,
         succession: &Succession,
         peers: &dyn Peers,
-        now: u64,
+        now: Tick,
     ) {
         self.confirm_applied(core);
         if !core.is_leader() {
@@ -240,7 +241,7 @@ impl Changes {
     }
 
     /// Sends the changes whose next attempt is due to `leader`, which is 0 if no leader is known.
-    fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
+    fn forward(&mut self, leader: u64, peers: &dyn Peers, now: Tick) {
         for waiting in &mut self.waiting {
             if leader == 0 || waiting.retry_at > now {
                 continue;
@@ -262,7 +263,7 @@ impl Changes {
         members: &Members,
         table: &PeerTable,
         succession: &Succession,
-        now: u64,
+        now: Tick,
     ) -> Option<PendingChange> {
         let request = waiting.logged.request;
         if self.in_flight == Some(request) {
@@ -331,7 +332,7 @@ impl Changes {
         core: &Core,
         members: &Members,
         table: &PeerTable,
-        now: u64,
+        now: Tick,
     ) -> Result<Decision, ChangeFailure> {
         let decision = members.validate(logged, core.conf_state())?;
         if let Decision::Propose(_) = decision {
@@ -348,7 +349,7 @@ impl Changes {
     }
 
     /// Handles the leader's response to a forwarded change.
-    pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
+    pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: Tick) {
         let Some(Forwarded { request, response }) = blocking::outcome(done) else { return };
         let Some(mut waiting) = self.remove(request) else {
             return;
@@ -406,18 +407,18 @@ impl Changes {
         self.liveness_check.leader_changed();
         self.catch_up = CatchUp::default();
         for waiting in &mut self.waiting {
-            waiting.retry_at = 0;
+            waiting.retry_at = Tick::START;
         }
     }
 
     /// Fails changes that have timed out. The leader also proposes its own address and profiles.
-    pub fn tick(&mut self, core: &mut Core, members: &Members, now: u64) {
+    pub fn tick(&mut self, core: &mut Core, members: &Members, now: Tick) {
         self.expire(now);
         self.request_own_move(core, members, now);
         self.propose_profile(core, members);
     }
 
-    fn expire(&mut self, now: u64) {
+    fn expire(&mut self, now: Tick) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
             let failure = match waiting.attempts.failure(Rejection::NoLeader) {
@@ -429,7 +430,7 @@ impl Changes {
     }
 
     /// Requests that the log lists this member at its new URLs, if it is the only voter.
-    fn request_own_move(&mut self, core: &Core, members: &Members, now: u64) {
+    fn request_own_move(&mut self, core: &Core, members: &Members, now: Tick) {
         // With other voters, one of them must first reach this member at its new URL.
         let is_only_voter = core.conf_state().voters == [self.id];
         if is_only_voter
@@ -462,7 +463,7 @@ impl Changes {
         core: &Core,
         members: &Members,
         table: &PeerTable,
-        now: u64,
+        now: Tick,
     ) -> Result<(), Conflict> {
         let is_unreachable_for = |id, timeouts| table.unreachable_ticks(id, now) >= timeouts * table.timeout_ticks();
         let url = members.get(old).ok_or(Conflict::NoMember(old))?.urls[0].clone();
@@ -488,7 +489,7 @@ impl Changes {
 
     /// Proposes to promote the first learner that has caught up, and waits neither for an operator
     /// nor for a repair.
-    fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
+    fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: Tick) {
         let learners = core.conf_state().learners.clone();
         self.catch_up.retain(&learners);
         for id in learners {
@@ -520,7 +521,7 @@ impl Changes {
     }
 
     /// Checks that a quorum of voters would be reachable after a change.
-    fn check_liveness(&mut self, change: &ClusterChange, core: &mut Core, table: &PeerTable, now: u64) -> Liveness {
+    fn check_liveness(&mut self, change: &ClusterChange, core: &mut Core, table: &PeerTable, now: Tick) -> Liveness {
         match voters_after(change, core.conf_state()) {
             Some(voters) => self.liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS),
             None => Liveness::Majority,
@@ -534,7 +535,7 @@ impl Changes {
 
     /// Panics if a change is overdue, could be rejected although it is in the log, or is left over
     /// from this member's time as leader.
-    pub fn check_invariants(&self, core: &Core, now: u64) {
+    pub fn check_invariants(&self, core: &Core, now: Tick) {
         if let Some(request) = self.in_flight {
             assert!(core.is_leader(), "{request:?} is in flight on a member that does not lead");
         }
@@ -554,7 +555,7 @@ impl Changes {
 
 /// Returns the unhealthy member that blocks the automatic promotion of `learner` until it is
 /// repaired or removed. That is either a voter, or the learner itself if its disk is full or hung.
-pub fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: u64) -> Option<(u64, MemberHealth)> {
+pub fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: Tick) -> Option<(u64, MemberHealth)> {
     if let health @ (MemberHealth::FullDisk | MemberHealth::HungDisk) = table.health(learner, now) {
         return Some((learner, health));
     }

@@ -15,6 +15,7 @@ use raftkv_cluster::status::MemberHealth;
 
 use crate::core::Core;
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 
 /// Runs the leader's liveness checks, one change at a time.
 #[derive(Debug, Default)]
@@ -29,8 +30,8 @@ struct RunningCheck {
     /// Tags the heartbeats, so that responses to earlier ones are ignored.
     number: u64,
     /// The tick of the last heartbeats.
-    sent_at: Option<u64>,
-    deadline: u64,
+    sent_at: Option<Tick>,
+    deadline: Tick,
 }
 
 /// The result of a liveness check.
@@ -56,7 +57,7 @@ impl LivenessCheck {
         voters: &[u64],
         core: &mut Core,
         table: &PeerTable,
-        now: u64,
+        now: Tick,
         timeout: u64,
     ) -> Liveness {
         // The responses to an abandoned check prove nothing about the present.
@@ -106,7 +107,7 @@ impl LivenessCheck {
 }
 
 /// Whether the new quorum must be healthy. Otherwise it is enough that its members respond.
-fn needs_healthy_quorum(change: &ClusterChange, core: &Core, table: &PeerTable, now: u64) -> bool {
+fn needs_healthy_quorum(change: &ClusterChange, core: &Core, table: &PeerTable, now: Tick) -> bool {
     let current_voters = &core.conf_state().voters;
     let healthy_voters = current_voters.len() - table.unhealthy(current_voters, now).len();
     let has_healthy_majority = healthy_voters >= quorum(current_voters.len());
@@ -142,7 +143,7 @@ mod tests {
         voters: &[u64],
         up: &[u64],
     ) -> Liveness {
-        for now in 1.. {
+        for now in (1..).map(Tick) {
             let liveness = liveness_check.poll(change, voters, core, &table, now, TIMEOUT);
             if liveness != Liveness::Unknown {
                 return liveness;
@@ -167,7 +168,7 @@ mod tests {
         {
             let mut table = PeerTable::new(1, TIMEOUT);
             for id in [1, 2, 3] {
-                table.note_message(id, 1);
+                table.note_message(id, Tick(1));
                 table.note_health(id, ReportedHealth { is_full: full.contains(&id), ..ReportedHealth::default() });
             }
             let mut check = LivenessCheck::default();
@@ -198,12 +199,12 @@ mod tests {
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
         assert_eq!(
-            liveness_check.poll(&ClusterChange::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT),
+            liveness_check.poll(&ClusterChange::Remove(2), &[1, 3], &mut core, &table, Tick(0), TIMEOUT),
             Liveness::Unknown
         );
         let mut poll_next = |now| liveness_check.poll(&ClusterChange::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
-        assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
-        assert_eq!(poll_next(TIMEOUT + 1), Liveness::Majority);
+        assert_eq!(poll_next(Tick(TIMEOUT)), Liveness::Unknown);
+        assert_eq!(poll_next(Tick(TIMEOUT + 1)), Liveness::Majority);
     }
 
     /// Member 3 responded to the heartbeats for an earlier change, and then died.
@@ -213,12 +214,12 @@ mod tests {
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
         let change = ClusterChange::Remove(2);
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 1, TIMEOUT), Liveness::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, Tick(1), TIMEOUT), Liveness::Unknown);
         let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();
         assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);
         liveness_check.leader_changed();
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 2, TIMEOUT), Liveness::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, Tick(2), TIMEOUT), Liveness::Unknown);
         table.note_heartbeat_response(&agree(&heartbeat).unwrap());
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 3, TIMEOUT), Liveness::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, Tick(3), TIMEOUT), Liveness::Unknown);
     }
 }

@@ -48,6 +48,7 @@ use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
+use crate::timer::Tick;
 
 /// Election timeouts for which the leader keeps entries for a member that sends no message.
 const SLOW_TIMEOUTS: u64 = 10;
@@ -87,7 +88,7 @@ impl Snapshotter {
         members: &Members,
         commits: &mut Commits<A>,
         wal: &DurableLog,
-        now: u64,
+        now: Tick,
     ) {
         // A file that is being deleted may have the position, and so the name, of the new snapshot.
         if self.receiver.is_removing() {
@@ -97,7 +98,7 @@ impl Snapshotter {
     }
 
     /// Handles the result of [`Snapshotter::take_if_due`].
-    pub fn on_taken(&mut self, result: Result<Taken, wal::Error>, core: &Core, wal: &DurableLog, now: u64) {
+    pub fn on_taken(&mut self, result: Result<Taken, wal::Error>, core: &Core, wal: &DurableLog, now: Tick) {
         match result {
             Ok(taken) => {
                 let is_newest = self.local.on_success(taken, core, wal, now);
@@ -158,7 +159,7 @@ impl Snapshotter {
 
     /// Trims the in-memory log. Each step drops entries up to an index, but only while the log
     /// exceeds that step's size limit.
-    pub fn shrink_memory(&self, core: &mut Core, members: &Members, table: &PeerTable, published: u64, now: u64) {
+    pub fn shrink_memory(&self, core: &mut Core, members: &Members, table: &PeerTable, published: u64, now: Tick) {
         let policy = self.policy();
         if core.log_memory_bytes() <= policy.tail_bytes() || core.is_restoring() {
             return;
@@ -185,7 +186,7 @@ impl Snapshotter {
 /// Returns `None` unless this member leads.
 ///
 /// The entries after that snapshot must be retained, or the member would need another one.
-fn slowest_follower(core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {
+fn slowest_follower(core: &Core, members: &Members, table: &PeerTable, now: Tick) -> Option<u64> {
     let ids = members.iter().map(|member| member.id);
     let followers =
         ids.filter(|id| table.was_reachable_within(SLOW_TIMEOUTS, *id, now) || core.is_sending_snapshot(*id));

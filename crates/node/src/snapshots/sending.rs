@@ -13,7 +13,7 @@ use tracing::info;
 use crate::core::Core;
 use crate::membership::members::Members;
 use crate::membership::peer_table::PeerTable;
-use crate::timer::ticks;
+use crate::timer::{Tick, ticks};
 
 /// Election timeouts after which a reachable member that accepts no entries gets a snapshot
 /// instead.
@@ -34,7 +34,7 @@ pub struct SnapshotSender {
 pub(super) struct FailedTransfers {
     backoff: Backoff,
     /// The tick at which raft learns of the last failure.
-    pub report_at: u64,
+    pub report_at: Tick,
 }
 
 impl SnapshotSender {
@@ -44,7 +44,7 @@ impl SnapshotSender {
 
     /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so
     /// failures are reported after a backoff.
-    pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: u64) {
+    pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: Tick) {
         if delivered {
             self.failed.remove(&peer);
             core.report_snapshot(peer, delivered);
@@ -58,7 +58,7 @@ impl SnapshotSender {
     }
 
     /// Retries the transfers whose backoff ends now, and starts transfers to stuck followers.
-    pub fn tick(&self, core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+    pub fn tick(&self, core: &mut Core, members: &Members, table: &mut PeerTable, now: Tick) {
         for (peer, failed) in &self.failed {
             if failed.report_at == now {
                 // `false` reports a failed transfer, which makes raft retry.
@@ -73,7 +73,7 @@ impl SnapshotSender {
 ///
 /// The disk of such a member may be full, and deletions may since have shrunk the state enough for
 /// a snapshot to fit.
-fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: Tick) {
     for id in members.iter().map(|member| member.id) {
         let is_stuck = table.ticks_without_progress(id, now) >= NO_PROGRESS_TIMEOUTS * table.timeout_ticks();
         // A stuck member still responds to empty appends. A member that does not respond is

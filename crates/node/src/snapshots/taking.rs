@@ -23,6 +23,7 @@ use crate::commits::Commits;
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
 use crate::membership::members::Members;
+use crate::timer::Tick;
 
 /// Ticks before a failed snapshot is retried. On a full disk, a write that frees space also
 /// triggers a retry.
@@ -51,7 +52,7 @@ pub struct LocalSnapshots {
 
     pub(super) running: Option<SnapshotAttempt>,
     /// The end of the pause after a failed attempt, or after any step on a full disk.
-    paused_until: u64,
+    paused_until: Tick,
     pub(super) triggers: Triggers,
     pub repair: Repair,
     /// Why the last attempt failed.
@@ -80,7 +81,7 @@ pub(super) struct Triggers {
     /// Whether a snapshot could make room on a full disk.
     may_free_space: bool,
     /// When the failed attempt is retried.
-    pub(super) retry_at: Option<u64>,
+    pub(super) retry_at: Option<Tick>,
     /// See [`Reason::ReceivedFile`].
     has_received_file: bool,
 }
@@ -90,7 +91,7 @@ pub(super) struct Triggers {
 pub(super) struct SnapshotAttempt {
     /// The log growth that the snapshot covers.
     growth: Growth,
-    started_at: u64,
+    started_at: Tick,
     /// Whether a snapshot from the leader has made this one unnecessary.
     is_overtaken: bool,
 }
@@ -117,7 +118,7 @@ impl LocalSnapshots {
             writes: origin.log.writes,
             recovered_bytes: origin.log.bytes,
             running: None,
-            paused_until: 0,
+            paused_until: Tick::START,
             triggers: Triggers { may_free_space: true, ..Triggers::default() },
             repair: Repair::NotNeeded,
             error: None,
@@ -159,7 +160,7 @@ impl LocalSnapshots {
         commits: &mut Commits<A>,
         wal: &DurableLog,
         tasks: &mut SnapshotTasks,
-        now: u64,
+        now: Tick,
     ) {
         // When the disk becomes full, try one snapshot at once.
         if !wal.is_full() {
@@ -198,7 +199,7 @@ impl LocalSnapshots {
     }
 
     /// Returns why a snapshot at `index` is due, if it is.
-    fn reason(&self, index: u64, core: &Core, members: &Members, wal: &DurableLog, now: u64) -> Option<Reason> {
+    fn reason(&self, index: u64, core: &Core, members: &Members, wal: &DurableLog, now: Tick) -> Option<Reason> {
         if self.repair.is_completed_by(index, core) {
             return Some(Reason::Repair);
         }
@@ -226,7 +227,7 @@ impl LocalSnapshots {
     ///
     /// Returns false if the snapshot is obsolete, because the leader has sent a newer one
     /// meanwhile.
-    pub(super) fn on_success(&mut self, taken: Taken, core: &Core, wal: &DurableLog, now: u64) -> bool {
+    pub(super) fn on_success(&mut self, taken: Taken, core: &Core, wal: &DurableLog, now: Tick) -> bool {
         let Taken { position, size_bytes } = taken;
         let attempt = self.running.take().expect("a snapshot was being taken");
         info!(index = position.index, bytes = size_bytes, "snapshot taken");
@@ -254,7 +255,7 @@ impl LocalSnapshots {
     }
 
     /// Schedules the retry of a snapshot that could not be written.
-    pub(super) fn on_failure(&mut self, error: &wal::Error, wal: &DurableLog, now: u64) {
+    pub(super) fn on_failure(&mut self, error: &wal::Error, wal: &DurableLog, now: Tick) {
         let attempt = self.running.take().expect("a snapshot was being taken");
         // The service may abort the snapshot, to free its old state.
         if attempt.is_overtaken {
@@ -309,7 +310,7 @@ impl LocalSnapshots {
 impl SnapshotAttempt {
     /// Returns the extra pause after an attempt that ends now. It grows with the attempt's
     /// duration.
-    fn pause_ticks(&self, now: u64) -> u64 {
+    fn pause_ticks(&self, now: Tick) -> u64 {
         FULL_FACTOR * (now - self.started_at)
     }
 }

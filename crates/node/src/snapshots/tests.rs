@@ -38,7 +38,7 @@ fn next_start(snapshotter: &mut Snapshotter, core: &Core, wal: &DurableLog, now:
     let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
     let mut commits = Commits::<()>::new(channel::commit_channel().0, 72);
     (now..now + 200).find(|tick| {
-        snapshotter.take_if_due(core, &members, &mut commits, wal, *tick);
+        snapshotter.take_if_due(core, &members, &mut commits, wal, Tick(*tick));
         snapshotter.local.running.is_some()
     })
 }
@@ -70,13 +70,13 @@ fn leader() -> Core {
 fn slow_member_holds_256_mib_of_log_at_most() {
     let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
     let mut table = PeerTable::new(1, 10);
-    table.note_message(3, 0);
+    table.note_message(3, Tick(0));
     for (snapshot, dropped) in [(30, 8), (5, 5)] {
         let snapshotter = new_snapshotter(1, snapshot, 0);
         let mut core = leader();
-        snapshotter.shrink_memory(&mut core, &members, &table, 72, 100);
+        snapshotter.shrink_memory(&mut core, &members, &table, 72, Tick(100));
         assert_eq!(core.compacted_to().index, dropped, "the newest snapshot is at {snapshot}");
-        snapshotter.shrink_memory(&mut core, &members, &table, 72, 101);
+        snapshotter.shrink_memory(&mut core, &members, &table, 72, Tick(101));
         assert_eq!(core.compacted_to().index, 70, "member 3 is gone");
     }
 }
@@ -85,7 +85,7 @@ fn slow_member_holds_256_mib_of_log_at_most() {
 fn delivered_snapshot_resets_backoff() {
     let mut snapshotter = new_snapshotter(1, 5, 0);
     let mut core = leader();
-    for start in [100, 200] {
+    for start in [Tick(100), Tick(200)] {
         snapshotter.sender.on_sent(3, false, &mut core, start);
         snapshotter.sender.on_sent(3, false, &mut core, start + 9);
         assert_eq!(snapshotter.sender.failed[&3].report_at, start + 19);
@@ -107,10 +107,10 @@ async fn failed_snapshot_is_retried_after_a_pause() {
         let (mut wal, _disk) = new_log(16 << 10, 100);
         wal.on_event(WalEvent::FreeSpace(free_space), &mut core).unwrap();
         let mut snapshotter = new_snapshotter(1, 1, 0);
-        snapshotter.local.triggers.retry_at = Some(4);
+        snapshotter.local.triggers.retry_at = Some(Tick(4));
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 4), Some(4));
         let error = DiskError { operation: "write", path: "/data".into(), source: io::Error::other("bad sector") };
-        snapshotter.on_taken(Err(error.into()), &core, &wal, 7);
+        snapshotter.on_taken(Err(error.into()), &core, &wal, Tick(7));
         assert!(snapshotter.local.status().error.is_some());
         if is_due {
             snapshotter.local.count_published(SnapshotPolicy::default().writes);
@@ -124,9 +124,9 @@ async fn failed_snapshot_is_retried_after_a_pause() {
 async fn full_log_is_compacted_before_next_snapshot() {
     let ((mut wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
     let mut snapshotter = new_snapshotter(1, 1, 0);
-    snapshotter.local.triggers.retry_at = Some(0);
+    snapshotter.local.triggers.retry_at = Some(Tick(0));
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
-    snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, 0);
+    snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, Tick(0));
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
     assert_eq!(snapshotter.local.status().log_from, 2);
     wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
@@ -152,7 +152,7 @@ fn own_snapshot_does_not_replace_a_newer_one() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
     let mut snapshotter = new_snapshotter(1, 30, 0);
     snapshotter.local.running = Some(SnapshotAttempt::default());
-    snapshotter.on_taken(Ok(Taken { position: meta_at(29).position(), size_bytes: 100 }), &core, &wal, 0);
+    snapshotter.on_taken(Ok(Taken { position: meta_at(29).position(), size_bytes: 100 }), &core, &wal, Tick(0));
     assert_eq!(snapshotter.local.status().index, 30);
 }
 

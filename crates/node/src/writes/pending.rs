@@ -16,6 +16,7 @@ use raftkv_channels as channel;
 use raftkv_channels::{Failure, Rejection, RequestId, WriteReply};
 
 use super::attempts::Attempts;
+use crate::timer::Tick;
 
 /// Maximum number of pending writes. Further writes are rejected as busy.
 const WRITES_MAX: usize = 16_384;
@@ -40,7 +41,7 @@ struct PendingWrite<A> {
     command: Bytes,
     reply: WriteReply<A>,
     /// The tick at which the write times out.
-    deadline: u64,
+    deadline: Tick,
     attempts: Attempts,
     /// Whether the write is in `waiting`.
     is_waiting: bool,
@@ -88,7 +89,7 @@ impl<A> Pending<A> {
     /// Accepts a write, or rejects it if too many are pending.
     ///
     /// Deadlines must not decrease.
-    pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: u64) {
+    pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: Tick) {
         if self.writes.len() >= WRITES_MAX {
             channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
             return;
@@ -200,7 +201,7 @@ impl<A> Pending<A> {
     /// Removes a committed write, and returns the reply channel of its client and its deadline.
     ///
     /// Returns `None` if another process accepted the write, or if it has already completed.
-    pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, u64)> {
+    pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, Tick)> {
         if request.node != self.node || request.boot != self.boot {
             return None;
         }
@@ -210,7 +211,7 @@ impl<A> Pending<A> {
     /// Fails the writes whose deadline has passed.
     ///
     /// `rejection` is the reason for those that reached no log.
-    pub fn expire(&mut self, now: u64, rejection: Rejection) -> Expired {
+    pub fn expire(&mut self, now: Tick, rejection: Rejection) -> Expired {
         let mut expired = Expired { rejected: 0, unknown: 0 };
         while let Some(write) = self.writes.pop_front_if(|write| write.deadline <= now) {
             self.bytes -= write.command.len();
@@ -248,7 +249,7 @@ impl<A> Pending<A> {
     }
 
     /// Panics if a write is forgotten, overdue, queued twice or miscounted.
-    pub fn check_invariants(&self, now: u64) {
+    pub fn check_invariants(&self, now: Tick) {
         let mut times_queued = vec![0; self.writes.len()];
         for counter in &self.waiting {
             if let Some(position) = position(&self.writes, *counter) {
@@ -299,7 +300,7 @@ mod tests {
         Pending::new(1, 7)
     }
 
-    fn write(pending: &mut Pending<()>, command: &'static str, deadline: u64) -> WriteReceiver {
+    fn write(pending: &mut Pending<()>, command: &'static str, deadline: Tick) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
         pending.accept(Bytes::from_static(command.as_bytes()), reply, deadline);
         response
@@ -312,12 +313,12 @@ mod tests {
     #[test]
     fn expired_write_is_unknown_if_it_was_proposed() {
         let mut pending = pending();
-        let mut proposed = write(&mut pending, "a", 5);
-        let mut waiting = write(&mut pending, "b", 5);
-        let mut later = write(&mut pending, "c", 6);
+        let mut proposed = write(&mut pending, "a", Tick(5));
+        let mut waiting = write(&mut pending, "b", Tick(5));
+        let mut later = write(&mut pending, "c", Tick(6));
         assert_eq!(commands(&pending.take(1, 99)), [b"a"]);
-        assert_eq!(pending.expire(4, Rejection::NoLeader), Expired { rejected: 0, unknown: 0 });
-        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 1, unknown: 1 });
+        assert_eq!(pending.expire(Tick(4), Rejection::NoLeader), Expired { rejected: 0, unknown: 0 });
+        assert_eq!(pending.expire(Tick(5), Rejection::NoLeader), Expired { rejected: 1, unknown: 1 });
         assert_eq!(proposed.try_recv().unwrap(), Err(Failure::Unknown));
         assert_eq!(waiting.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
         assert!(later.try_recv().is_err());
@@ -327,10 +328,10 @@ mod tests {
     #[test]
     fn write_that_reached_no_log_expires_as_rejected() {
         let mut pending = pending();
-        let mut response = write(&mut pending, "a", 5);
+        let mut response = write(&mut pending, "a", Tick(5));
         let first = pending.take(9, 99);
         pending.not_proposed(&first);
-        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
+        assert_eq!(pending.expire(Tick(5), Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
     }
 
@@ -338,14 +339,14 @@ mod tests {
     #[test]
     fn rejection_leaves_earlier_attempt_open() {
         let mut pending = pending();
-        let mut response = write(&mut pending, "a", 5);
+        let mut response = write(&mut pending, "a", Tick(5));
         assert_eq!(pending.take(9, 99).len(), 1);
         pending.leader_changed();
         let again = pending.take(9, 99);
         pending.rejected(&again[0], Rejection::Busy);
         assert!(response.try_recv().is_err(), "the first attempt is open");
         assert!(pending.waiting() > 0);
-        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 0, unknown: 1 });
+        assert_eq!(pending.expire(Tick(5), Rejection::NoLeader), Expired { rejected: 0, unknown: 1 });
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown));
     }
 
@@ -358,7 +359,7 @@ mod tests {
         let lost: Respond = |pending, attempts| pending.lost(attempts);
         for respond in [rejected, not_proposed, lost] {
             let mut pending = pending();
-            let mut response = write(&mut pending, "a", 5);
+            let mut response = write(&mut pending, "a", Tick(5));
             let first = pending.take(9, 99);
             pending.leader_changed();
             assert_eq!(pending.take(9, 99).len(), 1);
@@ -367,7 +368,7 @@ mod tests {
             let third = pending.take(9, 99);
             assert_eq!((third.len(), pending.waiting()), (1, 0), "the write is in the queue once");
             pending.rejected(&third[0], Rejection::Busy);
-            pending.expire(5, Rejection::NoLeader);
+            pending.expire(Tick(5), Rejection::NoLeader);
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown), "the second attempt may be in a log");
         }
     }
@@ -375,7 +376,7 @@ mod tests {
     #[test]
     fn full_disk_rejects_writes_that_are_in_no_log() {
         let mut pending = pending();
-        let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, 5));
+        let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, Tick(5)));
         pending.take(1, 99);
         pending.leader_changed();
         pending.reject_waiting(Rejection::DiskFull { member: 1 });
@@ -387,7 +388,7 @@ mod tests {
     #[test]
     fn writes_proposed_again_keep_order_and_limits() {
         let mut pending = pending();
-        let _responses = ["a", "b", "c", "d"].map(|command| write(&mut pending, command, 5));
+        let _responses = ["a", "b", "c", "d"].map(|command| write(&mut pending, command, Tick(5)));
         let first = pending.take(3, 2);
         assert_eq!(commands(&first), [b"a", b"b"], "the limit is two bytes");
         pending.not_proposed(&first);
@@ -399,7 +400,7 @@ mod tests {
     #[test]
     fn committed_write_completes_once_in_its_process() {
         let mut pending = pending();
-        let _response = write(&mut pending, "a", 5);
+        let _response = write(&mut pending, "a", Tick(5));
         let request = pending.take(1, 99)[0].0;
         assert!(pending.committed(RequestId { boot: 6, ..request }).is_none());
         assert!(pending.committed(RequestId { node: 2, ..request }).is_none());
@@ -411,7 +412,7 @@ mod tests {
     #[test]
     fn writes_beyond_limit_are_rejected() {
         let mut pending = pending();
-        let responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut pending, "a", 5)).collect();
+        let responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut pending, "a", Tick(5))).collect();
         let mut last = responses.into_iter().next_back().unwrap();
         assert_eq!(last.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         assert_eq!(pending.len(), WRITES_MAX);
@@ -420,9 +421,9 @@ mod tests {
     #[test]
     fn expired_writes_release_their_bytes() {
         let mut pending = pending();
-        let _responses = [write(&mut pending, "one", 1), write(&mut pending, "other", 2)];
+        let _responses = [write(&mut pending, "one", Tick(1)), write(&mut pending, "other", Tick(2))];
         assert_eq!(pending.bytes(), 8);
-        assert_eq!(pending.expire(1, Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
+        assert_eq!(pending.expire(Tick(1), Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
         assert_eq!(pending.bytes(), 5);
     }
 
@@ -432,7 +433,7 @@ mod tests {
         #[test]
         fn each_write_gets_one_correct_response(steps in prop::collection::vec((0..12u8, any::<usize>()), 1..100)) {
             let mut pending = pending();
-            let mut now = 0;
+            let mut now = Tick::START;
             // For each pending write: its client, its length and its open attempts.
             let mut clients: BTreeMap<u64, (WriteReceiver, usize, u32)> = BTreeMap::new();
             let mut in_flight: Vec<Vec<Proposed>> = Vec::new();
@@ -507,7 +508,7 @@ mod tests {
             let mut in_flight = Vec::new();
             for (step, count) in steps {
                 match step {
-                    0 => responses.push(write(&mut pending, "a", 5)),
+                    0 => responses.push(write(&mut pending, "a", Tick(5))),
                     1 => in_flight.push(pending.take(count, 99)),
                     2 => pending.leader_changed(),
                     3 => pending.not_proposed(&in_flight.pop().unwrap_or_default()),

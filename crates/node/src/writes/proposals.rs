@@ -22,6 +22,7 @@ use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
 use crate::formats::forward::Forward;
 use crate::membership::members::Members;
+use crate::timer::Tick;
 
 /// Maximum number of writes per batch.
 const BATCH_WRITES_MAX: usize = 1024;
@@ -48,9 +49,9 @@ pub struct Proposals<A> {
     leader_hangs: bool,
     /// The tick at which a write timed out, unless one has succeeded since. A new leader does not
     /// reset it, because leaders may keep failing at their first large write.
-    pub timed_out_at: Option<u64>,
+    pub timed_out_at: Option<Tick>,
     /// After a failed attempt, nothing is proposed before this tick.
-    not_before: u64,
+    not_before: Tick,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
 }
@@ -67,7 +68,7 @@ impl<A> Proposals<A> {
             leader_hangs: false,
             timed_out_at: None,
             batch_bytes_max,
-            not_before: 0,
+            not_before: Tick::START,
             clock,
             metrics,
         }
@@ -81,7 +82,7 @@ impl<A> Proposals<A> {
         wal: &mut DurableLog,
         peers: &dyn Peers,
         rules: Rules,
-        now: u64,
+        now: Tick,
     ) {
         let leader = core.status().leader;
         if !self.may_propose(leader, peers, now) {
@@ -133,7 +134,7 @@ impl<A> Proposals<A> {
         }
     }
 
-    fn may_propose(&self, leader: u64, peers: &dyn Peers, now: u64) -> bool {
+    fn may_propose(&self, leader: u64, peers: &dyn Peers, now: Tick) -> bool {
         let may_send = || leader == self.id || (self.forwards.len() < FORWARDS_MAX && peers.has_room(leader));
         self.pending.waiting() > 0 && leader != 0 && self.not_before <= now && may_send()
     }
@@ -146,7 +147,7 @@ impl<A> Proposals<A> {
     }
 
     /// Appends a batch to the leader's own log. Returns false if the log cannot take it now.
-    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, wal: &mut DurableLog, now: u64) -> bool {
+    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, wal: &mut DurableLog, now: Tick) -> bool {
         if !wal.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
             // The next iteration retries.
             self.pending.not_proposed(&batch);
@@ -169,7 +170,7 @@ impl<A> Proposals<A> {
     }
 
     /// Handles the leader's response to a forwarded batch.
-    pub fn on_response(&mut self, batch: u64, mut rejected: Vec<(RequestId, Rejection)>, now: u64) {
+    pub fn on_response(&mut self, batch: u64, mut rejected: Vec<(RequestId, Rejection)>, now: Tick) {
         let Some(writes) = self.forwards.remove(&batch) else { return };
         self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
         // In reverse, because writes are requeued at the front.
@@ -182,7 +183,7 @@ impl<A> Proposals<A> {
     }
 
     /// Retries the batches in flight, because they or their responses may be lost.
-    pub fn retry_forwards(&mut self, now: u64) {
+    pub fn retry_forwards(&mut self, now: Tick) {
         for writes in mem::take(&mut self.forwards).into_values().rev() {
             count_reached("node: forwarded writes have an unknown outcome");
             self.pending.lost(&writes);
@@ -204,7 +205,7 @@ impl<A> Proposals<A> {
 
     /// Removes a committed write, and returns its reply channel and deadline if its client waits
     /// here.
-    pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, u64)> {
+    pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, Tick)> {
         let client = self.pending.committed(request)?;
         self.timed_out_at = None;
         Some(client)
@@ -230,11 +231,11 @@ impl<A> Proposals<A> {
 
     /// Ends the pause after a rejected write.
     pub fn retry_now(&mut self) {
-        self.not_before = 0;
+        self.not_before = Tick::START;
     }
 
     /// Fails the writes that have timed out. `why` is the reason for those never proposed.
-    pub fn expire(&mut self, now: u64, why: Rejection) {
+    pub fn expire(&mut self, now: Tick, why: Rejection) {
         let why = if self.leader_hangs { Rejection::DiskHung } else { why };
         let Expired { rejected, unknown } = self.pending.expire(now, why);
         if rejected + unknown > 0 {
@@ -266,12 +267,12 @@ mod tests {
 
     fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.pending.accept(vec![0; bytes].into(), reply, 5);
+        proposals.pending.accept(vec![0; bytes].into(), reply, Tick(5));
         response
     }
 
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
-    fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: u64) {
+    fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: Tick) {
         let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
         let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
@@ -294,13 +295,13 @@ mod tests {
         let last = core.status().last;
         for is_full in [false, true] {
             let mut response = write(&mut proposals, 5000);
-            propose(&mut proposals, &mut core, &mut wal, 0);
+            propose(&mut proposals, &mut core, &mut wal, Tick(0));
             assert!(response.try_recv().is_err(), "it waits for space");
             if is_full {
                 wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
-                propose(&mut proposals, &mut core, &mut wal, 0);
+                propose(&mut proposals, &mut core, &mut wal, Tick(0));
             } else {
-                proposals.expire(5, Rejection::Busy);
+                proposals.expire(Tick(5), Rejection::Busy);
             }
             let reason = if is_full { Rejection::DiskFull { member: 1 } } else { Rejection::Busy };
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
@@ -314,8 +315,8 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
-        proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
-        propose(&mut proposals, &mut core, &mut wal, 0);
+        proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, Tick(5));
+        propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
     }
 
@@ -327,9 +328,9 @@ mod tests {
         let last = core.status().last;
         let (reply, _held) = oneshot::channel();
         proposals.batch_bytes_max = 100;
-        proposals.pending.accept(vec![1].into(), reply, 5);
+        proposals.pending.accept(vec![1].into(), reply, Tick(5));
         let _response = write(&mut proposals, 100);
-        propose(&mut proposals, &mut core, &mut wal, 0);
+        propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));
     }
 
@@ -339,9 +340,9 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         assert!(core.transfer_leadership(|_| true).is_some());
         let mut response = write(&mut proposals, 5);
-        propose(&mut proposals, &mut core, &mut wal, 0);
+        propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert!(response.try_recv().is_err());
-        proposals.expire(5, Rejection::Busy);
+        proposals.expire(Tick(5), Rejection::Busy);
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)), "it is in no log");
     }
 
@@ -353,7 +354,7 @@ mod tests {
         let large = Payload::one(request, vec![7; 4 << 20].into());
         while core.propose(vec![large.clone()]).is_ok() {}
         let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];
-        propose(&mut proposals, &mut core, &mut wal, 0);
+        propose(&mut proposals, &mut core, &mut wal, Tick(0));
         for mut response in responses {
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         }
