@@ -17,7 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, header, http};
 use hyper_util::rt::TokioIo;
-use raftkv_log::{ChangeFailure, ClusterChange, Failure, Handle, Member, Options, PeerUrl};
+use raftkv_log::{ChangeFailure, ClusterChange, Failure, Handle, Member, MemberId, Options, PeerUrl};
 use raftkv_log::{Replica, Replicated, Startup, Timestamp, Typed};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream};
@@ -48,7 +48,7 @@ impl Replicated for Store {
 struct Flags {
     /// This member's position in --cluster. Its data is in ./raftexample-ID
     #[arg(long, default_value_t = 1)]
-    id: u64,
+    id: MemberId,
     /// The peer URLs of all members, separated by commas
     #[arg(long, default_value = "http://127.0.0.1:9021", value_delimiter = ',', value_parser = PeerUrl::parse)]
     cluster: Vec<PeerUrl>,
@@ -160,7 +160,7 @@ fn change_failed(failure: ChangeFailure) -> HttpError {
     }
 }
 
-fn member_id(path: &str) -> Result<u64, HttpError> {
+fn member_id(path: &str) -> Result<MemberId, HttpError> {
     let id = path.trim_start_matches('/');
     id.parse().map_err(|_| bad_request(format!("{id:?} is not a member ID; use PUT or GET for a key")))
 }

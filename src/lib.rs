@@ -35,5 +35,6 @@ pub mod logging;
 pub mod server;
 
 pub use raftkv_config::{self as config, Config};
+pub use raftkv_log::MemberId;
 
 pub use self::server::{Addresses, Error, Server};

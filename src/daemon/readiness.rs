@@ -18,7 +18,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Logs a line once the member is ready, and a warning before it if the cluster has no leader.
 pub async fn log(server: &Server, config: &Config) -> Infallible {
     let mut leadership = server.watch_leadership();
-    if timeout(LEADER_TIMEOUT, leadership.wait_for(|leadership| leadership.leader != 0)).await.is_err() {
+    if timeout(LEADER_TIMEOUT, leadership.wait_for(|leadership| leadership.leader.is_some())).await.is_err() {
         // A default directory may be left over from another command.
         let alternative = match config.data_dir {
             None => ", or add --data-dir with a new directory if that cluster is obsolete",

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use raftkv_log::Leadership;
+use raftkv_log::{Leadership, MemberId};
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tracing::warn;
@@ -30,13 +30,13 @@ pub fn report_running(server: &Server) -> impl Future<Output = ()> + use<> {
     report_leadership(server.id(), server.watch_leadership())
 }
 
-async fn report_leadership(id: u64, mut leadership: watch::Receiver<Leadership>) {
+async fn report_leadership(id: MemberId, mut leadership: watch::Receiver<Leadership>) {
     loop {
         let Leadership { leader, term, .. } = *leadership.borrow_and_update();
         let status = match leader {
-            0 => format!("member {id} has no leader"),
-            _ if leader == id => format!("member {id} leads in term {term}"),
-            _ => format!("member {id} follows member {leader} in term {term}"),
+            None => format!("member {id} has no leader"),
+            Some(leader) if leader == id => format!("member {id} leads in term {term}"),
+            Some(leader) => format!("member {id} follows member {leader} in term {term}"),
         };
         notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
         if leadership.changed().await.is_err() {

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use raftkv_config::Config;
-use raftkv_log::{ClientUrl, PeerUrl, Prepared};
+use raftkv_log::{ClientUrl, MemberId, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls, source_address};
 use raftkv_store::Store;
 use rustix::system::uname;
@@ -37,7 +37,7 @@ pub struct Advertised {
 }
 
 impl Advertised {
-    pub fn new(config: &Config, id: u64, own_urls: &[PeerUrl], ports: &Ports) -> io::Result<Self> {
+    pub fn new(config: &Config, id: MemberId, own_urls: &[PeerUrl], ports: &Ports) -> io::Result<Self> {
         let addresses = ports.http_addresses()?;
         let reachable = addresses.iter().find(|address| !address.ip().is_loopback());
         let client_url = client_url(*reachable.unwrap_or(&addresses[0]), own_urls);
@@ -84,7 +84,7 @@ impl Advertised {
 
 /// Returns the default member name. Members on loopback may share a host name, so they use their
 /// ID.
-fn name(id: u64, own_urls: &[PeerUrl]) -> String {
+fn name(id: MemberId, own_urls: &[PeerUrl]) -> String {
     if own_urls.iter().all(PeerUrl::is_loopback) { format!("member-{id}") } else { host_name() }
 }
 
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn member_on_loopback_is_named_by_its_id() {
-        assert_eq!(name(3, &urls(&["http://127.0.0.1:1"])), "member-3");
-        assert_ne!(name(3, &urls(&["http://10.0.0.1:1"])), "member-3");
+        assert_eq!(name(MemberId(3), &urls(&["http://127.0.0.1:1"])), "member-3");
+        assert_ne!(name(MemberId(3), &urls(&["http://10.0.0.1:1"])), "member-3");
     }
 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_config::Config;
 use raftkv_front_end::metrics::Metrics;
+use raftkv_log::MemberId;
 use raftkv_net::Tls;
 use raftkv_store::Service;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
@@ -126,7 +127,7 @@ impl Reloader {
 }
 
 /// Returns a problem if this certificate of member `id` has expired or expires soon.
-fn expiry_problem(id: u64, expiry: &Expiry, now: SystemTime) -> Option<ClusterProblem> {
+fn expiry_problem(id: MemberId, expiry: &Expiry, now: SystemTime) -> Option<ClusterProblem> {
     // An expired CA still verifies, and may be left over in a bundle.
     if expiry.certificate.ends_with("-ca") {
         return None;
@@ -252,7 +253,7 @@ mod tests {
         ] {
             let lifetime_seconds = lifetime_days * DAY;
             let expiry = Expiry { certificate, unix_seconds: lifetime_seconds as i64, lifetime_seconds };
-            let problem = expiry_problem(1, &expiry, UNIX_EPOCH + Duration::from_secs(day * DAY));
+            let problem = expiry_problem(MemberId(1), &expiry, UNIX_EPOCH + Duration::from_secs(day * DAY));
             assert_eq!(problem.map(|problem| problem.name).as_deref(), expected, "day {day} of {lifetime_days}");
         }
     }

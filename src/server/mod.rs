@@ -24,7 +24,7 @@ use std::time::Duration;
 use raftkv_base::Backoff;
 use raftkv_config::Config;
 use raftkv_front_end::Api;
-use raftkv_log::Leadership;
+use raftkv_log::{Leadership, MemberId};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -97,7 +97,7 @@ impl Server {
     }
 
     /// Returns this member's ID. A member that has joined a cluster gets it from the leader.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.member.api.service.id()
     }
 
@@ -112,11 +112,8 @@ impl Server {
     }
 
     /// Returns the ID of the leader that this member follows or is, or `None` during an election.
-    pub fn leader(&self) -> Option<u64> {
-        match self.member.api.service.leadership().leader {
-            0 => None,
-            id => Some(id),
-        }
+    pub fn leader(&self) -> Option<MemberId> {
+        self.member.api.service.leadership().leader
     }
 
     pub(crate) fn watch_leadership(&self) -> watch::Receiver<Leadership> {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::set_threshold_seed;
+use raftkv_cluster::MemberId;
 use raftkv_store::verdict::Verdict;
 use tokio::time::sleep;
 
@@ -262,7 +263,7 @@ impl Scenario<'_> {
     async fn check_failing_members(&self) {
         for &id in &self.voters {
             let verdict = self.verdict(id).await;
-            let admits = |verdict: &Verdict| !verdict.accepts_writes_at(id) && !verdict.problems.is_empty();
+            let admits = |verdict: &Verdict| !verdict.accepts_writes_at(MemberId(id)) && !verdict.problems.is_empty();
             if self.recent_writes(id) == (false, true) && verdict.as_ref().is_some_and(|verdict| !admits(verdict)) {
                 self.fail(format!("all writes at member {id} fail, but its verdict is {verdict:?}"));
             }

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftkv_client::MemberId;
 use raftkv_wal::disk::RealDisk;
 use raftkv_wal::{Append, Options, Wal, frame_ranges};
 
@@ -55,7 +56,8 @@ pub fn tear(data_dir: &Path, mut survives: impl FnMut() -> bool) -> bool {
     let options = Options { dir: copy.path().join("wal"), segment_bytes: segment.metadata().unwrap().len() };
     let (mut wal, _) = Wal::open(Arc::new(RealDisk), &options, 0, Arc::default()).unwrap();
     let mut torn = fs::read(&segment).unwrap();
-    wal.append(&[Append { directory_ids: (1000..1200).map(|id| (id, id)).collect(), ..Append::default() }]).unwrap();
+    wal.append(&[Append { directory_ids: (1000..1200).map(|id| (MemberId(id), id)).collect(), ..Append::default() }])
+        .unwrap();
     if segments(copy.path()).last() != Some(&segment) {
         return false;
     }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::{Payload, RequestId};
-use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, MemberId};
 use raftkv_node::core::{Core, Effects, Start};
 
 use super::{COMPACT_EVERY, Run, command, request};
@@ -32,7 +32,7 @@ impl Leader {
     fn elected(voters: u64) -> Self {
         let voters: Vec<u64> = (ID..ID + voters).collect();
         let core = Core::new(Start {
-            id: ID,
+            id: MemberId(ID),
             base: BOOTSTRAP,
             applied: snapshot(BOOTSTRAP, &voters),
             hard_state: HardState::default(),

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 use raftkv_channels::RequestId;
+use raftkv_cluster::MemberId;
 use raftkv_store::command::Command;
 
 /// The approximate number of operations to count. Enough to average out the growth of buffers, and
@@ -113,7 +114,7 @@ fn command(n: u64, keys: u64) -> Bytes {
 }
 
 fn request(n: u64) -> RequestId {
-    RequestId { node: 1, boot: 1, counter: n }
+    RequestId { node: MemberId(1), boot: 1, counter: n }
 }
 
 /// Returns a log entry, as the leader creates it.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::Message;
 use raftkv_channels::Leadership;
-use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl, Profile, bootstrap_hash};
 use raftkv_log::StateMachine;
 use raftkv_log::status::PeerStatus;
 use raftkv_log::testing::{DataDir, Opened, WireOptions, Wired, wire};
@@ -30,7 +30,7 @@ use super::{Run, VALUE, key};
 /// The number of writes in a run, over all clients.
 pub const WRITES: u64 = 1024;
 
-const ID: u64 = 1;
+const ID: MemberId = MemberId(1);
 const KEYS: u64 = 10_000;
 /// The number of clients that fill the store before the first run.
 const FILL_CLIENTS: u64 = 64;
@@ -61,7 +61,7 @@ impl SingleNode {
         let runtime = runtime.expect("a runtime without threads and sockets starts");
         let service = runtime.block_on(async {
             let (service, mut leadership) = start_tasks();
-            leadership.wait_for(|leadership| leadership.leader == ID).await.expect("the node runs");
+            leadership.wait_for(|leadership| leadership.leader == Some(ID)).await.expect("the node runs");
             service.caught_up().await.expect("the node runs");
             service
         });
@@ -146,15 +146,15 @@ impl Peers for NoPeers {
         unreachable!("a single-node cluster has no peers");
     }
 
-    fn has_room(&self, _peer: u64) -> bool {
+    fn has_room(&self, _peer: MemberId) -> bool {
         false
     }
 
-    fn call(&self, _peer: u64, _body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, _peer: MemberId, _body: Bytes) -> ForwardFuture<Bytes> {
         Box::pin(pending())
     }
 
-    fn set_leader(&self, _leader: u64) {}
+    fn set_leader(&self, _leader: Option<MemberId>) {}
 
     fn set_log_summary(&self, _: Option<LogSummary>) {}
 
@@ -162,7 +162,7 @@ impl Peers for NoPeers {
 
     fn set_peers(&self, _peers: Vec<Member>, _logged: Vec<Member>) {}
 
-    fn drop_peer(&self, _id: u64) {}
+    fn drop_peer(&self, _id: MemberId) {}
 
     fn status(&self) -> Vec<PeerStatus> {
         Vec::new()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_channels::Payload;
-use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, MemberId};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine};
 use raftkv_store::{Store, state as store};
@@ -63,7 +63,7 @@ struct SnapshotFixture {
 impl SnapshotFixture {
     fn new() -> Self {
         let state = filled_state();
-        let meta = Meta { index: state.summary().applied, term: TERM, voters: vec![1], ..Meta::default() };
+        let meta = Meta { index: state.summary().applied, term: TERM, voters: vec![MemberId(1)], ..Meta::default() };
         let snapshots =
             Snapshots::open(Arc::new(PlainDisk::default()), "/data".as_ref()).expect("the disk has no faults");
         SnapshotFixture { state, meta, snapshots }

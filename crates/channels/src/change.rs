@@ -7,7 +7,7 @@ use std::fmt;
 
 use raftkv_cluster::settings::TooSmall;
 use raftkv_cluster::status::MemberHealth;
-use raftkv_cluster::{Member, PeerUrl};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -27,11 +27,11 @@ pub enum ClusterChange {
     /// Adds a learner whose ID the leader chooses.
     Join(JoinRequest),
     /// Removes a member. Its ID is never used again.
-    Remove(u64),
+    Remove(MemberId),
     /// Makes a learner that has caught up a voter.
-    Promote(u64),
+    Promote(MemberId),
     /// Transfers leadership to a voter. The log has no record of it.
-    Lead(u64),
+    Lead(MemberId),
 }
 
 /// A request to add a member under an ID that the leader assigns.
@@ -40,7 +40,7 @@ pub enum ClusterChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The preferred ID, or 0. The leader chooses another one if it has been used.
-    pub id: u64,
+    pub id: MemberId,
     /// The new member's peer URLs.
     pub urls: Vec<PeerUrl>,
     /// Whether the member stays a learner until an operator promotes it.
@@ -48,7 +48,7 @@ pub struct JoinRequest {
     /// The data directory. `None` if an operator adds the member before its first start.
     pub directory: Option<JoinerDirectory>,
     /// The unreachable member at these URLs that has lost its data. The same log entry removes it.
-    pub replaces: Option<u64>,
+    pub replaces: Option<MemberId>,
 }
 
 /// Identifies a joining member before it has an ID.
@@ -62,7 +62,7 @@ pub struct JoinerDirectory {
 
 impl ClusterChange {
     /// Returns the ID of the affected member, or 0 if none is assigned yet.
-    pub fn member(&self) -> u64 {
+    pub fn member(&self) -> MemberId {
         match self {
             ClusterChange::Add(Member { id, .. })
             | ClusterChange::Move(Member { id, .. })
@@ -74,7 +74,7 @@ impl ClusterChange {
     }
 
     /// Returns the ID of the member that this change removes.
-    pub fn removed(&self) -> Option<u64> {
+    pub fn removed(&self) -> Option<MemberId> {
         match self {
             ClusterChange::Remove(id) => Some(*id),
             ClusterChange::Join(request) => request.replaces,
@@ -105,7 +105,7 @@ fn list(urls: &[PeerUrl]) -> String {
 }
 
 /// Receives the ID of the member that was changed.
-pub type ChangeReply = oneshot::Sender<Result<u64, ChangeFailure>>;
+pub type ChangeReply = oneshot::Sender<Result<MemberId, ChangeFailure>>;
 
 /// Why a change failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -129,54 +129,54 @@ pub enum ChangeFailure {
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Conflict {
     #[error("there is no member {0}")]
-    NoMember(u64),
+    NoMember(MemberId),
     #[error("member {0} was removed, and member IDs cannot be reused; choose a new ID")]
-    RemovedId(u64),
+    RemovedId(MemberId),
     #[error(
         "{url} is the address of member {id}; if that machine has lost its data, just start the member, and it \
          will rejoin"
     )]
-    AddressInUse { url: PeerUrl, id: u64 },
+    AddressInUse { url: PeerUrl, id: MemberId },
     #[error("the cluster cannot reach the member at its new peer URL: {0}")]
     JoinerUnreachable(String),
     #[error("{0}; first give each member a peer URL that all machines can reach")]
     Separated(String),
     #[error("member {0} is the last voter, and a cluster needs at least one")]
-    LastVoter(u64),
+    LastVoter(MemberId),
     #[error("member {0} is not a learner, so it cannot be promoted")]
-    NotALearner(u64),
+    NotALearner(MemberId),
     #[error("member {0} is a learner, and only a voter can lead; choose a voter")]
-    CannotLead(u64),
+    CannotLead(MemberId),
     #[error("member {0} is behind the leader; try again when it has caught up")]
-    Behind(u64),
+    Behind(MemberId),
     #[error("member {0} is still catching up, and members are replaced one at a time; wait until it has caught up")]
-    ReplacementInProgress(u64),
+    ReplacementInProgress(MemberId),
     #[error("member {0} did not take over leadership; check that it is running, and that its disk responds")]
-    DoesNotTakeOver(u64),
+    DoesNotTakeOver(MemberId),
     #[error(
         "member {member} {priority}, so it would immediately transfer leadership to member {preferred}; choose \
          another member"
     )]
     #[serde(rename = "LessFit")]
     LowerPriority {
-        member: u64,
+        member: MemberId,
         #[serde(rename = "fitness")]
         priority: LeaderPriority,
         #[serde(rename = "fitter")]
-        preferred: u64,
+        preferred: MemberId,
     },
     #[error("cannot {change}: that would leave no quorum, because {}", describe_unhealthy(unhealthy))]
-    NoQuorum { change: Box<ClusterChange>, unhealthy: Vec<(u64, MemberHealth)> },
+    NoQuorum { change: Box<ClusterChange>, unhealthy: Vec<(MemberId, MemberHealth)> },
     #[error(
         "the new member runs a version that is too old for the cluster (it supports command format {newest}, but \
          the cluster uses {used}); upgrade the new member"
     )]
     TooOld { newest: u32, used: u32 },
     #[error("member {id} has too little memory to become a voter: {why}")]
-    TooSmall { id: u64, why: TooSmall },
+    TooSmall { id: MemberId, why: TooSmall },
     /// Only `Handle::add_member` reports this. It is never sent to a peer.
     #[error("member {0} already exists at another URL; choose an unused ID")]
-    IdInUse(u64),
+    IdInUse(MemberId),
 }
 
 /// How well a voter would lead, from worst to best. A leader transfers leadership to a voter with a
@@ -212,7 +212,7 @@ impl fmt::Display for LeaderPriority {
     }
 }
 
-fn describe_unhealthy(unhealthy: &[(u64, MemberHealth)]) -> String {
+fn describe_unhealthy(unhealthy: &[(MemberId, MemberHealth)]) -> String {
     let reasons = Vec::from_iter(unhealthy.iter().map(|(id, health)| format!("member {id} {health}")));
     let them = if reasons.len() == 1 { "it" } else { "them" };
     format!("{}; repair {them} first, or remove {them} instead", reasons.join(" and "))
@@ -230,8 +230,9 @@ mod tests {
 
     #[test]
     fn lost_quorum_names_all_unhealthy_members() {
-        let unhealthy = vec![(4, MemberHealth::Unreachable), (5, MemberHealth::FullDisk)];
-        let message = Conflict::NoQuorum { change: Box::new(ClusterChange::Remove(1)), unhealthy }.to_string();
+        let unhealthy = vec![(MemberId(4), MemberHealth::Unreachable), (MemberId(5), MemberHealth::FullDisk)];
+        let message =
+            Conflict::NoQuorum { change: Box::new(ClusterChange::Remove(MemberId(1))), unhealthy }.to_string();
         assert!(message.contains("because member 4 does not respond and member 5 has a full disk"), "{message}");
     }
 }

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
-use raftkv_cluster::{ClusterId, LogPosition, Member};
+use raftkv_cluster::{ClusterId, LogPosition, Member, MemberId};
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::change::{
@@ -49,7 +49,7 @@ pub const COMMAND_BYTES_MAX: usize = (4 << 20) + (8 << 10);
 /// It is stored in the log entry. Each member skips duplicates, so a node may retry a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct RequestId {
-    pub node: u64,
+    pub node: MemberId,
     /// Increases with each start of the node.
     pub boot: u64,
     /// Increases with each write since that start. The first is 1.
@@ -62,7 +62,7 @@ impl RequestId {
     /// Returns node, boot and counter as three little-endian `u64`.
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        bytes[..8].copy_from_slice(&self.node.to_le_bytes());
+        bytes[..8].copy_from_slice(&self.node.0.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.boot.to_le_bytes());
         bytes[16..].copy_from_slice(&self.counter.to_le_bytes());
         bytes
@@ -76,7 +76,7 @@ impl RequestId {
     fn from_array(bytes: &[u8; Self::BYTES]) -> Self {
         let (numbers, _) = bytes.as_chunks();
         RequestId {
-            node: u64::from_le_bytes(numbers[0]),
+            node: MemberId(u64::from_le_bytes(numbers[0])),
             boot: u64::from_le_bytes(numbers[1]),
             counter: u64::from_le_bytes(numbers[2]),
         }
@@ -145,8 +145,8 @@ impl fmt::Debug for StateCopy {
 pub struct Leadership {
     /// The current raft term.
     pub term: u64,
-    /// The leader's ID, or 0 if no leader is known.
-    pub leader: u64,
+    /// The leader, if it is known.
+    pub leader: Option<MemberId>,
     /// Whether this node leads after a leadership transfer. It is false on followers.
     pub is_transferred: bool,
 }
@@ -193,7 +193,7 @@ pub enum Rejection {
     /// The write needs this member's disk, because that member serves it, leads, or is needed for a
     /// quorum.
     #[error("the disk of member {member} is full")]
-    DiskFull { member: u64 },
+    DiskFull { member: MemberId },
     #[error("the disk does not respond")]
     DiskHung,
     #[error("this member is behind the leader and did not catch up in time")]
@@ -206,7 +206,7 @@ pub enum Rejection {
         "member {member} cannot apply this command, because its version is too old or unknown; upgrade that \
          member, or start it if it is new"
     )]
-    NotUnderstood { member: u64 },
+    NotUnderstood { member: MemberId },
     #[error("the member is stopping")]
     Stopping,
     #[error("the command is larger than {COMMAND_BYTES_MAX} bytes")]
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn request_id_survives_encoding() {
-        let id = RequestId { node: 1, boot: u64::MAX, counter: 3 };
+        let id = RequestId { node: MemberId(1), boot: u64::MAX, counter: 3 };
         assert_eq!(RequestId::from_bytes(&id.to_bytes()), Some(id));
         assert_eq!(RequestId::from_bytes(&[0; 23]), None);
     }
@@ -399,7 +399,7 @@ mod tests {
     #[tokio::test]
     async fn backlog_counts_unapplied_commands() {
         let (sender, mut receiver) = commit_channel::<()>();
-        let request = RequestId { node: 1, boot: 1, counter: 1 };
+        let request = RequestId { node: MemberId(1), boot: 1, counter: 1 };
         let payload = Payload::one(request, Bytes::from_static(b"12345"));
         let apply = Commit::Apply { position: LogPosition { index: 2, term: 1 }, payload, replies: vec![None] };
         sender.publish(vec![apply, Commit::Skip { position: LogPosition { index: 3, term: 1 } }]).unwrap();

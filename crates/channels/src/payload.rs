@@ -189,13 +189,14 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> (RequestId, usize) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use raftkv_cluster::MemberId;
 
     use super::*;
 
     const STAMP: Stamp = Stamp { time: Timestamp { clock_millis: 5, unix_millis: 6 }, is_transferred: true };
 
     fn request(counter: u64) -> RequestId {
-        RequestId { node: 1, boot: 2, counter }
+        RequestId { node: MemberId(1), boot: 2, counter }
     }
 
     fn writes(lens: &[usize]) -> Vec<(RequestId, Bytes)> {

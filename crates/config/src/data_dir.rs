@@ -11,6 +11,8 @@
 
 use std::path::{Path, PathBuf};
 
+use raftkv_log::MemberId;
+
 use crate::{Config, Join, PeerUrl};
 
 const DEFAULT_DIR: &str = "raftkv-default";
@@ -24,7 +26,7 @@ impl Config {
     }
 
     fn default_data_dir(&self, exists: impl Fn(&Path) -> bool) -> PathBuf {
-        let numbered = PathBuf::from(format!("raftkv-{}", self.id.unwrap_or(1)));
+        let numbered = PathBuf::from(format!("raftkv-{}", self.id.unwrap_or(MemberId(1))));
         let uses_default = if exists(Path::new(DEFAULT_DIR)) {
             self.may_be_default_member()
         } else {
@@ -39,7 +41,7 @@ impl Config {
         let mut listed_urls =
             self.cluster.iter().flat_map(|member| &member.urls).chain(self.moved_from.iter().flatten());
         let lists_default_port = listed_urls.any(|url| url.port() == PeerUrl::default().port());
-        self.id.unwrap_or(1) == 1 && (lists_default_port || self.advertise_peer.is_some())
+        self.id.unwrap_or(MemberId(1)) == MemberId(1) && (lists_default_port || self.advertise_peer.is_some())
     }
 }
 

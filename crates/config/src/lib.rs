@@ -23,7 +23,7 @@ use std::time::Duration;
 use clap::{Args, FromArgMatches};
 pub use raftkv_front_end::http::origin::Origin;
 pub use raftkv_log::{ClientUrl, Member, PeerUrl};
-use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
+use raftkv_log::{Durability, MemberId, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
 pub use self::etcd::{DropIn, EtcdFlags};
@@ -83,7 +83,7 @@ pub struct Config {
     /// With --id, a majority of the list can bootstrap a new cluster. Without it, that takes all
     /// members, which is safer under a service manager.
     #[arg(long, value_name = "ID", value_parser = value(id), help_heading = "Membership")]
-    pub id: Option<u64>,
+    pub id: Option<MemberId>,
 
     /// Peer URLs of the members. Use the same list on all of them
     ///
@@ -425,7 +425,7 @@ impl Config {
 
     /// Returns whether `--cluster` is set. Its default stands for a single member at any address.
     fn has_member_list(&self) -> bool {
-        self.cluster != [Member { id: 1, urls: vec![PeerUrl::default()] }]
+        self.cluster != [Member { id: MemberId(1), urls: vec![PeerUrl::default()] }]
     }
 
     /// Returns the options for the replicated log, which may keep `memory_bytes_max` in memory.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raftkv_front_end::http::origin::Origin;
-use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
+use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, MemberId, PeerUrl, URLS_MAX};
 use raftkv_tls::{NamePattern, Tls12Suite};
 
 /// The longest member name. The default name is the host name.
@@ -84,7 +84,7 @@ pub fn members(text: &str) -> Result<Vec<Member>, String> {
             }
             urls.push(url);
         }
-        members.push(Member { id, urls });
+        members.push(Member { id: MemberId(id), urls });
     }
     Ok(members)
 }
@@ -145,10 +145,10 @@ pub fn cipher_suites(text: &str) -> Result<Vec<Tls12Suite>, String> {
     if text == "none" { Ok(Vec::new()) } else { text.split(',').map(str::parse).collect() }
 }
 
-pub fn id(text: &str) -> Result<u64, String> {
+pub fn id(text: &str) -> Result<MemberId, String> {
     match digits(text) {
         Some(0) | None => Err("use this member's position in --cluster, counting from 1".to_owned()),
-        Some(id) => Ok(id),
+        Some(id) => Ok(MemberId(id)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes the members.
 
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_store::{self as store, ChangeFailure, Consistency, Membership, PeerUrl, Revisioned};
+use raftkv_store::{self as store, ChangeFailure, Consistency, MemberId, Membership, PeerUrl, Revisioned};
 use tonic::Status;
 
 use crate::{EtcdServices, error};
@@ -26,7 +26,7 @@ impl EtcdServices {
     async fn members(&self, consistency: Consistency) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         let listed = self.kv().members(consistency).await.map_err(error::of)?.value;
         let member = |store::ListedMember { status, .. }| Member {
-            id: status.id,
+            id: status.id.0,
             name: status.profile.name,
             // The code generator spells etcd's `peerURLs` this way.
             peer_ur_ls: status.urls.iter().map(ToString::to_string).collect(),
@@ -47,7 +47,7 @@ impl EtcdServices {
         let urls = peer_urls(&peer_ur_ls)?;
         let id = self.membership().await?.add_member(urls, is_learner).await.map_err(failed)?.value;
         let (header, members) = self.changed_members().await?;
-        let mut member = members.iter().find(|member| member.id == id).cloned();
+        let mut member = members.iter().find(|member| member.id == id.0).cloned();
         // Scripts parse what etcdctl prints for this field. So `member` shows the role that the new
         // member will eventually have, while `members` shows its current role.
         if self.api.limits.is_drop_in {
@@ -57,20 +57,20 @@ impl EtcdServices {
     }
 
     pub async fn member_remove(self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse, Status> {
-        let id = request.id;
+        let id = MemberId(request.id);
         let (header, before) = self.members(Consistency::Linearizable).await?;
         self.membership().await?.remove_member(id).await.map_err(failed)?;
         // A member that has removed itself can no longer read.
         let (header, mut members) =
             if id == self.api.service.id() { (header, before) } else { self.changed_members().await? };
-        members.retain(|member| member.id != id);
+        members.retain(|member| member.id != id.0);
         Ok(MemberRemoveResponse { header, members })
     }
 
     pub async fn member_update(self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse, Status> {
         let MemberUpdateRequest { id, peer_ur_ls } = request;
         let urls = peer_urls(&peer_ur_ls)?;
-        self.membership().await?.update_member(store::Member { id, urls }).await.map_err(failed)?;
+        self.membership().await?.update_member(store::Member { id: MemberId(id), urls }).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
         Ok(MemberUpdateResponse { header, members })
     }
@@ -82,7 +82,7 @@ impl EtcdServices {
     }
 
     pub async fn member_promote(self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse, Status> {
-        let id = request.id;
+        let id = MemberId(request.id);
         self.membership().await?.promote_member(id).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
         Ok(MemberPromoteResponse { header, members })

@@ -80,7 +80,7 @@ impl EtcdServices {
     fn header_without_revision(&self) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.api.service.known_cluster_id().map_or(0, |id| id.get()),
-            member_id: self.api.service.id(),
+            member_id: self.api.service.id().0,
             revision: 0,
             // The entry's term may be older, and clients abandon a member whose term decreases.
             raft_term: self.api.service.leadership().term,

@@ -9,7 +9,7 @@ use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use raftkv_etcd_proto::snapshot_trailer::padding_bytes;
 use raftkv_front_end::EtcdVersion;
-use raftkv_store::{Backup, ChangeFailure, ClusterChange, Revisioned};
+use raftkv_store::{Backup, ChangeFailure, ClusterChange, MemberId, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 use tracing::warn;
@@ -22,15 +22,15 @@ impl EtcdServices {
     pub async fn alarm(self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
         let service = &self.api.service;
         // Without a leader, the local alarm is still worth reporting.
-        if service.leadership().leader != 0 {
+        if service.leadership().leader.is_some() {
             service.caught_up().await.map_err(error::status)?;
         }
         // The ID of the member that the reported alarm names, or `None` to report no alarm.
         let member = match (request.action(), request.alarm()) {
             (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => service.alarm(),
             (AlarmAction::Activate, AlarmType::Nospace) => {
-                self.kv().set_alarm(Some(request.member_id)).await.map_err(error::of)?;
-                Some(request.member_id)
+                self.kv().set_alarm(Some(MemberId(request.member_id))).await.map_err(error::of)?;
+                Some(MemberId(request.member_id))
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
                 return Err(error::invalid("only the NOSPACE alarm can be raised"));
@@ -43,7 +43,7 @@ impl EtcdServices {
             }
             _ => None,
         };
-        let alarms = member.map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 });
+        let alarms = member.map(|MemberId(member_id)| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 });
         Ok(AlarmResponse { header: self.header(service.position()), alarms: alarms.into_iter().collect() })
     }
 
@@ -53,7 +53,7 @@ impl EtcdServices {
         // etcdctl divides by the size.
         let size = self.api.service.size_bytes().max(1).cast_signed();
         let mut errors = Vec::new();
-        if node.leader == 0 {
+        if node.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
         if self.api.service.is_full() {
@@ -67,7 +67,7 @@ impl EtcdServices {
             db_size: size,
             db_size_in_use: size,
             db_size_quota: self.api.service.quota_bytes().cast_signed(),
-            leader: node.leader,
+            leader: MemberId::or_zero(node.leader),
             raft_index: node.commit,
             raft_term: node.term,
             raft_applied_index: status.applied,
@@ -146,10 +146,10 @@ impl EtcdServices {
 
     pub async fn move_leader(self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse, Status> {
         let target = request.target_id;
-        if self.api.service.leadership().leader != self.api.service.id() {
+        if self.api.service.leadership().leader != Some(self.api.service.id()) {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
-        let changed = self.membership().await?.reconfigure(ClusterChange::Lead(target)).await;
+        let changed = self.membership().await?.reconfigure(ClusterChange::Lead(MemberId(target))).await;
         changed.map_err(|rejection| match rejection.value {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure @ (ChangeFailure::Invalid(_) | ChangeFailure::Rejected(_) | ChangeFailure::Unknown) => {

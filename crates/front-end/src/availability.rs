@@ -102,17 +102,16 @@ impl Availability {
             }
             self.caught_up_once.cancel();
 
-            // A `leader` of 0 means that this member knows no leader.
             let has_lost_leader = tokio::select! {
                 biased;
-                lost = leadership.wait_for(|now| now.leader == 0) => match lost {
+                lost = leadership.wait_for(|now| now.leader.is_none()) => match lost {
                     Ok(_) => true,
                     Err(_log_stopped) => return,
                 },
                 () = until_behind(service) => false,
             };
             is_available = if has_lost_leader {
-                timeout(GRACE, leadership.wait_for(|now| now.leader != 0)).await.is_ok()
+                timeout(GRACE, leadership.wait_for(|now| now.leader.is_some())).await.is_ok()
             } else {
                 timeout(GRACE, until_caught_up(service)).await.is_ok()
             };

@@ -76,7 +76,7 @@ impl Api {
         let period = self.availability.period();
         tokio::select! {
             biased;
-            elected = leadership.wait_for(|now| now.leader != 0) => elected.is_ok(),
+            elected = leadership.wait_for(|now| now.leader.is_some()) => elected.is_ok(),
             () = period.until_unavailable() => false,
         }
     }

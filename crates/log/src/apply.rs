@@ -426,7 +426,7 @@ mod tests {
     use bytes::Bytes;
     use raftkv_channels::RequestId;
     use raftkv_channels::clock::Timestamp;
-    use raftkv_cluster::LogPosition;
+    use raftkv_cluster::{LogPosition, MemberId};
 
     use super::*;
 
@@ -486,7 +486,7 @@ mod tests {
     #[tokio::test]
     async fn undecodable_entry_is_not_partly_applied() {
         let applier = Applier::new(Large::default());
-        let write = |counter, command| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(command));
+        let write = |counter, command| (RequestId { node: MemberId(1), boot: 1, counter }, Bytes::from_static(command));
         let payload = Payload::pack(Default::default(), &[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
         let (replies, responses): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let replies = replies.into_iter().map(Some).collect();
@@ -511,7 +511,7 @@ mod tests {
         let mut commits = Vec::new();
         for (index, command) in (2..).zip(["short", "long", "long", "short"]) {
             let (reply, response) = oneshot::channel();
-            let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, command.into());
+            let payload = Payload::one(RequestId { node: MemberId(1), boot: 1, counter: index }, command.into());
             commits.push(Commit::Apply {
                 position: LogPosition { index, term: 1 },
                 payload,
@@ -543,7 +543,7 @@ mod tests {
     #[tokio::test]
     async fn duplicate_write_is_applied_once() {
         let first = Applier::new(Large::default());
-        let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
+        let write = |counter| (RequestId { node: MemberId(1), boot: 1, counter }, Bytes::from_static(b"x"));
         let entry = |index, writes: &[_], replies| Commit::Apply {
             position: LogPosition { index, term: 1 },
             payload: Payload::pack(Default::default(), writes).remove(0),
@@ -596,7 +596,7 @@ mod tests {
         let applier = Applier::new(Large::default());
         let view = applier.view();
         let slice = SLICE_WRITES.get();
-        let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
+        let write = |counter| (RequestId { node: MemberId(1), boot: 1, counter }, Bytes::from_static(b"x"));
         let (sender, receiver) = channel::commit_channel();
         // Two writes per entry: two slices and one more entry.
         for index in (2..).take(slice + 1) {
@@ -614,7 +614,7 @@ mod tests {
 
     /// Returns an entry with `len` writes, for which no client waits.
     fn replayed(index: u64, len: usize) -> Commit<()> {
-        let write = |counter| (RequestId { node: 1, boot: index, counter }, Bytes::from_static(b"x"));
+        let write = |counter| (RequestId { node: MemberId(1), boot: index, counter }, Bytes::from_static(b"x"));
         let writes: Vec<_> = (1..=len as u64).map(write).collect();
         let payload = Payload::pack(Default::default(), &writes).remove(0);
         Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: Vec::new() }
@@ -673,7 +673,8 @@ mod tests {
     fn output_without_a_client_is_dropped_at_once() {
         let (disconnected, _) = oneshot::channel();
         let commits = [(2, None), (3, Some(disconnected)), (4, None)].map(|(index, reply)| {
-            let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, Bytes::from_static(b"x"));
+            let payload =
+                Payload::one(RequestId { node: MemberId(1), boot: 1, counter: index }, Bytes::from_static(b"x"));
             Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![reply] }
         });
         Applier::new(Referenced::initial(1)).apply(commits).unwrap();

@@ -17,7 +17,7 @@ use raftkv_channels::usage::Usage;
 use raftkv_cluster::health::DiskSpace;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings};
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, MemberId};
 use raftkv_node::{Replay, SnapshotPolicy, Stopped};
 use raftkv_wal as wal;
 use raftkv_wal::disk::Disk;
@@ -199,7 +199,7 @@ impl DataDir {
                 Ok(identity)
             }
             // The bootstrap hash and the member ID are not known yet, so both are 0.
-            _ => DirectoryIdentity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
+            _ => DirectoryIdentity::create(self.disk.as_ref(), &self.path, 0, MemberId(0), seen),
         }
     }
 
@@ -437,7 +437,7 @@ impl DataDir {
             None
         });
         let identity = identity.unwrap_or_default();
-        let identity = DirectoryIdentity { member: identity.member.max(1), ..identity };
+        let identity = DirectoryIdentity { member: identity.member.max(MemberId(1)), ..identity };
 
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let newest = newest_intact_snapshot(&snapshots, &mut corruption)?;
@@ -552,7 +552,7 @@ impl DataDir {
     pub fn create<S: StateMachine>(
         &self,
         bootstrap_hash: u64,
-        id: u64,
+        id: MemberId,
         cluster_id: Option<ClusterId>,
         initial_members: &[Member],
         now_micros: u64,

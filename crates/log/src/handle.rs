@@ -18,7 +18,7 @@ use raftkv_channels::{
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::status::{NodeStatus, Verification};
-use raftkv_cluster::{ClusterId, Member, PeerUrl};
+use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -39,7 +39,7 @@ const BATCHED_BACKLOG_MAX: usize = 4;
 /// cheap.
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
-    pub(crate) id: u64,
+    pub(crate) id: MemberId,
     pub(crate) is_new_member: bool,
     pub(crate) propose_channel: ProposeSender<S::Output>,
     /// Collects concurrent reads and writes into batches for the node. See `batcher.rs`.
@@ -172,7 +172,7 @@ impl<S: StateMachine> Handle<S> {
     }
 
     /// Returns this member's ID. A member that rejoins after losing its data has a new one.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.id
     }
 
@@ -193,7 +193,7 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// After [`ChangeFailure::Unknown`], the change may still take effect. Any other failure means
     /// that it was not applied.
-    pub async fn reconfigure(&self, change: ClusterChange) -> Result<u64, ChangeFailure> {
+    pub async fn reconfigure(&self, change: ClusterChange) -> Result<MemberId, ChangeFailure> {
         let (reply, response) = oneshot::channel();
         self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
         response.await.unwrap_or(Err(ChangeFailure::Unknown))
@@ -205,7 +205,7 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// As for [`Handle::reconfigure`]. If a member had this ID and other URLs before the call, it
     /// fails with [`Conflict::IdInUse`], whereas [`ClusterChange::Add`] would move that member.
-    pub async fn add_member(&self, new: Member) -> Result<u64, ChangeFailure> {
+    pub async fn add_member(&self, new: Member) -> Result<MemberId, ChangeFailure> {
         self.barrier().await.map_err(ChangeFailure::Rejected)?;
         let members = self.status().await.map_err(ChangeFailure::Rejected)?.members;
         if members.iter().any(|member| member.id == new.id && member.urls != new.urls) {
@@ -294,7 +294,7 @@ impl<S: StateMachine> Handle<S> {
         let id = self.id;
         let mut leadership = self.watch_leadership();
         async move {
-            while let Ok(elected) = leadership.wait_for(|now| now.leader == id).await.map(|now| *now) {
+            while let Ok(elected) = leadership.wait_for(|now| now.leader == Some(id)).await.map(|now| *now) {
                 let run = task(elected.term);
                 tokio::select! {
                     biased;

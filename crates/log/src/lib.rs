@@ -11,7 +11,7 @@
 //! ```
 //! use std::collections::VecDeque;
 //!
-//! use raftkv_log::{Member, Options, PeerUrl, Replica, Replicated, Startup, Timestamp, Typed};
+//! use raftkv_log::{Member, MemberId, Options, PeerUrl, Replica, Replicated, Startup, Timestamp, Typed};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Default, Serialize, Deserialize)]
@@ -46,7 +46,7 @@
 //! # let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
 //! # let url = format!("http://127.0.0.1:{port}");
 //! # let data_dir = dir.path().join("data");
-//! let members = vec![Member { id: 1, urls: vec![PeerUrl::parse(&url)?] }];
+//! let members = vec![Member { id: MemberId(1), urls: vec![PeerUrl::parse(&url)?] }];
 //! let options = Options::new(Startup::new(members), data_dir);
 //! let mut replica = Replica::<Typed<Queue>>::start(options).await?;
 //!
@@ -146,8 +146,8 @@ pub use raftkv_channels::{
     LeaderPriority, Leadership, Rejection, ServiceGone, Space, WriteSnapshot,
 };
 pub use raftkv_cluster::{
-    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
-    URLS_MAX, discovery, health, metrics, quorum, settings, status,
+    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, MemberId, PeerUrl, Profile,
+    ReplacedMember, URLS_MAX, discovery, health, metrics, quorum, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources, resolve};
 pub use raftkv_node::{SnapshotPolicy, Stopped as NodeStopped};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftkv_channels::{ChangeFailure, Conflict};
 use raftkv_cluster::settings::{LowCaps, MemberSettings, TooSmall};
-use raftkv_cluster::{ClusterId, Member, PeerUrl};
+use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl};
 use raftkv_net::Tls;
 use raftkv_node as node;
 use raftkv_node::SnapshotPolicy;
@@ -69,7 +69,7 @@ pub struct Startup {
     /// The ID of this member's entry. `None` finds the entry by host name or local address.
     ///
     /// With an ID, a majority of the list can bootstrap a cluster. Otherwise all must be up.
-    pub id: Option<u64>,
+    pub id: Option<MemberId>,
     /// If set, the member never bootstraps a cluster. It also looks for one at these URLs.
     pub join: Option<Vec<PeerUrl>>,
     /// The peer URLs to advertise, instead of those in the list or in the log.
@@ -102,7 +102,7 @@ impl Startup {
     /// A majority of the list can then bootstrap a cluster. If that majority later loses its disks
     /// while the other members are down, it bootstraps a second, empty cluster. Without an ID, that
     /// cannot happen.
-    pub fn cluster(id: u64, members: Vec<Member>) -> Self {
+    pub fn cluster(id: MemberId, members: Vec<Member>) -> Self {
         Startup { id: Some(id), members, ..Startup::default() }
     }
 
@@ -147,7 +147,7 @@ impl Options {
     pub(super) fn validate(&self) -> Result<(), StartError> {
         let Startup { members, id, join, advertise, listen, .. } = &self.startup;
         let is_unique = |id| members.iter().filter(|member| member.id == id).count() == 1;
-        let is_invalid = |member: &&Member| member.id == 0 || !is_unique(member.id) || member.urls.is_empty();
+        let is_invalid = |member: &&Member| member.id == MemberId(0) || !is_unique(member.id) || member.urls.is_empty();
         let reason = if self.segment_bytes < SEGMENT_BYTES_MIN {
             format!("segment_bytes is {}, but must be at least {SEGMENT_BYTES_MIN}", self.segment_bytes)
         } else if self.tick < Duration::from_millis(1) {
@@ -162,7 +162,7 @@ impl Options {
             format!("memory_bytes_max is {}, but must be at least 8 MiB", self.snapshots.memory_bytes_max)
         } else if let Some(member) = members.iter().find(is_invalid) {
             format!("member {} needs a unique, nonzero ID and at least one URL", member.id)
-        } else if *id == Some(0) || advertise.as_ref().is_some_and(Vec::is_empty) {
+        } else if *id == Some(MemberId(0)) || advertise.as_ref().is_some_and(Vec::is_empty) {
             "this member needs a nonzero ID and at least one URL".to_owned()
         } else if listen.as_ref().is_some_and(Vec::is_empty) {
             "listen needs at least one address".to_owned()
@@ -185,7 +185,7 @@ pub enum StartError {
     #[error("{} already holds a member's files; move it aside first", data_dir.display())]
     NotEmpty { data_dir: PathBuf },
     #[error("the data directory belongs to member {owner}, not to {id}")]
-    NotTheOwner { id: u64, owner: u64 },
+    NotTheOwner { id: MemberId, owner: MemberId },
     #[error("the data directory belongs to another cluster: its members are {members}")]
     AnotherCluster { members: String },
     #[error("the data directory belongs to another cluster: it has the members {members}, not just this one")]
@@ -196,14 +196,14 @@ pub enum StartError {
         "this data directory is a copy of the one that member {id} is using at {url}. A member must never run twice. \
          To join under a new ID, move the directory aside and start again"
     )]
-    Copy { id: u64, url: PeerUrl },
+    Copy { id: MemberId, url: PeerUrl },
     #[error(
         "the data directory {} has no readable entries; use the directory of another member, or restore a backup",
         data_dir.display()
     )]
     NothingToResume { data_dir: PathBuf },
     #[error("member {id} is not in the initial member list")]
-    NotListed { id: u64 },
+    NotListed { id: MemberId },
     #[error("several entries in the member list belong to this machine")]
     AmbiguousEntry,
     #[error("cannot use this member's peer URLs: {0}")]
@@ -221,7 +221,7 @@ pub enum StartError {
     )]
     DurableCluster { url: PeerUrl },
     #[error("this machine has the address of member {here}, not of member {id}")]
-    OtherMachine { id: u64, here: u64 },
+    OtherMachine { id: MemberId, here: MemberId },
     #[error("cannot listen for peers at {address}: {source}")]
     Bind { address: String, source: io::Error },
     #[error(transparent)]
@@ -265,7 +265,7 @@ impl StartError {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Owner {
     /// The member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The hash of the cluster's initial members.
     pub bootstrap_hash: u64,
     /// The ID of the cluster that it joined, or that a restore created.
@@ -303,7 +303,7 @@ mod tests {
         check("log_bytes: 0", |options| options.snapshots.log_bytes = 0);
         check("files: 0", |options| options.snapshots.files = 0);
         check("at least 8 MiB", |options| options.snapshots.memory_bytes_max -= 1);
-        check("nonzero ID", |options| options.startup.id = Some(0));
+        check("nonzero ID", |options| options.startup.id = Some(MemberId(0)));
         check("at least one URL", |options| options.startup.advertise = Some(Vec::new()));
     }
 }

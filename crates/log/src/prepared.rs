@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use raftkv_base::blocking;
 use raftkv_cluster::metrics::Metrics;
-use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
+use raftkv_cluster::{ClientUrl, MemberId, PeerUrl, Profile};
 use raftkv_wal as wal;
 use raftkv_wal::disk::{DiskError, RealDisk, replace_file};
 use raftkv_wal::identity::DirectoryLock;
@@ -85,7 +85,7 @@ impl<S: StateMachine> Prepared<S> {
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.started.opened.identity.member
     }
 

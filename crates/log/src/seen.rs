@@ -14,6 +14,7 @@ use std::io::{self, Read, Write};
 use raftkv_base::rare_paths::ReplicatedThreshold;
 use raftkv_base::window::{Seen, Window};
 use raftkv_channels::RequestId;
+use raftkv_cluster::MemberId;
 
 /// The number of recent writes that are remembered per member. A write is skipped if this many
 /// later ones have overtaken it. All members must use the same value.
@@ -23,7 +24,7 @@ pub const WINDOW_SIZE: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SeenRequests {
     /// By member ID.
-    members: BTreeMap<u64, NewestBoot>,
+    members: BTreeMap<MemberId, NewestBoot>,
 }
 
 /// The newest start of a member, and the counters of its writes since then.
@@ -53,7 +54,7 @@ impl SeenRequests {
         out.write_all(&(self.members.len() as u64).to_le_bytes())?;
         for (member, NewestBoot { boot, window }) in &self.members {
             let (highest, bits) = window.parts();
-            let numbers = [*member, *boot, highest];
+            let numbers = [member.0, *boot, highest];
             let bytes: Vec<u8> = numbers.iter().chain(bits).flat_map(|number| number.to_le_bytes()).collect();
             out.write_all(&bytes)?;
         }
@@ -76,7 +77,7 @@ impl SeenRequests {
             let bits = (0..WINDOW_SIZE.get() / 64).map(|_| read_u64()).collect::<io::Result<Vec<u64>>>()?;
             let window = Window::from_parts(highest, bits);
             let window = window.ok_or_else(|| io::Error::other("the snapshot's record of recent writes is corrupt"))?;
-            members.insert(member, NewestBoot { boot, window });
+            members.insert(MemberId(member), NewestBoot { boot, window });
         }
         Ok(SeenRequests { members })
     }
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     fn request(boot: u64, counter: u64) -> RequestId {
-        RequestId { node: 3, boot, counter }
+        RequestId { node: MemberId(3), boot, counter }
     }
 
     /// Returns the result of a snapshot round trip.
@@ -124,6 +125,6 @@ mod tests {
         assert_eq!([5, 5].map(|counter| seen.insert(request(8, counter))), [true, false]);
         assert_eq!([5, 6].map(|counter| seen.insert(request(7, counter))), [false; 2]);
         assert_eq!([6, 9, 5].map(|counter| seen.insert(request(8, counter))), [true, true, false]);
-        assert!(seen.insert(RequestId { node: 2, ..request(7, 5) }), "another member");
+        assert!(seen.insert(RequestId { node: MemberId(2), ..request(7, 5) }), "another member");
     }
 }

@@ -51,7 +51,7 @@ impl<S: StateMachine> Prepared<S> {
         let Started { opened, members, own_urls, monitor } = started;
         let DirectoryIdentity { member: id, bootstrap_hash, .. } = opened.identity;
         debug!(
-            id,
+            id = id.0,
             bootstrap_hash = %format_args!("{bootstrap_hash:016x}"),
             members = members.len(),
             applied = opened.replay.applied(),

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_cluster::MemberId;
 use raftkv_log::{
     COMMAND_BYTES_MAX, Error, Failure, LogPosition, Member, Options, PeerUrl, Rejection, Replica, Startup,
     StateMachine, Timestamp, WriteSnapshot, offline, snapshot_round_trip,
@@ -61,11 +62,11 @@ impl StateMachine for Text {
 
 /// Returns the only member of a cluster. No peer ever connects to its URL.
 fn member() -> Member {
-    Member { id: 1, urls: vec![PeerUrl::parse("http://127.0.0.1:1").unwrap()] }
+    Member { id: MemberId(1), urls: vec![PeerUrl::parse("http://127.0.0.1:1").unwrap()] }
 }
 
 fn options(dir: &TempDir) -> Options {
-    let mut options = Options::new(Startup::cluster(1, vec![member()]), dir.path().join("data"));
+    let mut options = Options::new(Startup::cluster(MemberId(1), vec![member()]), dir.path().join("data"));
     options.startup.listen = Some(vec!["127.0.0.1:0".to_owned()]);
     options.segment_bytes = raftkv_log::SEGMENT_BYTES_MIN;
     options
@@ -74,7 +75,7 @@ fn options(dir: &TempDir) -> Options {
 /// Starts a member and waits until it is the leader.
 async fn start(options: Options) -> Replica<Text> {
     let replica = Replica::start(options).await.unwrap();
-    replica.handle().watch_leadership().wait_for(|now| now.leader == 1).await.unwrap();
+    replica.handle().watch_leadership().wait_for(|now| now.leader == Some(MemberId(1))).await.unwrap();
     replica
 }
 

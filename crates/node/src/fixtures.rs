@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raft::eraftpb::HardState;
-use raftkv_cluster::BOOTSTRAP;
+use raftkv_cluster::{BOOTSTRAP, MemberId};
 use raftkv_wal as wal;
 use raftkv_wal::testing::{ManualWriter, MemoryDisk};
 use tokio::sync::mpsc;
@@ -15,7 +15,7 @@ pub use crate::testing::fake_peers::{FakePeers, agree, member};
 /// Returns member 1 of a new cluster.
 pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
     Core::new(Start {
-        id: 1,
+        id: MemberId(1),
         base: BOOTSTRAP,
         applied: bootstrap(voters, learners),
         hard_state: HardState::default(),

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftkv_cluster::format_urls;
 use raftkv_cluster::health::{ConnectionError, HealthReport, HealthReports, Symptom};
 use raftkv_cluster::status::{CLOCK_DRIFT_SECONDS_MAX, MemberHealth, PeerStatus};
+use raftkv_cluster::{MemberId, format_urls};
 use tokio::sync::oneshot;
 
 use crate::Node;
@@ -58,7 +58,7 @@ impl<A: Send + 'static> Node<A> {
         self.proposals.timed_out_at.is_some_and(|tick| self.now - tick <= FAILURE_WINDOW_TIMEOUTS * self.request_ticks)
     }
 
-    fn connection_errors(&self) -> BTreeMap<u64, ConnectionError> {
+    fn connection_errors(&self) -> BTreeMap<MemberId, ConnectionError> {
         let mut errors = BTreeMap::new();
         for peer in self.peers.status().into_iter().filter(|peer| !peer.stream_in) {
             let message = peer.last_error.unwrap_or_else(|| "not connected yet".to_owned());
@@ -72,7 +72,7 @@ impl<A: Send + 'static> Node<A> {
         if self.backlog.is_overdue(&self.core) {
             let waiting_bytes = self.core.log_memory_bytes_after(self.core.commit_index());
             symptoms.push(Symptom::CommitsOverdue { waiting_bytes });
-        } else if self.are_writes_timing_out() && self.election.leader() != 0 {
+        } else if self.are_writes_timing_out() && self.election.leader().is_some() {
             // Without a leader, the verdict has a better explanation.
             symptoms.push(Symptom::WriteTimedOut);
         }
@@ -86,7 +86,7 @@ impl<A: Send + 'static> Node<A> {
         // A change of this member's peer URLs begins at startup, and needs a leader to commit it.
         if let Some(own) = self.members.pending_move()
             && self.now.ticks_since_start() > self.request_ticks
-            && self.election.leader() != 0
+            && self.election.leader().is_some()
         {
             symptoms.push(Symptom::MoveOverdue { urls: format_urls(&own.urls) });
         }
@@ -97,20 +97,21 @@ impl<A: Send + 'static> Node<A> {
         let open_findings = self.integrity.findings.open_after(self.now).into_iter().filter(|finding| finding.is_open);
         symptoms.extend(open_findings.map(Symptom::OpenFinding));
         if self.core.is_leader() {
-            symptoms.extend(self.core.conf_state().learners.iter().filter_map(|id| self.learner_symptom(*id)));
+            symptoms.extend(self.core.configuration().learners.iter().filter_map(|id| self.learner_symptom(*id)));
         }
         symptoms
     }
 
     /// Returns what keeps this leader from promoting a learner that should vote.
-    fn learner_symptom(&self, learner: u64) -> Option<Symptom> {
+    fn learner_symptom(&self, learner: MemberId) -> Option<Symptom> {
         if self.members.check_memory(learner).is_err() {
             return Some(Symptom::LearnerTooSmall { learner });
         }
         if self.members.awaits_operator(learner) || !self.peer_table.is_reachable(learner, self.now) {
             return None;
         }
-        let (member, health) = promotion_obstacle(learner, &self.core.conf_state().voters, &self.peer_table, self.now)?;
+        let (member, health) =
+            promotion_obstacle(learner, &self.core.configuration().voters, &self.peer_table, self.now)?;
         Some(Symptom::PromotionBlocked { learner, member, health })
     }
 }
@@ -140,7 +141,7 @@ mod tests {
             (&[2.0, 2.0], 4.0, None),
         ] {
             let peer = |drift: &f64| PeerStatus {
-                id: 2,
+                id: MemberId(2),
                 urls: Vec::new(),
                 stream_in: true,
                 stream_out: true,

@@ -27,7 +27,7 @@ impl<A> Node<A> {
         // The two memberships differ during a restore: raft adopts that of a received snapshot
         // immediately, while the node waits until the snapshot is durable.
         if !self.core.is_restoring() {
-            self.members.check_invariants(self.core.conf_state());
+            self.members.check_invariants(self.core.configuration());
         }
     }
 }

@@ -141,11 +141,11 @@ impl<A: Send + 'static> Node<A> {
         };
         let change = &logged.change;
         let was_joining = self.members.is_joining();
-        self.members.apply(change, self.core.conf_state());
+        self.members.apply(change, self.core.configuration());
         if was_joining && !self.members.is_joining() {
             self.commits.note_joined();
         }
-        info!(id = change.member(), "members changed: {change}");
+        info!(id = change.member().0, "members changed: {change}");
         // A joining member also applies old replacements, which deserve no new warning.
         if let ClusterChange::Join(JoinRequest { id, replaces: Some(old), .. }) = change
             && !was_joining

@@ -3,7 +3,7 @@
 //! It receives client requests and peer messages, persists entries, sends messages, and publishes
 //! commits. It only waits for events, and never blocks on the disk, a peer or the service. The
 //! *service* is the replicated application, such as the key-value store. Time is counted in
-//! *ticks*, the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
+//! *ticks*, the heartbeat intervals since startup.
 //!
 //! `Node::serve` is the event loop, and `iteration` has the steps that follow each event. Each job
 //! has a module:
@@ -71,7 +71,7 @@ use raftkv_channels::{
     ChangeFailure, CommitSender, Failure, Leadership, ProposeReceiver, Rejection, Request, Space, StateCopy,
 };
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
-use raftkv_cluster::{ClusterId, LogPosition, PeerUrl, Process};
+use raftkv_cluster::{ClusterId, LogPosition, MemberId, PeerUrl, Process};
 use raftkv_transport as transport;
 use raftkv_transport::Peers;
 use raftkv_wal as wal;
@@ -103,10 +103,10 @@ use self::replay::Replayed;
 pub use self::snapshots::retention::{SMALL_STATE_BYTES, SnapshotPolicy};
 use self::snapshots::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
+use self::timer::Tick;
 use self::writes::backlog::UncommittedBacklog;
 use self::writes::proposals::Proposals;
 pub use self::writes::rules::Rules;
-use crate::timer::Tick;
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };
@@ -118,7 +118,7 @@ const FAST_TICKS_PER_TICK: u32 = 10;
 /// This member's identity, timing and limits.
 #[derive(Debug)]
 pub struct Settings {
-    pub id: u64,
+    pub id: MemberId,
     pub bootstrap_hash: u64,
     /// The process description that this member announces to its peers.
     pub process: Process,
@@ -380,7 +380,7 @@ impl<A: Send + 'static> Node<A> {
         self.wal.tick();
         self.backlog.tick(&self.core);
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
-        let voters = &self.core.conf_state().voters;
+        let voters = &self.core.configuration().voters;
         let connected = self.peers.status().into_iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
         self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
         self.peer_table.note_health(self.settings.id, self.health());
@@ -399,16 +399,16 @@ impl<A: Send + 'static> Node<A> {
         self.changes.tick(&mut self.core, &self.members, self.now);
         self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
 
-        let conf_state = self.core.conf_state();
-        let is_learner = !conf_state.voters.contains(&self.settings.id);
-        self.metrics.raft_voters.set(conf_state.voters.len() as i64);
-        self.metrics.raft_learners.set(conf_state.learners.len() as i64);
+        let configuration = self.core.configuration();
+        let is_learner = !configuration.voters.contains(&self.settings.id);
+        self.metrics.raft_voters.set(configuration.voters.len() as i64);
+        self.metrics.raft_learners.set(configuration.learners.len() as i64);
         self.metrics.raft_is_learner.set(is_learner.into());
     }
 
     /// Fails the writes and reads that have reached their deadline.
     fn expire_requests(&mut self) {
-        let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
+        let why = if self.election.leader().is_none() { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(self.now, why);
         let reads = self.reads.expire(self.now);
         if reads > 0 {
@@ -446,7 +446,7 @@ impl<A: Send + 'static> Node<A> {
         let is_full = |id| self.peer_table.get(id).health.is_full;
         // A voter that has only just become unreachable may be back before a write times out.
         let is_unreachable = |id| self.peer_table.unreachable_ticks(id, self.now) > self.peer_table.timeout_ticks();
-        let voters = &self.core.conf_state().voters;
+        let voters = &self.core.configuration().voters;
         let unreachable =
             voters.iter().filter(|id| is_follower(**id) && !is_full(**id) && is_unreachable(**id)).count();
         self.wal.note_full_followers(voters, unreachable, |id| is_follower(id) && is_full(id));
@@ -461,7 +461,7 @@ impl<A: Send + 'static> Node<A> {
             self.clock.set_role(ClockRole::Leader { term, is_transferred });
             self.clock.synchronize(self.peers.system_clocks());
         } else {
-            self.clock.set_role(if leader == 0 { ClockRole::NoLeader } else { ClockRole::Follower });
+            self.clock.set_role(if leader.is_none() { ClockRole::NoLeader } else { ClockRole::Follower });
         }
         if self.core.is_leader() && self.members.cluster_id().is_none() {
             self.propose_cluster_id(term);
@@ -472,7 +472,7 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.leader_changed();
         self.changes.leader_changed();
         self.proposals.leader_changed(leader);
-        if leader != 0 {
+        if leader.is_some() {
             self.reads.leader_changed();
         }
     }
@@ -533,13 +533,8 @@ impl<A: Send + 'static> Node<A> {
         self.commits.request_snapshot(reply);
         let cluster_id = self.members.cluster_id();
         let command_format = self.members.command_format();
-        Ok(StateCopy {
-            position: LogPosition { index, term },
-            cluster_id,
-            command_format,
-            members: self.members.list(),
-            data,
-        })
+        let position = LogPosition { index, term };
+        Ok(StateCopy { position, cluster_id, command_format, members: self.members.list(), data })
     }
 
     /// Returns why local and forwarded writes are currently rejected, if they are.
@@ -625,8 +620,7 @@ impl<A: Send + 'static> Node<A> {
     /// A former leader stays until its successor is elected, because that may need its vote.
     fn has_stopped(&self) -> bool {
         let Some(stop_by) = self.stop_by else { return false };
-        let leader = self.core.status().leader;
-        let has_successor = leader != 0 && leader != self.settings.id;
+        let has_successor = self.core.status().leader.is_some_and(|leader| leader != self.settings.id);
         has_successor || stop_by <= self.now
     }
 

@@ -18,6 +18,7 @@ use raft::ReadState;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_channels as channel;
 use raftkv_channels::{ReadReply, Rejection, RequestId};
+use raftkv_cluster::MemberId;
 use tokio::time::Instant;
 
 use crate::core::Core;
@@ -35,7 +36,7 @@ const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
 /// The pending reads, in arrival order. Deadlines and `now` are in ticks.
 #[derive(Default)]
 pub struct Reads {
-    node: u64,
+    node: MemberId,
     boot: u64,
     /// Reads that have no read index yet.
     waiting: VecDeque<PendingRead>,
@@ -73,7 +74,7 @@ struct PendingRead {
 }
 
 impl Reads {
-    pub fn new(node: u64, boot: u64) -> Self {
+    pub fn new(node: MemberId, boot: u64) -> Self {
         Reads { node, boot, ..Reads::default() }
     }
 
@@ -249,7 +250,7 @@ mod tests {
     /// response.
     #[test]
     fn response_serves_only_reads_before_its_request() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let _before = (read(&mut reads, Tick(9)), read(&mut reads, Tick(9)));
         let first = request(&mut reads, Tick(0));
         let _after = read(&mut reads, Tick(9));
@@ -265,7 +266,7 @@ mod tests {
 
     #[test]
     fn late_response_counts_after_retry() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let _read = read(&mut reads, Tick(9));
         let first = request(&mut reads, Tick(0));
         let second = request(&mut reads, Tick(1));
@@ -279,7 +280,7 @@ mod tests {
 
     #[test]
     fn response_to_unknown_request_is_ignored() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let _read = read(&mut reads, Tick(9));
         let sent = RequestId::from_bytes(&request(&mut reads, Tick(0))).unwrap();
         reads.on_response(&RequestId { boot: 6, ..sent }.to_bytes(), 5);
@@ -290,7 +291,7 @@ mod tests {
 
     #[test]
     fn expired_read_is_rejected_with_reason() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let mut confirmed = read(&mut reads, Tick(3));
         let context = request(&mut reads, Tick(0));
         reads.on_response(&context, 5);
@@ -305,7 +306,7 @@ mod tests {
 
     #[test]
     fn new_leader_is_asked_immediately() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let _read = read(&mut reads, Tick(9));
         request(&mut reads, Tick(0));
         assert_eq!(reads.next_request(Tick(0)), None);
@@ -317,7 +318,7 @@ mod tests {
 
     #[test]
     fn each_open_request_serves_its_reads() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let _first = read(&mut reads, Tick(9));
         let first = request(&mut reads, Tick(0));
         let _second = read(&mut reads, Tick(9));
@@ -330,7 +331,7 @@ mod tests {
 
     #[test]
     fn reads_beyond_limit_are_rejected() {
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, Tick(3))).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
         assert_eq!((reads.len(), reads.expire(Tick(3)), reads.len()), (READS_MAX, READS_MAX as u64, 0));
@@ -339,7 +340,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_read_waits_2_ms_for_open_request() {
         let mut core = new_core(&[1, 2, 3], &[]);
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let _first = read(&mut reads, Tick(9));
         reads.request_index(&mut core, Tick(0));
         assert!(reads.need_request(Tick(0)), "no leader is known");
@@ -365,7 +366,7 @@ mod tests {
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
         settle(&mut core, &[2]);
-        let mut reads = Reads::new(1, 7);
+        let mut reads = Reads::new(MemberId(1), 7);
         let slow = WAIT_MILLIS_MAX.get();
         let requests = [(0, 1, false), (0, 1, true), (0, slow, true), (0, 1, false), (0, 1, true), (1, 1, false)];
         for (tick, round_trip_millis, is_thrifty) in requests {
@@ -384,7 +385,7 @@ mod tests {
         /// read arrived. Each read gets one response.
         #[test]
         fn read_sees_every_commit_before_it(steps in prop::collection::vec((0..9u8, any::<usize>()), 1..100)) {
-            let mut reads = Reads::new(1, 7);
+            let mut reads = Reads::new(MemberId(1), 7);
             let mut committed = 1;
             let mut published = 1;
             let mut now = Tick::START;

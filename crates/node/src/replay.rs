@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raftkv_channels::{Commit, Conflict};
 use raftkv_cluster::settings::SharedSettings;
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, MemberId, PeerUrl};
 use raftkv_wal::Recovered;
 use raftkv_wal::record::entry_bytes;
 use raftkv_wal::snapshot::{Meta, TermHashes};
@@ -30,7 +30,7 @@ use crate::{Settings, SnapshotPolicy, Stopped};
 
 /// The state of a log replay.
 pub struct Replay {
-    id: u64,
+    id: MemberId,
     members: Members,
     /// Membership changes applied after the snapshot, oldest first.
     applied_changes: AppliedChanges,
@@ -59,7 +59,7 @@ pub struct Replay {
 impl Replay {
     /// Starts after the restored snapshot `meta`. `snapshot_bytes` is its file size, or 0 if it has
     /// no file.
-    pub fn new(id: u64, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64, policy: SnapshotPolicy) -> Self {
+    pub fn new(id: MemberId, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64, policy: SnapshotPolicy) -> Self {
         let Recovered { hard_state, entries, directory_ids, compacted, .. } = recovered;
         let base = compacted.unwrap_or(BOOTSTRAP);
         let fresh = hard_state.term == 0 && entries.is_empty() && base == BOOTSTRAP;
@@ -139,7 +139,7 @@ impl Replay {
     fn apply_change(&mut self, entry: &Entry) {
         let Some(change) = self.raft.apply_change(&entry.data) else { return };
         let Some(logged) = LoggedChange::of(&change) else { return };
-        self.members.apply(&logged.change, self.raft.conf_state());
+        self.members.apply(&logged.change, self.raft.configuration());
         self.applied_changes.record(&logged);
     }
 
@@ -164,7 +164,7 @@ impl Replay {
 
     /// Returns the metadata for a snapshot of the current state.
     pub fn meta(&self) -> Meta {
-        let meta = self.members.meta(self.applied, self.applied_hash, self.raft.conf_state());
+        let meta = self.members.meta(self.applied, self.applied_hash, self.raft.configuration());
         Meta { term_hashes: self.term_hashes.clone(), ..meta }
     }
 
@@ -251,7 +251,7 @@ mod tests {
     const ID: u64 = 1;
 
     fn member(id: u64) -> Member {
-        Member { id, urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
+        Member { id: MemberId(id), urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
     }
 
     fn policy(memory_bytes: u64) -> SnapshotPolicy {
@@ -259,7 +259,7 @@ mod tests {
     }
 
     fn change(kind: ConfChangeType, id: u64, change: ClusterChange, index: u64) -> Entry {
-        let logged = LoggedChange { request: RequestId { node: 2, boot: 2, counter: index }, change };
+        let logged = LoggedChange { request: RequestId { node: MemberId(2), boot: 2, counter: index }, change };
         let mut single = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
         single.set_change_type(kind);
         let context = serde_json::to_vec(&logged).unwrap().into();
@@ -272,24 +272,25 @@ mod tests {
 
     /// Returns an entry of the given kind. Some membership changes are invalid or malformed.
     fn entry(kind: u8, number: u64, index: u64) -> Entry {
-        let request = RequestId { node: 2, boot: 2, counter: index };
+        let request = RequestId { node: MemberId(2), boot: 2, counter: index };
         let id = 1 + number % 5;
         let mut entry = match kind {
             0 => Entry::default(),
             1 => {
                 let process = Process { directory_id: number % 2, boot: number % 7, ..Process::default() };
-                Entry { data: Notice::Member { id, process }.to_bytes().into(), ..Entry::default() }
+                Entry { data: Notice::Member { id: MemberId(id), process }.to_bytes().into(), ..Entry::default() }
             }
             2 => change(ConfChangeType::AddLearnerNode, id, ClusterChange::Add(member(id)), index),
-            3 => change(ConfChangeType::AddNode, id, ClusterChange::Promote(id), index),
-            4 => change(ConfChangeType::RemoveNode, id, ClusterChange::Remove(id), index),
+            3 => change(ConfChangeType::AddNode, id, ClusterChange::Promote(MemberId(id)), index),
+            4 => change(ConfChangeType::RemoveNode, id, ClusterChange::Remove(MemberId(id)), index),
             5 => {
                 let mut entry = Entry { data: vec![0xff; 3].into(), ..Entry::default() };
                 entry.set_entry_type(EntryType::EntryConfChangeV2);
                 entry
             }
             6 => {
-                let write = |nth: u64| (RequestId { node: 2 + nth, ..request }, vec![kind; nth as usize].into());
+                let write =
+                    |nth: u64| (RequestId { node: MemberId(2 + nth), ..request }, vec![kind; nth as usize].into());
                 let writes: Vec<_> = (0..2 + number % 3).map(write).collect();
                 let (context, data) = Payload::pack(Default::default(), &writes).remove(0).into_entry();
                 Entry { context, data, ..Entry::default() }
@@ -324,7 +325,7 @@ mod tests {
     fn by_raft(recovered: &Recovered, entries: Vec<Entry>, meta: &Meta) -> (Vec<String>, Meta) {
         let mut core = Core::new(Start {
             // No entry removes this ID. Unlike a replay, a core stops before its own removal.
-            id: 9,
+            id: MemberId(9),
             base: BOOTSTRAP,
             applied: metadata(meta),
             hard_state: recovered.hard_state.clone(),
@@ -333,7 +334,7 @@ mod tests {
             seed: 0,
             message_bytes_max: 1 << 20,
         });
-        let mut members = Members::new(ID, meta, recovered.directory_ids.clone(), false);
+        let mut members = Members::new(MemberId(ID), meta, recovered.directory_ids.clone(), false);
         let Effects { committed, changes, .. } = core.handle_ready();
         let mut commits = Vec::new();
         let mut changes = changes.into_iter().peekable();
@@ -343,12 +344,12 @@ mod tests {
             if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index)
                 && let Some(logged) = LoggedChange::of(&change)
             {
-                members.apply(&logged.change, core.conf_state());
+                members.apply(&logged.change, core.configuration());
             }
             position = LogPosition { term: entry.term, index: entry.index };
             commits.push(format!("{:?}", commit::<()>(entry, &mut members, |_| None).unwrap()));
         }
-        (commits, members.meta(position, 0, core.conf_state()))
+        (commits, members.meta(position, 0, core.configuration()))
     }
 
     /// Skipping an entry that another version applies would make the replicas diverge.
@@ -357,7 +358,8 @@ mod tests {
         for context in [1, 23, 28, 57, 28 * 513] {
             let newer = Entry { index: 2, term: 1, context: vec![0; context].into(), ..Entry::default() };
             let bootstrap = Meta::bootstrap(&[member(1)]);
-            let mut replay = Replay::new(ID, &recovered(&[entry(0, 0, 2)], 2, 1), &bootstrap, 0, policy(1000));
+            let mut replay =
+                Replay::new(MemberId(ID), &recovered(&[entry(0, 0, 2)], 2, 1), &bootstrap, 0, policy(1000));
             let taken: Result<Option<Commit<()>>, Stopped> = replay.take(newer);
             assert!(matches!(taken, Err(Stopped::NewerEntry { index: 2 })), "{context} bytes of context");
         }
@@ -370,7 +372,7 @@ mod tests {
             let entries: Vec<Entry> = (2..=last).map(|index| entry(0, 0, index)).collect();
             let mut recovered = recovered(&entries, last, base);
             recovered.hard_state.term = term;
-            let replay = Replay::new(ID, &recovered, &bootstrap, 0, policy(1000));
+            let replay = Replay::new(MemberId(ID), &recovered, &bootstrap, 0, policy(1000));
             assert_eq!(replay.is_fresh(), is_fresh, "term {term}, log from {base} to {last}");
         }
     }
@@ -383,7 +385,7 @@ mod tests {
         let meta = Meta { cluster_id, ..Meta::bootstrap(&[member(1), member(2), member(3)]) };
         let entries = [entry(2, 3, 2), entry(2, 4, 3), entry(5, 0, 4), entry(4, 1, 5)];
         for (commit, is_joining) in [(1, true), (2, false)] {
-            let mut replay = Replay::new(4, &recovered(&entries, commit, 1), &meta, 0, policy(1000));
+            let mut replay = Replay::new(MemberId(4), &recovered(&entries, commit, 1), &meta, 0, policy(1000));
             for entry in &entries {
                 replay.take::<()>(entry.clone()).unwrap();
             }
@@ -395,7 +397,7 @@ mod tests {
     #[test]
     fn change_of_raft_legacy_type_fails_startup() {
         let bootstrap = Meta::bootstrap(&[member(1)]);
-        let mut replay = Replay::new(ID, &recovered(&[entry(0, 0, 2)], 2, 1), &bootstrap, 0, policy(1000));
+        let mut replay = Replay::new(MemberId(ID), &recovered(&[entry(0, 0, 2)], 2, 1), &bootstrap, 0, policy(1000));
         let legacy = Entry { entry_type: EntryType::EntryConfChange, ..entry(0, 0, 2) };
         assert!(matches!(replay.take::<()>(legacy), Err(Stopped::NewerEntry { index: 2 })));
     }
@@ -424,7 +426,7 @@ mod tests {
             // The log on disk begins anywhere up to the snapshot.
             let base = 1 + base % covered;
             let recovered = recovered(&entries, commit, base);
-            let mut replay = Replay::new(ID, &recovered, &meta, 0, policy(memory));
+            let mut replay = Replay::new(MemberId(ID), &recovered, &meta, 0, policy(memory));
             let mut commits = Vec::new();
             for entry in recovered.entries.read() {
                 let commit: Option<Commit<()>> = replay.take(entry.unwrap()).unwrap();
@@ -432,7 +434,7 @@ mod tests {
             }
             let (expected, members) = by_raft(&recovered, entries.clone(), &meta);
             prop_assert_eq!(commits, expected);
-            let conf_state = replay.raft.conf_state().clone();
+            let configuration = replay.raft.configuration().clone();
             let after = || entries.iter().filter(|entry| entry.index > meta.index);
             let (mut log_hash, mut term_hashes) = (meta.log_hash, TermHashes::default());
             for entry in after().filter(|entry| entry.index <= commit) {
@@ -452,7 +454,7 @@ mod tests {
             let is_full = dropped.is_none_or(|entry| replay.kept_bytes + entry_memory_bytes(entry) > memory);
             prop_assert!(is_full, "followers may need more than {} bytes", replay.kept_bytes);
             let settings = Settings {
-                id: ID,
+                id: MemberId(ID),
                 bootstrap_hash: 1,
                 process: Process::default(),
                 tick: std::time::Duration::from_millis(100),
@@ -471,7 +473,7 @@ mod tests {
             prop_assert_eq!((core.log_hash(commit), core.term_hashes()), (Some(log_hash), &expected.term_hashes));
             prop_assert_eq!((origin.log_base, origin.retention.index()), (base, meta.index));
             let status = core.status();
-            prop_assert_eq!((status.commit, status.last, core.conf_state()), (commit, last, &conf_state));
+            prop_assert_eq!((status.commit, status.last, core.configuration()), (commit, last, &configuration));
             prop_assert!(core.handle_ready().committed.is_empty(), "all of it went to the service before");
             prop_assert_eq!(core.term_at(last), entries.last().map(|entry| entry.term).or(Some(1)));
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftkv_channels as channel;
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
-use raftkv_cluster::{ClusterId, LogPosition};
+use raftkv_cluster::{ClusterId, LogPosition, MemberId};
 use tokio::sync::oneshot;
 
 use crate::Node;
@@ -34,9 +34,9 @@ impl<A: Send + 'static> Node<A> {
             urls: member.urls.clone(),
             profile: self.members.profile(member.id),
             secrets: Vec::new(),
-            votes: self.core.conf_state().voters.contains(&member.id),
+            votes: self.core.configuration().voters.contains(&member.id),
             stays_learner: self.members.awaits_operator(member.id),
-            is_too_small: self.core.conf_state().learners.contains(&member.id)
+            is_too_small: self.core.configuration().learners.contains(&member.id)
                 && self.members.check_memory(member.id).is_err(),
             progress: self.core.progress(member.id),
             connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
@@ -68,7 +68,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Returns the members that keep the cluster from using this version's command format.
-    fn outdated_members(&self) -> Vec<u64> {
+    fn outdated_members(&self) -> Vec<MemberId> {
         let newest = self.settings.process.profile.command_format;
         // The format in use is 0 until the cluster is bootstrapped.
         let is_upgrading = (1..newest).contains(&self.members.command_format());
@@ -115,10 +115,9 @@ impl<A: Send + 'static> Node<A> {
 
     /// Serves a lag request from a local client.
     pub(crate) fn find_lags(&self, reply: oneshot::Sender<Option<Lags>>) {
-        let leader = self.election.leader();
-        if leader == 0 || self.core.is_leader() {
+        let Some(leader) = self.election.leader().filter(|_| !self.core.is_leader()) else {
             return channel::respond(reply, self.lags());
-        }
+        };
         let asked = self.peers.call(leader, to_json(&Call::Lags));
         // The task ends when the leader responds or the connection closes.
         tokio::spawn(async move {
@@ -138,7 +137,7 @@ impl<A: Send + 'static> Node<A> {
 
     pub(crate) fn position(&self) -> Position {
         let core = self.core.status();
-        let to_leader = self.peers.status().into_iter().find(|peer| peer.id == core.leader);
+        let to_leader = self.peers.status().into_iter().find(|peer| Some(peer.id) == core.leader);
         Position {
             role: self.core.role(),
             term: core.term,
@@ -160,7 +159,7 @@ impl<A: Send + 'static> Node<A> {
             let lag = Lag {
                 entries: last.saturating_sub(progress.matched),
                 health: self.peer_table.health(id, self.now),
-                votes: self.core.conf_state().voters.contains(&id),
+                votes: self.core.configuration().voters.contains(&id),
                 is_receiving_snapshot: self.core.is_sending_snapshot(id),
             };
             lags.insert(id, lag);

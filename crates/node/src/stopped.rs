@@ -4,7 +4,7 @@
 //! it: a file that the next start finds.
 
 use raftkv_channels::ServiceGone;
-use raftkv_cluster::PeerUrl;
+use raftkv_cluster::{MemberId, PeerUrl};
 use raftkv_wal as wal;
 use raftkv_wal::mark::Mark;
 
@@ -22,28 +22,28 @@ pub enum Stopped {
          unsafe. Put the original directory back. If it is lost, move this one aside and start again to rejoin under a \
          new ID"
     )]
-    OtherDirectory { peer: u64, is_new: bool },
+    OtherDirectory { peer: MemberId, is_new: bool },
     #[error(
         "member {peer} reports that another process runs with this member's data directory, or with a copy of it. A \
          member must never run twice. To rejoin under a new ID, move this directory aside and start again"
     )]
-    Superseded { peer: u64 },
+    Superseded { peer: MemberId },
     #[error(
         "this member acknowledged entries up to {commit} to leader {leader}, but its log ends at {last}: its disk lost \
          data. Restart the member: it will move its files aside and rejoin under a new ID"
     )]
-    DataLost { leader: u64, commit: u64, last: u64 },
+    DataLost { leader: MemberId, commit: u64, last: u64 },
     #[error(
         "this member's log lacks the committed entry that added member {id}: its disk lost data. Restart the member: \
          it will move its files aside and rejoin under a new ID"
     )]
-    UnknownVoter { id: u64 },
+    UnknownVoter { id: MemberId },
     #[error(
         "this member's log has diverged from that of member {peer} and the cluster, probably because members were \
          restored from old disk copies. It may hold acknowledged writes that the cluster has lost. Save them, then \
          move the data directory aside and start again"
     )]
-    Diverged { peer: u64 },
+    Diverged { peer: MemberId },
     #[error(
         "this member has failed an integrity check: {detail}. Restart it to reload its data from disk, and test this \
          machine's RAM"
@@ -54,7 +54,7 @@ pub enum Stopped {
          this data directory aside, but keep it, because it may have newer writes. Then start again to join the \
          recovered cluster, with its member list or a join URL"
     )]
-    ClusterReplaced { peer: u64 },
+    ClusterReplaced { peer: MemberId },
     #[error(
         "this member bootstrapped its own cluster, but the cluster of {by} has a leader and lists this address. This \
          member has stopped and keeps its files. To join that cluster, move the data directory aside and start again \

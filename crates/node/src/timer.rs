@@ -11,8 +11,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// A point in the node's time: the number of ticks since startup.
 ///
-/// A length of time is a plain `u64`, with `ticks` in its name. Adding one to a `Tick` gives a later
-/// `Tick`, and the difference of two `Tick`s is such a length.
+/// A length of time is a plain `u64`, with `ticks` in its name. Adding a length to a `Tick` gives
+/// a later `Tick`, and the difference of two `Tick`s is a length.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Tick(pub u64);

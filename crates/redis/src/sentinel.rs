@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_memory_budget::Account;
-use raftkv_store::{MemberStatus, NodeStatus, Service};
+use raftkv_store::{MemberId, MemberStatus, NodeStatus, Service};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -31,14 +31,14 @@ const NAMES_MAX: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// The ID of the member.
-    pub id: u64,
+    pub id: MemberId,
     pub host: String,
     pub port: u16,
 }
 
 impl Endpoint {
     /// Parses `HOST:PORT`.
-    pub fn parse(id: u64, address: &str) -> Option<Self> {
+    pub fn parse(id: MemberId, address: &str) -> Option<Self> {
         let (host, port) = address.rsplit_once(':')?;
         Some(Endpoint { id, host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
     }
@@ -81,8 +81,7 @@ impl Sentinel {
 
     /// Returns the master, and notifies the subscribers if it has changed.
     pub fn update_master(&self, node: &NodeStatus) -> Option<Endpoint> {
-        // 0 means that no leader is known.
-        if node.leader != 0 {
+        if node.leader.is_some() {
             let new = Some(self.choose_master(node));
             self.master.send_if_modified(|master| {
                 let has_changed = *master != new;
@@ -96,7 +95,7 @@ impl Sentinel {
     /// Returns the leader. If it has no Redis port, returns the first connected voter that has one,
     /// or else this member.
     fn choose_master(&self, node: &NodeStatus) -> Endpoint {
-        let leader = node.members.iter().filter(|member| member.id == node.leader);
+        let leader = node.members.iter().filter(|member| Some(member.id) == node.leader);
         let voters = node.members.iter().filter(|member| member.votes && is_connected(member));
         // Use the local copy of this member's address, which reaches the log only some time after
         // startup.

@@ -16,7 +16,7 @@ mod range;
 
 use std::borrow::Cow;
 
-use raftkv_log::{Space, Timestamp};
+use raftkv_log::{MemberId, Space, Timestamp};
 use serde::{Deserialize, Serialize};
 
 pub use self::auth::{
@@ -80,7 +80,7 @@ pub enum Command<'a> {
     Settings { history_bytes_max: u64 },
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, commands
     /// that take space are rejected.
-    Alarm { member: Option<u64> },
+    Alarm { member: Option<MemberId> },
     /// Changes users or roles. It is boxed, because it is twice as large as the frequent commands.
     Auth(Box<AuthChange>),
     /// Stores a new token for the user in whose name the command runs.

@@ -102,11 +102,14 @@ fn duration(millis: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_log::MemberId;
+
     use super::*;
 
     fn status(name: &str, voters: [Setting; 2]) -> SettingStatus {
         let voters = voters.map(|setting| MemberSettings::from([(name.to_owned(), setting)]));
-        statuses(&SharedSettings { voters: (1..).zip(voters).collect(), ..Default::default() }).remove(0)
+        let voters = (1..).map(MemberId).zip(voters).collect();
+        statuses(&SharedSettings { voters, ..Default::default() }).remove(0)
     }
 
     #[test]

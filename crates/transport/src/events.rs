@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use raftkv_channels::{ChangeReply, ClusterChange};
 use raftkv_cluster::discovery::ClusterView;
-use raftkv_cluster::{LogSummary, PeerUrl, Process};
+use raftkv_cluster::{LogSummary, MemberId, PeerUrl, Process};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -37,7 +37,7 @@ pub enum PeerEvent {
     /// content.
     Message(Packet),
     /// A part of a long message has arrived: the link is slow, but the peer is reachable.
-    PartialMessage { peer: u64 },
+    PartialMessage { peer: MemberId },
     /// A request from another member's node, such as a membership change.
     ///
     /// The transport does not parse the request or the response; each has at most
@@ -48,13 +48,13 @@ pub enum PeerEvent {
     Snapshot { message: Message },
     /// A [`Peers::send_snapshot`](crate::Peers::send_snapshot) has finished. Sent once for each
     /// call.
-    SnapshotSent { peer: u64, delivered: bool },
+    SnapshotSent { peer: MemberId, delivered: bool },
     /// A peer has found the snapshot from this member corrupt.
     SnapshotRejected,
     /// Another process, or the discovery monitor, asks for this member's view of the cluster.
     Describe { reply: oneshot::Sender<ClusterView> },
     /// Discovery found a peer at this URL.
-    Located { peer: u64, url: PeerUrl },
+    Located { peer: MemberId, url: PeerUrl },
     /// This member has bootstrapped a single-member cluster, but discovery found that its address
     /// belongs to the cluster of the member at `by`.
     Displaced { by: PeerUrl },
@@ -67,7 +67,7 @@ pub enum PeerEvent {
     /// replaces those of the previous event, and is empty once they are gone.
     ForeignMembers { urls: Vec<PeerUrl> },
     /// Discovery found these voters in the log of a member of this cluster.
-    PeerVoters { voters: Vec<u64> },
+    PeerVoters { voters: Vec<MemberId> },
     /// A member asks to join or to move. The transport has verified that it listens at its URL.
     Join { change: ClusterChange, reply: ChangeReply },
     /// A peer process introduces itself for the first time. `process` has its *directory ID*, the
@@ -76,25 +76,25 @@ pub enum PeerEvent {
     ///
     /// The transport accepts the peer once the node has returned `Ok`. Otherwise, it asks again
     /// when the peer reconnects.
-    CheckPeer { peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
+    CheckPeer { peer: MemberId, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
     /// The inbound stream is open: the peer has accepted this member's request for it. `leader` is
-    /// the peer's current leader, or 0 for none.
-    Accepted { peer: u64, leader: u64 },
+    /// the peer's current leader, if it knows one.
+    Accepted { peer: MemberId, leader: Option<MemberId> },
     /// The outbound stream is open: this member has accepted the peer's request for it.
-    StreamOpened { peer: u64 },
+    StreamOpened { peer: MemberId },
     /// Messages to the peer were lost, or a stream broke.
     ///
     /// The transport coalesces reports that the node has not received yet.
-    Unreachable { peer: u64 },
+    Unreachable { peer: MemberId },
     /// All addresses of the peer refuse connections: its process is gone, and the hosts are up.
     ///
     /// Sent after each connection attempt.
-    ConnectionRefused { peer: u64 },
+    ConnectionRefused { peer: MemberId },
     /// The peer rejected this member. Sent after each connection attempt.
     ///
     /// [`PeerRejection::is_from_peer`] tells whether it comes from the verified peer, or from any
     /// process at the peer's address.
-    Rejected { peer: u64, rejection: PeerRejection },
+    Rejected { peer: MemberId, rejection: PeerRejection },
 }
 
 /// The node's response to [`PeerEvent::CheckPeer`].
@@ -108,7 +108,7 @@ pub type PeerCheck = Result<(), PeerRejection>;
 pub struct EventSender {
     events: mpsc::Sender<PeerEvent>,
     /// Peers whose [`PeerEvent::Unreachable`] waits for capacity in the channel.
-    unreachable: Mutex<BTreeSet<u64>>,
+    unreachable: Mutex<BTreeSet<MemberId>>,
     unreachable_added: Notify,
 }
 
@@ -140,7 +140,7 @@ impl EventSender {
     /// Reports a peer as unreachable, without waiting.
     ///
     /// [`EventSender::send_unreachable`] sends the event.
-    pub fn report_unreachable(&self, peer: u64) {
+    pub fn report_unreachable(&self, peer: MemberId) {
         if self.unreachable.lock().insert(peer) {
             self.unreachable_added.notify_one();
         }
@@ -156,7 +156,7 @@ impl EventSender {
         }
     }
 
-    fn next_unreachable(&self) -> Option<u64> {
+    fn next_unreachable(&self) -> Option<MemberId> {
         self.unreachable.lock().pop_first()
     }
 }

@@ -57,7 +57,7 @@ use bytes::Bytes;
 use raft::eraftpb::Message;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
-use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
+use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl, Process};
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -87,7 +87,7 @@ pub struct Transport {
 
 /// The identity of this member, and what the transport needs from the rest of the process.
 pub struct Settings {
-    pub id: u64,
+    pub id: MemberId,
     pub bootstrap_hash: u64,
     /// The process that this member announces to its peers.
     ///
@@ -149,17 +149,17 @@ pub trait Peers: Send {
 
     /// Returns whether the stream to a peer is open, and has no large backlog. A follower forwards
     /// writes only then.
-    fn has_room(&self, peer: u64) -> bool;
+    fn has_room(&self, peer: MemberId) -> bool;
 
     /// Sends a request to a peer's node, such as a membership change. Returns the response.
     ///
     /// Both have at most `CALL_BYTES_MAX` bytes.
-    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes>;
+    fn call(&self, peer: MemberId, body: Bytes) -> ForwardFuture<Bytes>;
 
-    /// Sets the leader that this member reports to its peers, 0 for none.
+    /// Sets the leader that this member reports to its peers.
     ///
     /// If this member is not that leader, its queued appends and forwarded writes may be dropped.
-    fn set_leader(&self, leader: u64);
+    fn set_leader(&self, leader: Option<MemberId>);
 
     /// Sets the summary of the log that this member sends in its handshakes.
     fn set_log_summary(&self, log: Option<LogSummary>);
@@ -182,7 +182,7 @@ pub trait Peers: Send {
     ///
     /// Use it for removed members that [`Peers::set_peers`] never listed, for example after a
     /// snapshot.
-    fn drop_peer(&self, id: u64);
+    fn drop_peer(&self, id: MemberId);
 
     /// Returns the status of all peers, by ID.
     fn status(&self) -> Vec<PeerStatus>;
@@ -204,7 +204,7 @@ impl Peers for Transport {
         let mut packets = packets.into_iter().peekable();
         while let Some(to) = packets.peek().map(|packet| packet.message.to) {
             let group = std::iter::from_fn(|| packets.next_if(|packet| packet.message.to == to));
-            match self.supervisor.peer(to) {
+            match self.supervisor.peer(MemberId(to)) {
                 Some(peer) => {
                     let dropped = peer.outbox.push(group);
                     self.supervisor.shared.record_dropped(&peer, dropped);
@@ -220,24 +220,24 @@ impl Peers for Transport {
     }
 
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
-        let peer = self.supervisor.peer(message.to);
+        let peer = self.supervisor.peer(MemberId(message.to));
         requests::send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
     }
 
-    fn has_room(&self, peer: u64) -> bool {
+    fn has_room(&self, peer: MemberId) -> bool {
         self.supervisor.peer(peer).is_some_and(|peer| peer.outbox.has_room())
     }
 
-    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, peer: MemberId, body: Bytes) -> ForwardFuture<Bytes> {
         let supervisor = self.supervisor.clone();
         Box::pin(async move { requests::call::call(&supervisor, peer, body).await })
     }
 
-    fn set_leader(&self, leader: u64) {
+    fn set_leader(&self, leader: Option<MemberId>) {
         self.supervisor.shared.set_leader(leader);
         // A former leader drops its queued appends, because on a slow link they would keep its
         // followers from electing the next one.
-        if leader != self.supervisor.shared.identity.id {
+        if leader != Some(self.supervisor.shared.identity.id) {
             for peer in self.supervisor.peers() {
                 peer.outbox.drop_entries();
             }
@@ -257,7 +257,7 @@ impl Peers for Transport {
         self.supervisor.set_members(peers);
     }
 
-    fn drop_peer(&self, id: u64) {
+    fn drop_peer(&self, id: MemberId) {
         self.supervisor.remove(id);
     }
 

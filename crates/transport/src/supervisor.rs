@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raftkv_cluster::metrics::Metrics;
-use raftkv_cluster::{ClusterId, Member, PeerUrl, metrics};
+use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl, metrics};
 
 use crate::connections::discover::{discover, find_duplicate, possible_urls};
 use crate::connections::{probe, stream};
@@ -24,7 +24,7 @@ const UNLISTED_PEERS_MAX: usize = 64;
 /// Owns the peers. Adding a peer starts its tasks, and removing it stops them.
 pub struct PeerSupervisor {
     pub shared: Arc<Shared>,
-    peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
+    peers: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     /// The members with the URLs that the log records. The transport may dial different URLs.
     pub logged: Mutex<Vec<Member>>,
 }
@@ -34,7 +34,7 @@ impl PeerSupervisor {
         Arc::new(PeerSupervisor { shared, peers: Mutex::default(), logged: Mutex::default() })
     }
 
-    pub fn peer(&self, id: u64) -> Option<Arc<Peer>> {
+    pub fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
         self.peers.lock().get(&id).cloned()
     }
 
@@ -49,9 +49,9 @@ impl PeerSupervisor {
     /// never listed stay.
     pub fn set_members(self: &Arc<Self>, members: Vec<Member>) {
         let mut peers = self.peers.lock();
-        let listed: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
+        let listed: BTreeSet<MemberId> = members.iter().map(|member| member.id).collect();
         let removed = peers.values().filter(|peer| peer.is_listed() && !listed.contains(&peer.id));
-        let removed: Vec<u64> = removed.map(|peer| peer.id).collect();
+        let removed: Vec<MemberId> = removed.map(|peer| peer.id).collect();
         for id in removed {
             self.remove_from(&mut peers, id);
         }
@@ -99,7 +99,7 @@ impl PeerSupervisor {
         if peers.values().filter(|peer| !peer.is_listed()).count() >= UNLISTED_PEERS_MAX {
             return Err(RequestError::Busy);
         }
-        tracing::info!(peer = id, "accepted a connection from a peer that is not in the local member list yet");
+        tracing::info!(peer = id.0, "accepted a connection from a peer that is not in the local member list yet");
         let is_listed = false;
         let peer = self.start(id, urls, is_listed);
         peer.check_incarnation(incarnation)?;
@@ -111,7 +111,11 @@ impl PeerSupervisor {
     /// Rejects a new process of a peer if it runs on a copy of the data directory. The evidence is
     /// another process with the same directory ID, which responds at a URL that this member dials
     /// or that the log records for the peer.
-    async fn reject_copy(&self, id: u64, Incarnation { directory_id, boot }: Incarnation) -> Result<(), PeerRejection> {
+    async fn reject_copy(
+        &self,
+        id: MemberId,
+        Incarnation { directory_id, boot }: Incarnation,
+    ) -> Result<(), PeerRejection> {
         let Some(peer) = self.peer(id) else { return Ok(()) };
         let dialed = peer.urls().into_iter().map(|(_, url)| url).collect();
         let urls = possible_urls(id, dialed, &self.logged.lock());
@@ -119,7 +123,7 @@ impl PeerSupervisor {
         let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
         if peer.log_throttles.superseded.is_due() {
             tracing::warn!(
-                peer = id,
+                peer = id.0,
                 "rejected a peer that uses a copy of the data directory of the member at {url}; stop the process \
                  that uses the copy"
             );
@@ -145,7 +149,7 @@ impl PeerSupervisor {
     }
 
     /// Creates a peer and starts its two tasks. The caller adds it to `peers`.
-    fn start(self: &Arc<Self>, id: u64, urls: Vec<PeerUrl>, is_listed: bool) -> Arc<Peer> {
+    fn start(self: &Arc<Self>, id: MemberId, urls: Vec<PeerUrl>, is_listed: bool) -> Arc<Peer> {
         let shared = &self.shared;
         let tasks = &shared.tasks;
         let peer = Arc::new(Peer::new(id, urls, is_listed, &shared.metrics, tasks.stop.child_token()));
@@ -181,11 +185,11 @@ impl PeerSupervisor {
     /// Removes a peer, and forgets that the node has accepted it.
     ///
     /// `id` need not be a current peer.
-    pub fn remove(&self, id: u64) {
+    pub fn remove(&self, id: MemberId) {
         self.remove_from(&mut self.peers.lock(), id);
     }
 
-    fn remove_from(&self, peers: &mut BTreeMap<u64, Arc<Peer>>, id: u64) {
+    fn remove_from(&self, peers: &mut BTreeMap<MemberId, Arc<Peer>>, id: MemberId) {
         self.shared.known_peers.forget(id);
         if let Some(peer) = peers.remove(&id) {
             peer.stop.cancel();
@@ -195,8 +199,8 @@ impl PeerSupervisor {
     }
 }
 
-fn remove_metrics(metrics: &Metrics, peer: u64) {
-    let label = metrics::PeerLabel { peer };
+fn remove_metrics(metrics: &Metrics, peer: MemberId) {
+    let label = metrics::PeerLabel { peer: peer.0 };
     metrics.peer_up.remove(&label);
     metrics.peer_sent_bytes.remove(&label);
     metrics.peer_received_bytes.remove(&label);
@@ -224,7 +228,7 @@ mod tests {
     #[tokio::test]
     async fn peer_listed_at_its_timeout_stays() {
         let settings = Settings {
-            id: 1,
+            id: MemberId(1),
             bootstrap_hash: 1,
             process: Process::default(),
             cluster_id: None,
@@ -241,14 +245,14 @@ mod tests {
             supervisor.peers.lock().insert(id, peer.clone());
             peer
         };
-        let two = add_unlisted(2);
-        let three = add_unlisted(3);
-        supervisor.set_members(vec![Member { id: 2, urls: vec![] }]);
-        assert!(!supervisor.remove_unlisted(&two) && supervisor.peer(2).is_some());
-        assert!(supervisor.remove_unlisted(&three) && supervisor.peer(3).is_none());
+        let two = add_unlisted(MemberId(2));
+        let three = add_unlisted(MemberId(3));
+        supervisor.set_members(vec![Member { id: MemberId(2), urls: vec![] }]);
+        assert!(!supervisor.remove_unlisted(&two) && supervisor.peer(MemberId(2)).is_some());
+        assert!(supervisor.remove_unlisted(&three) && supervisor.peer(MemberId(3)).is_none());
 
-        add_unlisted(3);
-        assert!(supervisor.remove_unlisted(&three) && supervisor.peer(3).is_some(), "the new peer 3 stays");
+        add_unlisted(MemberId(3));
+        assert!(supervisor.remove_unlisted(&three) && supervisor.peer(MemberId(3)).is_some(), "the new peer 3 stays");
         supervisor.shared.tasks.close().await;
     }
 }

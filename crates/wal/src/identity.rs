@@ -10,7 +10,7 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
+use raftkv_cluster::{ClusterId, MemberId, format_cluster_ids, parse_cluster_ids};
 use rustix::fs::OFlags;
 
 use crate::disk::{Disk, MovedDir, create_private_dir, failed, open_at, read_all, replace_file};
@@ -73,7 +73,7 @@ pub struct DirectoryIdentity {
     /// The hash of the cluster's initial members.
     pub bootstrap_hash: u64,
     /// The member ID, or 0 until the cluster assigns one.
-    pub member: u64,
+    pub member: MemberId,
     /// Random and never 0. It is chosen when the directory is first used.
     pub directory_id: u64,
     /// The cluster ID that a joining member expects. An initial member learns it from its log.
@@ -124,7 +124,7 @@ impl DirectoryIdentity {
         disk: &dyn Disk,
         data_dir: &Path,
         bootstrap_hash: u64,
-        member: u64,
+        member: MemberId,
         cluster_id: Option<ClusterId>,
     ) -> Result<DirectoryIdentity, Error> {
         let mut directory_id = DirectoryIdentity::load(disk, data_dir)?.map_or(0, |earlier| earlier.directory_id);
@@ -255,7 +255,7 @@ mod tests {
         let cluster_id = ClusterId::new(0xa7);
         DirectoryIdentity {
             bootstrap_hash: 0xc1,
-            member: 3,
+            member: MemberId(3),
             directory_id,
             cluster_id,
             replaces: Vec::new(),
@@ -279,13 +279,20 @@ mod tests {
         let data_dir = dir.path().join("new");
         let lock = DirectoryLock::take(&data_dir).unwrap();
         assert_eq!(DirectoryIdentity::load(&RealDisk, &data_dir).unwrap(), None);
-        let one = DirectoryIdentity::create(&RealDisk, &data_dir, 7, 1, None).unwrap();
+        let one = DirectoryIdentity::create(&RealDisk, &data_dir, 7, MemberId(1), None).unwrap();
         assert_eq!(DirectoryIdentity::load(&RealDisk, &data_dir).unwrap().as_ref(), Some(&one));
-        let again = DirectoryIdentity::create(&RealDisk, &data_dir, 8, 2, None).unwrap();
-        assert_eq!((again.directory_id, again.member), (one.directory_id, 2), "the first start was interrupted");
+        let again = DirectoryIdentity::create(&RealDisk, &data_dir, 8, MemberId(2), None).unwrap();
+        assert_eq!(
+            (again.directory_id, again.member),
+            (one.directory_id, MemberId(2)),
+            "the first start was interrupted"
+        );
         drop(lock);
         fs::remove_dir_all(&data_dir).unwrap();
-        assert_ne!(DirectoryIdentity::create(&RealDisk, &data_dir, 7, 1, None).unwrap().directory_id, one.directory_id);
+        assert_ne!(
+            DirectoryIdentity::create(&RealDisk, &data_dir, 7, MemberId(1), None).unwrap().directory_id,
+            one.directory_id
+        );
     }
 
     #[test]
@@ -381,7 +388,7 @@ mod tests {
     fn new_identity_keeps_its_fields_and_records_log() {
         let disk = MemoryDisk::new();
         let data_dir = Path::new("/data");
-        let created = DirectoryIdentity::create(&disk, data_dir, 0xc1, 3, ClusterId::new(0xa7)).unwrap();
+        let created = DirectoryIdentity::create(&disk, data_dir, 0xc1, MemberId(3), ClusterId::new(0xa7)).unwrap();
         assert!(!created.has_log);
         let expected = DirectoryIdentity { directory_id: created.directory_id, ..identity() };
         assert_eq!(created.record_log(&disk, data_dir).unwrap(), expected);

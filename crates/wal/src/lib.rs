@@ -53,7 +53,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
-use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, MemberId};
 
 use self::disk::Disk;
 pub use self::error::Error;
@@ -86,7 +86,7 @@ pub struct Append {
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
     /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
-    pub directory_ids: BTreeMap<u64, u64>,
+    pub directory_ids: BTreeMap<MemberId, u64>,
 }
 
 impl Append {
@@ -112,7 +112,7 @@ pub struct Recovered {
     /// for the initial state.
     pub entries: Entries,
     /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
-    pub directory_ids: BTreeMap<u64, u64>,
+    pub directory_ids: BTreeMap<MemberId, u64>,
     /// The last entry that was compacted away or replaced by an installed snapshot.
     pub compacted: Option<LogPosition>,
     /// The length of the torn write discarded from the end of the log. It was never acknowledged.

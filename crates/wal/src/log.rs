@@ -17,7 +17,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use raft::eraftpb::HardState;
 use raftkv_cluster::metrics::Metrics;
-use raftkv_cluster::{LogPosition, Member};
+use raftkv_cluster::{LogPosition, Member, MemberId};
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
@@ -59,7 +59,7 @@ struct Checkpoint {
     initial_members: Vec<Member>,
     boot: u64,
     hard_state: Option<HardState>,
-    directory_ids: BTreeMap<u64, u64>,
+    directory_ids: BTreeMap<MemberId, u64>,
     /// The entry before the first one in the log.
     base: LogPosition,
     last_index: u64,

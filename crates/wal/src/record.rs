@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
-use raftkv_cluster::{LogPosition, Member};
+use raftkv_cluster::{LogPosition, Member, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The maximum length of a frame, including its header. It is the same on all nodes and exceeds
@@ -40,7 +40,7 @@ pub enum Record {
     Boot(u64),
     /// A peer's directory ID, as this member first saw it.
     DirectoryId {
-        member: u64,
+        member: MemberId,
         directory_id: u64,
     },
     /// The entries up to `base` were compacted away. The log holds the entries after `base` up to
@@ -167,8 +167,8 @@ pub fn put_boot(out: &mut Vec<u8>, number: u64) {
     put_numbers(out, KIND_BOOT, &[number]);
 }
 
-pub fn put_directory_id(out: &mut Vec<u8>, member: u64, directory_id: u64) {
-    put_numbers(out, KIND_DIRECTORY_ID, &[member, directory_id]);
+pub fn put_directory_id(out: &mut Vec<u8>, member: MemberId, directory_id: u64) {
+    put_numbers(out, KIND_DIRECTORY_ID, &[member.0, directory_id]);
 }
 
 pub fn put_compacted(out: &mut Vec<u8>, base: LogPosition, last: u64) {
@@ -236,7 +236,7 @@ impl<'a> RecordDecoder<'a> {
                 Record::HardState(state)
             }
             KIND_BOOT => Record::Boot(body.u64()?),
-            KIND_DIRECTORY_ID => Record::DirectoryId { member: body.u64()?, directory_id: body.u64()? },
+            KIND_DIRECTORY_ID => Record::DirectoryId { member: MemberId(body.u64()?), directory_id: body.u64()? },
             KIND_COMPACTED => {
                 Record::Compacted { base: LogPosition { index: body.u64()?, term: body.u64()? }, last: body.u64()? }
             }
@@ -266,7 +266,7 @@ impl<'a> RecordDecoder<'a> {
     fn initial_members(&mut self) -> Result<Vec<Member>, Malformed> {
         let json = std::mem::take(&mut self.0);
         match serde_json::from_slice::<Vec<Member>>(json) {
-            Ok(members) if members.iter().all(|member| member.id != 0) => Ok(members),
+            Ok(members) if members.iter().all(|member| member.id != MemberId(0)) => Ok(members),
             _ => Err(Malformed("the initial members are invalid")),
         }
     }
@@ -337,15 +337,18 @@ mod tests {
     fn any_record() -> impl Strategy<Value = Record> {
         let bytes = || proptest::collection::vec(any::<u8>(), 0..40);
         let urls = proptest::collection::vec((1u16..).prop_map(|port| format!("http://a.b:{port}")), 0..3);
-        let member = (1u64.., urls)
-            .prop_map(|(id, urls)| Member { id, urls: urls.iter().map(|url| PeerUrl::parse(url).unwrap()).collect() });
+        let member = (1u64.., urls).prop_map(|(id, urls)| Member {
+            id: MemberId(id),
+            urls: urls.iter().map(|url| PeerUrl::parse(url).unwrap()).collect(),
+        });
         prop_oneof![
             proptest::collection::vec(member, 0..4).prop_map(Record::Bootstrap),
             (any::<u64>(), any::<u64>(), 0..3u8, bytes(), bytes())
                 .prop_map(|(term, index, kind, context, data)| Record::Entry(entry(term, index, kind, context, data))),
             any::<[u64; 3]>().prop_map(|[term, vote, commit]| Record::HardState(hard_state(term, vote, commit))),
             any::<u64>().prop_map(Record::Boot),
-            any::<[u64; 2]>().prop_map(|[member, directory_id]| Record::DirectoryId { member, directory_id }),
+            any::<[u64; 2]>()
+                .prop_map(|[member, directory_id]| Record::DirectoryId { member: MemberId(member), directory_id }),
             any::<[u64; 3]>()
                 .prop_map(|[index, term, last]| Record::Compacted { base: LogPosition { index, term }, last }),
         ]
@@ -384,14 +387,14 @@ mod tests {
 
     #[test]
     fn frame_encoding_matches_golden_bytes() {
-        let member = Member { id: 1, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
+        let member = Member { id: MemberId(1), urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
         let mut frame = Vec::new();
         begin_frame(&mut frame);
         put_bootstrap(&mut frame, &[member]);
         put_entry(&mut frame, &entry(2, 3, 1, b"c".to_vec(), b"data".to_vec()));
         put_hard_state(&mut frame, &hard_state(2, 1, 3));
         put_boot(&mut frame, 7);
-        put_directory_id(&mut frame, 2, 0x0123_4567_89ab_cdef);
+        put_directory_id(&mut frame, MemberId(2), 0x0123_4567_89ab_cdef);
         put_compacted(&mut frame, LogPosition { index: 3, term: 2 }, 9);
         seal_frame(&mut frame, 0x5a17, 42);
         let hex: Vec<String> =

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use raftkv_config::shares::safe_quota_bytes;
 use raftkv_front_end::metrics::Metrics;
+use raftkv_log::MemberId;
 use raftkv_store::settings::format_bytes;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use raftkv_store::{DataMemory, MemoryStatus, Service};
@@ -34,7 +35,7 @@ pub async fn run(
 
 /// Returns a problem if the limit has fallen. The quota and the other shares follow it only at the
 /// next start.
-fn lowered_limit(id: u64, initial_bytes: u64, limit_bytes: u64) -> Option<ClusterProblem> {
+fn lowered_limit(id: MemberId, initial_bytes: u64, limit_bytes: u64) -> Option<ClusterProblem> {
     if limit_bytes >= initial_bytes {
         return None;
     }
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn only_a_lowered_limit_is_a_problem() {
-        let [lowered, same, raised] = [256, 1024, 2048].map(|limit| lowered_limit(2, 1024 * MIB, limit * MIB));
+        let [lowered, same, raised] =
+            [256, 1024, 2048].map(|limit| lowered_limit(MemberId(2), 1024 * MIB, limit * MIB));
         let ClusterProblem { cause, action, .. } = lowered.unwrap();
         assert!(cause.contains("member 2 has fallen from 1GiB to 256MiB, which is enough for 64MiB"), "{cause}");
         assert!(action.starts_with("raise the limit"));

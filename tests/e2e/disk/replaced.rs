@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use raftkv_backup::restore::{FirstRevision, Survivor, restore};
+use raftkv_cluster::MemberId;
 use raftkv_log::{Member, PeerUrl};
 use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::DirectoryIdentity;
@@ -105,7 +106,7 @@ fn moved_directories_are_reported_and_stay_in_use() {
     // An unmount uncovers a directory, which may have the files of a member that once waited there.
     let uncovered = &cluster.nodes[1].dir;
     fs::create_dir_all(uncovered.join("lost+found")).unwrap();
-    DirectoryIdentity::create(&RealDisk, uncovered, 0, 0, None).unwrap();
+    DirectoryIdentity::create(&RealDisk, uncovered, 0, MemberId(0), None).unwrap();
     let before = checksums(uncovered);
 
     let endpoint = cluster.nodes[0].endpoint();
@@ -228,7 +229,7 @@ fn volume_mounted_during_a_restore_stays_intact() {
         mount(&volume, &node.dir);
         Ok(())
     };
-    let own = Member { id: 1, urls: vec![PeerUrl::parse(&node.url()).unwrap()] };
+    let own = Member { id: MemberId(1), urls: vec![PeerUrl::parse(&node.url()).unwrap()] };
     let restored = restore(&backup, replay, &node.dir, own, FirstRevision::FromClock);
     assert_eq!(checksums(&volume), before);
     assert!(restored.unwrap_err().to_string().contains("was moved, replaced or remounted"));

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Command;
 
+use raftkv_cluster::MemberId;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, must_run, stdout_of, wait_for, wait_for_or};
@@ -61,7 +62,7 @@ fn one_instance_leads_through_faults(recipe: [&str; 2]) {
     let node = &cluster.nodes[2];
     let cli = |args: &[&str]| must_run(&[args, &["--endpoints", &node.endpoint()]].concat());
     // The failure of raftkv's own leader would extend all leases.
-    wait_for("member 3 leads", || block_on(node.client().transfer_leadership(3)).ok());
+    wait_for("member 3 leads", || block_on(node.client().transfer_leadership(MemberId(3))).ok());
     let ann = Instance::start(&cluster, recipe, "ann");
     let first_token = ann.wait_working(node);
     let mut bob = Instance::start(&cluster, recipe, "bob");

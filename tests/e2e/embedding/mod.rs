@@ -14,6 +14,7 @@ use futures_util::future::try_join_all;
 use raftkv::config::values::members;
 use raftkv::{Config, Server};
 use raftkv_client::Client;
+use raftkv_cluster::MemberId;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tempfile::TempDir;
 
@@ -25,7 +26,7 @@ use crate::requirements::require;
 fn cluster(dir: &TempDir, size: u64) -> Vec<Config> {
     let urls = Vec::from_iter((0..size).map(|_| format!("http://127.0.0.1:{}", free_port())));
     let config = |id: u64| Config {
-        id: Some(id),
+        id: Some(MemberId(id)),
         cluster: members(&urls.join(",")).unwrap(),
         port: free_port(),
         data_dir: Some(dir.path().join(id.to_string())),
@@ -103,7 +104,7 @@ async fn dropped_leader_is_replaced_and_rejoins() {
     try_join_all(servers.iter().map(Server::ready)).await.unwrap();
     client(&servers[0]).put("before", "1").await.unwrap();
 
-    let leader = wait_for("a leader", || servers[0].leader()) as usize - 1;
+    let leader = wait_for("a leader", || servers[0].leader()).0 as usize - 1;
     drop(servers.remove(leader));
     client(&servers[0]).put("after", "2").await.unwrap();
     let restarted = Server::start(configs[leader].clone()).await.unwrap();

@@ -3,13 +3,14 @@
 use std::fs;
 use std::path::Path;
 
+use raftkv_cluster::MemberId;
 use serde_json::Value;
 
 use crate::backups::{files, wait_archived, wait_status};
 use crate::harness::{Cluster, Node, block_on, must_run, request, run, wait_for};
 
 fn lead(node: &Node) {
-    wait_for("the transfer", || block_on(node.client().transfer_leadership(node.id)).ok());
+    wait_for("the transfer", || block_on(node.client().transfer_leadership(MemberId(node.id))).ok());
 }
 
 fn restart(node: &mut Node, flags: &[&str]) {

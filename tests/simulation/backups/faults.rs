@@ -5,6 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_backup::testing::Outage;
 use raftkv_backup::{BackupPolicy, Recipients};
+use raftkv_cluster::MemberId;
 
 use super::{POLICY, Scenario};
 use crate::world::faults::{cut, pick};
@@ -119,7 +120,7 @@ impl Scenario {
         let mut world = lock(&self.world);
         let leader = world.running().into_iter().find(|id| {
             let process = world.process_mut(*id);
-            !process.stopping && process.service.leadership().leader == *id
+            !process.stopping && process.service.leadership().leader == Some(MemberId(*id))
         });
         let Some(id) = leader else { return };
         match fault {

@@ -117,7 +117,7 @@ impl ExpectedState {
 
     /// Records a request, and returns false if the members must skip it.
     fn is_new(&mut self, request: RequestId) -> bool {
-        let NewestBoot { boot, highest } = self.newest.entry(request.node).or_default();
+        let NewestBoot { boot, highest } = self.newest.entry(request.node.0).or_default();
         // The process of an older boot is gone. The state machine skips its remaining writes.
         if request.boot < *boot {
             return false;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::MemberId;
 use raftkv_log::ClusterChange;
 use raftkv_redis::testing::run_programs;
 use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
@@ -138,7 +139,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     let (mut rng, term) = (lock(world).rng.fork(), leader.leadership().term);
     let voters = lock(world).oracle.voters().clone();
     let running = lock(world).running();
-    let others = Vec::from_iter(voters.iter().copied().filter(|id| *id != leader.id() && running.contains(id)));
+    let others = Vec::from_iter(voters.iter().copied().filter(|id| *id != leader.id().0 && running.contains(id)));
     let survives = others.len() > voters.len() / 2;
     let event = if survives { pick(&mut rng, &[Event::Nothing, Event::Transfer, Event::Kill]) } else { Event::Nothing };
     let (ttl_millis, sent_at, writer) = (rng.u64(2000..5000), lock(world).now(), leader.clone());
@@ -156,12 +157,12 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     match event {
         Event::Nothing => {}
         Event::Transfer => {
-            drop(tokio::spawn(async move { reconfigure(&leader, ClusterChange::Lead(others[0])).await }))
+            drop(tokio::spawn(async move { reconfigure(&leader, ClusterChange::Lead(MemberId(others[0]))).await }))
         }
         Event::Kill => {
             // A higher-priority voter may have taken over meanwhile.
             let current = self::leader(&lock(world)).unwrap_or(leader);
-            lock(world).kill(current.id());
+            lock(world).kill(current.id().0);
         }
     }
 
@@ -221,6 +222,6 @@ fn check_unix_time(world: &World) -> Result<(), String> {
 /// Returns the service of the newest leader.
 fn leader(world: &World) -> Option<Service> {
     let services = world.hosts.values().filter_map(|host| Some(&host.process.as_ref()?.service));
-    let leaders = services.filter(|service| service.leadership().leader == service.id());
+    let leaders = services.filter(|service| service.leadership().leader == Some(service.id()));
     leaders.max_by_key(|service| service.leadership().term).cloned()
 }

@@ -5,6 +5,7 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 
+use raftkv_cluster::MemberId;
 use raftkv_log::Handle;
 use raftkv_log::metrics::Metrics;
 use raftkv_log::status::{Finding, FindingKind};
@@ -50,7 +51,7 @@ async fn check_status(world: Shared, host: u64, handle: Handle<Store>) {
 
 impl World {
     fn check_finding(&mut self, id: u64, Finding { member, kind, detail, is_open, .. }: &Finding) {
-        if !is_open || *member != self.process_mut(id).member {
+        if !is_open || *member != MemberId(self.process_mut(id).member) {
             return;
         }
         self.note_because(format_args!("host {id} has a {} finding: ", kind.name()), detail);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::Leadership;
+use raftkv_cluster::MemberId;
 use raftkv_store::Error;
 use tokio::time::sleep;
 
@@ -89,7 +90,8 @@ fn schedule_check(world: &mut World, until: Millis, led: Option<(Leadership, Mil
 fn agreed_leadership(world: &World, majority: &Majority) -> Option<Leadership> {
     let mut named = majority.processes.keys().map(|id| leadership(world, *id));
     let first = named.next()??;
-    let agree = majority.processes.contains_key(&first.leader) && named.all(|other| other == Some(first));
+    let agree =
+        majority.processes.contains_key(&MemberId::or_zero(first.leader)) && named.all(|other| other == Some(first));
     agree.then_some(first)
 }
 
@@ -115,8 +117,8 @@ pub fn demand_write(world: &mut World, majority: Majority) {
     let before = leadership(world, id);
     // The store may lag with this write and with the one before it.
     let store_lag = 2 * world.store_lag_millis;
-    let has_leader = before.is_some_and(|before| majority.processes.contains_key(&before.leader));
-    let leader = before.filter(|_| has_leader).map(|before| before.leader);
+    let has_leader = before.is_some_and(|before| majority.processes.contains_key(&MemberId::or_zero(before.leader)));
+    let leader = before.filter(|_| has_leader).map(|before| MemberId::or_zero(before.leader));
     let failed_transfer = leader.map_or(0, |leader| failed_transfer_millis(world, &majority, leader));
     // Returns whether the client can stop.
     let check = move |world: &mut World, outcome: Result<(), Error>| {
@@ -187,7 +189,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     // A transfer that is due must come first. Its target may be a voter whose removal has failed.
     let is_outranked = |world: &World| {
         let is_fit = |id: &u64| world.hosts.get(id).map(|host| !host.settings.is_last_resort);
-        let own = newest(world).and_then(|known| is_fit(&known.leader));
+        let own = newest(world).and_then(|known| is_fit(&MemberId::or_zero(known.leader)));
         let running_voters = world.running().into_iter().filter(|id| world.oracle.voters().contains(id));
         members.iter().copied().chain(running_voters).any(|id| is_fit(&id) > own)
     };
@@ -216,7 +218,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     let after = newest(&lock(world));
     // An operator's last addition may still be in progress, and bring in the only fit voter.
     let [was_last_resort, is_last_resort] =
-        [before, after].map(|known| Some(lock(world).hosts.get(&known?.leader)?.settings.is_last_resort));
+        [before, after].map(|known| Some(lock(world).hosts.get(&known?.leader?.0)?.settings.is_last_resort));
     let has_fitter_leader = was_last_resort == Some(true) && is_last_resort == Some(false);
     if !writes.is_finished() || (after != before && !has_fitter_leader) {
         let done = writes.is_finished();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_cluster::{Member, Profile};
+use raftkv_cluster::{Member, MemberId, Profile};
 use raftkv_log::status::{NodeStatus, Queues};
 use raftkv_store::Consistency;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
@@ -165,7 +165,7 @@ fn listed_members(node: &NodeStatus) -> Vec<ListedMember> {
 /// Checks that host `id` lists each running member with the profile that the member has announced.
 fn check_profiles(world: &World, id: u64, listed: &[ListedMember]) -> Result<(), String> {
     for ListedMember { member, profile, .. } in listed {
-        let Some(process) = &world.hosts[&member.id].process else { continue };
+        let Some(process) = &world.hosts[&member.id.0].process else { continue };
         // The list leaves out the settings.
         let announced = Profile { settings: Default::default(), ..process.process.profile.clone() };
         if announced != *profile {
@@ -178,8 +178,8 @@ fn check_profiles(world: &World, id: u64, listed: &[ListedMember]) -> Result<(),
 /// Checks that host `id` connects to exactly the other members that it lists.
 fn check_peers(world: &World, id: u64, listed: &[ListedMember]) -> Result<(), String> {
     let Some(process) = &world.hosts[&id].process else { return Ok(()) };
-    let others = listed.iter().map(|listed| &listed.member).filter(|member| member.id != id);
-    let addresses = others.map(|member| (member.id, member.urls.clone())).collect();
+    let others = listed.iter().map(|listed| &listed.member).filter(|member| member.id != MemberId(id));
+    let addresses = others.map(|member| (member.id.0, member.urls.clone())).collect();
     let known = &process.peer_table.peers;
     if *known != addresses {
         return Err(format!("host {id} connects to {known:?} instead of {addresses:?}"));

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::MemberId;
 use raftkv_store::Consistency;
 use tokio::time::sleep;
 
@@ -101,7 +102,7 @@ impl Stalls {
         let healthy = world.majority.iter().flat_map(|majority| majority.processes.keys());
         for id in healthy.filter(|id| world.oracle.voters().contains(id)) {
             let process = world.hosts[id].process.as_ref().expect("a healthy member is running");
-            let leader = process.service.leadership().leader;
+            let leader = MemberId::or_zero(process.service.leadership().leader);
             if leader == 0 || !world.leads(leader) {
                 stalls.insert(format!("member {id} has no leader"));
             } else if is_log_blocked(world, leader) {

@@ -5,6 +5,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join;
+use raftkv_cluster::MemberId;
 use raftkv_etcd::testing::fuzzing::Connection;
 use raftkv_redis::testing::run_pipeline;
 use raftkv_store::Service;
@@ -111,7 +112,7 @@ async fn send_pair(service: &Service, [first, second]: [Kind; 2], connections: u
 
 /// Returns the pairs whose cost is not as stated.
 async fn measure(world: &Shared, at_leader: bool) -> Vec<String> {
-    let leader = service(world, 1).leadership().leader;
+    let leader = MemberId::or_zero(service(world, 1).leadership().leader);
     let service = service(world, if at_leader { leader } else { leader % 3 + 1 });
     let count_fsyncs = || lock(world).host(leader).disk.syncs();
     let mut failures = Vec::new();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
+use raftkv_cluster::MemberId;
 use raftkv_log::ClusterChange;
 use raftkv_redis::testing::run_programs;
 use raftkv_store::testing::caller;
@@ -74,7 +75,7 @@ impl Request {
     /// Sends the request to a member, and returns how long it took. `number` is unique.
     async fn send(self, world: &Shared, at: u64, number: u64) -> Millis {
         let (service, caller) = (service(world, at), caller());
-        let (leader, key) = (service.leadership().leader, format!("key{number}").into_bytes());
+        let (leader, key) = (MemberId::or_zero(service.leadership().leader), format!("key{number}").into_bytes());
         let kv = service.session(&caller);
         let put = || {
             let put = Op::Put { key: key[..].into(), value: Some(b"v".into()), lease: LeaseOption::None, prev: true };
@@ -131,7 +132,7 @@ impl Request {
                 reconfigure(&service, ClusterChange::Add(member(number))).await.unwrap();
                 let added = start.elapsed();
                 lock(world).removals.insert(number, false);
-                reconfigure(&service, ClusterChange::Remove(number)).await.unwrap();
+                reconfigure(&service, ClusterChange::Remove(MemberId(number))).await.unwrap();
                 let took = if matches!(self, Request::AddLearner) { added } else { start.elapsed() - added };
                 return took.as_millis() as Millis;
             }
@@ -141,7 +142,7 @@ impl Request {
                 kv.transact(put(), None).await.unwrap();
                 start = Instant::now();
                 let successor = (1..=3).find(|id| ![at, leader].contains(id)).expect("there are three members");
-                reconfigure(&service, ClusterChange::Lead(successor)).await.unwrap();
+                reconfigure(&service, ClusterChange::Lead(MemberId(successor))).await.unwrap();
                 kv.get(&key, None, Consistency::Linearizable).await.unwrap();
             }
         }
@@ -166,7 +167,7 @@ async fn measure(world: &Shared, members: u64, stride: usize) -> Vec<String> {
             let (mut alone, mut overlapping) = (0, 0);
             for offset in (0..OFFSETS).step_by(stride) {
                 sleep(Duration::from_millis(300 + 5 * offset)).await;
-                let leader = service(world, 1).leadership().leader;
+                let leader = MemberId::or_zero(service(world, 1).leadership().leader);
                 let at = if is_leader { leader } else { leader % 3 + 1 };
                 number += 3;
                 alone = alone.max(request.send(world, at, number).await);

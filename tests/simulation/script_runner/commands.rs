@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use fastrand::Rng;
 use raftkv_channels::{ChangeFailure, ClusterChange};
+use raftkv_cluster::MemberId;
 use raftkv_demo_language::{
     Action, COMMANDS, DemoCommand, DemoRequest, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState,
     RequestTarget, is_command, is_lab_command, split_command, split_line, usage,
@@ -297,7 +298,11 @@ impl Cluster {
         run_for(&self.world, ROUND_TRIPS_MILLIS).await;
         self.check_oracle()?;
         for id in ids {
-            match self.service(*id).map(|service| service.leadership()).filter(|known| known.leader == *id) {
+            match self
+                .service(*id)
+                .map(|service| service.leadership())
+                .filter(|known| known.leader == Some(MemberId(*id)))
+            {
                 Some(won) => {
                     self.term = won.term;
                     self.event_log.record_result(format!("member {id} leads in term {}", won.term));
@@ -320,7 +325,7 @@ impl Cluster {
         for (id, task) in tasks {
             // A member that has just stopped does not respond.
             let Ok(status) = self.wait(task).await? else { continue };
-            let voters = status.members.iter().filter(|member| member.votes).map(|member| member.id).collect();
+            let voters = status.members.iter().filter(|member| member.votes).map(|member| member.id.0).collect();
             states.insert(id, Volatile { role: status.role, commit: status.commit, voters });
         }
         Ok(states)
@@ -464,7 +469,7 @@ impl Cluster {
         let world = self.world.clone();
         lock(&world).removals.entry(removed).or_default();
         self.send(async move {
-            let outcome = clients::reconfigure(&service, ClusterChange::Remove(removed)).await;
+            let outcome = clients::reconfigure(&service, ClusterChange::Remove(MemberId(removed))).await;
             let mut world = lock(&world);
             match outcome {
                 Ok(()) if world.hosts[&removed].process.is_none() => world.host(removed).state = State::Removed,
@@ -509,7 +514,7 @@ impl Cluster {
                 Some(service) => {
                     let task = tokio::spawn(async move { service.status().await });
                     let status = self.wait(task).await?.map_err(|error| error.to_string())?;
-                    let (term, leader) = (status.node.term, status.node.leader);
+                    let (term, leader) = (status.node.term, MemberId::or_zero(status.node.leader));
                     let role = match (status.node.role, leader) {
                         (RaftRole::Leader, _) => format!("leads in term {term}"),
                         (RaftRole::Follower, 0) => format!("has no leader in term {term}"),
@@ -618,7 +623,7 @@ impl World {
     fn leader_of(&self, term: u64) -> Option<u64> {
         let leads = |id: &u64| {
             let leadership = self.hosts[id].process.as_ref().map(|process| process.service.leadership());
-            leadership.is_some_and(|at| at.term == term && at.leader == *id)
+            leadership.is_some_and(|at| at.term == term && at.leader == Some(MemberId(*id)))
         };
         self.running().into_iter().find(leads)
     }

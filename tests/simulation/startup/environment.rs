@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftkv_cluster::MemberId;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::testing::startup::Started;
 use raftkv_log::testing::startup::address::Machine;
@@ -121,7 +122,7 @@ impl World {
         if host == VISITOR && directory.defect != Some(Defect::Copy) {
             return Err(format!("the visitor runs as member {id}"));
         }
-        if style != Style::Join && directory.is_initial && id != host {
+        if style != Style::Join && directory.is_initial && id != MemberId(host) {
             return Err(format!("initial member {host} has ID {id}"));
         }
         directory.id = directory_id;
@@ -189,7 +190,11 @@ impl Environment for SimulatedEnvironment {
         }
     }
 
-    async fn join(&self, url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+    async fn join(
+        &self,
+        url: &PeerUrl,
+        request: &JoinRequest,
+    ) -> Result<Result<MemberId, ChangeFailure>, DiscoveryError> {
         let world = &self.world;
         let to = connect(world, self.host, url).await?;
         let response = handle_join(world, to, request.clone()).await;
@@ -247,7 +252,7 @@ async fn send_back<T>(world: &Shared, from: u64, to: u64, response: Option<T>) -
 }
 
 /// Handles a request to join at a host, as its transport does.
-async fn handle_join(world: &Shared, host: u64, request: JoinRequest) -> Option<Result<u64, ChangeFailure>> {
+async fn handle_join(world: &Shared, host: u64, request: JoinRequest) -> Option<Result<MemberId, ChangeFailure>> {
     let view = describe(world, host).await?;
     let change = match verify_joiner(request, &view, |url| discover(world.clone(), host, url)).await {
         Ok(change) => change,

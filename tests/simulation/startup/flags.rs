@@ -1,5 +1,6 @@
 //! The flags with which the supervisor starts the hosts, and an operator's mistakes in them.
 
+use raftkv_cluster::MemberId;
 use raftkv_log::{Member, PeerUrl, Startup};
 
 use super::VISITOR;
@@ -50,7 +51,7 @@ impl World {
         let mut flags = Startup::default();
         match self.deployment.style {
             Style::List | Style::Aliases => flags.members = members,
-            Style::ListWithId => flags = Startup::cluster(host, members),
+            Style::ListWithId => flags = Startup::cluster(MemberId(host), members),
             Style::Join if host == 1 => flags.advertise = Some(vec![name_url(1)]),
             Style::Join => flags.join = Some(Startup::new(members).seeds()),
         }
@@ -71,7 +72,7 @@ impl World {
             0 => return Mistake::OldVersion,
             1 => flags.advertise = Some(vec![name_url(NOWHERE)]),
             2 => flags.advertise = Some(vec![self.advertised_url(other)]),
-            3 => flags.id = Some(other),
+            3 => flags.id = Some(MemberId(other)),
             _ => {
                 flags.members = list([NOWHERE, NOWHERE + 1]);
                 flags.join = None;
@@ -82,7 +83,7 @@ impl World {
 
     /// Returns flags for an empty visitor that refer to `member` by mistake.
     pub fn visitor_mistake(&mut self, member: u64) -> Mistake {
-        let loopback = Member { id: 2, urls: vec![PeerUrl::default()] };
+        let loopback = Member { id: MemberId(2), urls: vec![PeerUrl::default()] };
         let join_as = |own_url| {
             let mut flags = Startup::default();
             flags.advertise = Some(vec![own_url]);
@@ -105,5 +106,5 @@ impl World {
 const NOWHERE: u64 = 200;
 
 fn list(hosts: impl IntoIterator<Item = u64>) -> Vec<Member> {
-    (1..).zip(hosts).map(|(id, host)| Member { id, urls: vec![name_url(host)] }).collect()
+    (1..).zip(hosts).map(|(id, host)| Member { id: MemberId(id), urls: vec![name_url(host)] }).collect()
 }

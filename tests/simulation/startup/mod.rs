@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_cluster::MemberId;
 use raftkv_log::{Member, PeerUrl};
 use tokio::time::sleep;
 
@@ -186,11 +187,11 @@ fn check_membership(world: &World) -> Result<(), String> {
         let Some(process) = &world.hosts[&host].process else {
             return Err(format!("host {host} has not started"));
         };
-        members.push(Member { id: process.member, urls: vec![world.advertised_url(host)] });
+        members.push(Member { id: MemberId(process.member), urls: vec![world.advertised_url(host)] });
     }
     members.sort_by_key(|member| member.id);
     world.member_hosts().into_iter().try_for_each(|host| match &world.hosts[&host].directory.view {
-        Some(view) if view.leader != 0 && view.members == members && view.voters.len() == members.len() => Ok(()),
+        Some(view) if view.leader.is_some() && view.members == members && view.voters.len() == members.len() => Ok(()),
         view => Err(format!("host {host} has the view {view:?}")),
     })
 }

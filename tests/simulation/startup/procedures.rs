@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_cluster::BOOTSTRAP;
+use raftkv_cluster::{BOOTSTRAP, MemberId};
 use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_log::testing::{Applier, DataDir, NewCluster};
 use raftkv_log::{ClusterChange, ClusterId, Member, PeerUrl, StateMachine};
@@ -32,7 +32,7 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
     wait_until_all_serve(world).await;
     let (choice, is_leader, has_no_seeds) = {
         let mut world = lock(world);
-        let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == view.id);
+        let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == Some(view.id));
         (world.rng.u32(0..14), is_leader, world.deployment.style == Style::Join && host == 1)
     };
     match choice {
@@ -99,7 +99,7 @@ async fn remove(world: &Shared, host: u64, other: u64) {
     let operator = lock(world).host(other).process.as_ref().map(|process| process.handle.clone());
     let (Some(member), Some(operator)) = (member, operator) else { return };
     lock(world).set_defect(host, Defect::Removed);
-    operator.reconfigure(ClusterChange::Remove(member)).await.expect("a healthy cluster removes a member");
+    operator.reconfigure(ClusterChange::Remove(MemberId(member))).await.expect("a healthy cluster removes a member");
     wait_until_moved_aside(world, host).await;
 }
 
@@ -113,7 +113,7 @@ async fn outlast_dead_machine(world: &Shared, host: u64, other: u64) {
     let expect_voters = |count: usize| {
         let mut world = lock(world);
         let voters = voters(&world);
-        let is_expected = voters.len() == count && voters.contains(&dead);
+        let is_expected = voters.len() == count && voters.contains(&MemberId(dead));
         world.oracle.expect(is_expected, || format!("member {dead} is dead: expected {count} voters, not {voters:?}"));
     };
     lock(world).note(format_args!("the machine of host {host} dies"));
@@ -233,7 +233,7 @@ pub async fn restore(world: &Shared, host: u64, other: u64) {
         world.adopt_cluster(host, &state, acknowledged);
         world.deployment.style
     };
-    let has_leader = |directory: &Directory| directory.view.as_ref().is_some_and(|view| view.leader != 0);
+    let has_leader = |directory: &Directory| directory.view.as_ref().is_some_and(|view| view.leader.is_some());
     wait_for(world, "the restored member is ready", |world| has_leader(&world.hosts[&host].directory)).await;
     restart_if_misidentified(world, host).await;
     if style == Style::List {
@@ -384,7 +384,7 @@ impl World {
     pub fn restore(&mut self, host: u64, disk: &MemoryDisk, backup: &[u8]) -> Result<State, Box<dyn Error>> {
         self.note(format_args!("host {host} is restored from a backup"));
         self.new_cluster(host, disk, |new_cluster| {
-            let (file, own) = (Path::new("/backup"), Member { id: 1, urls: vec![PeerUrl::default()] });
+            let (file, own) = (Path::new("/backup"), Member { id: MemberId(1), urls: vec![PeerUrl::default()] });
             let source = MemoryDisk::new();
             source.set_content(file, backup.to_vec());
             let (meta, mut data) = SnapshotReader::open(source.open(file)?, file)?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Payload, RequestId};
-use raftkv_cluster::LogPosition;
+use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
@@ -235,7 +235,7 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
             let commands = blocks.iter().cloned().map(script).collect();
             return Some(Envelope { is_long: true, commands, ..Envelope::default() });
         }
-        Step::Alarm { member } => Command::Alarm { member: *member },
+        Step::Alarm { member } => Command::Alarm { member: member.map(MemberId) },
         Step::Settings { history_bytes_max } => Command::Settings { history_bytes_max: *history_bytes_max },
         Step::Backup => {
             let journal = JournalChange::Reset { bytes_max: u64::MAX }.into();
@@ -396,7 +396,7 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
         let (mut results, before) = (Results::new(), model.revision);
         // The store defers what is too much work for an ordinary envelope.
         for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
-            let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
+            let write = (RequestId { node: MemberId(1), boot: 1, counter }, envelope.encode().unwrap());
             let payload = Payload::pack(Stamp { time, is_transferred }, &[write]).remove(0);
             let entry = Entry::new(LogPosition { index: store.summary().applied + 1, term }, &payload);
             apply_entry(&mut store, &entry, entry.decode::<Store>().unwrap(), |output| results = output);

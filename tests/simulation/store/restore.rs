@@ -11,7 +11,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Payload, RequestId};
-use raftkv_cluster::LogPosition;
+use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
@@ -164,7 +164,7 @@ fn apply(actions: &[(Action, &str)]) -> Vec<Applied> {
         let identity = Some(Identity { user, proof: Proof::Certificate, has_open_access: true });
         let envelope = Envelope { identity, is_long: true, ..envelope };
         let kinds = Vec::from_iter(envelope.commands.iter().map(|command| kind(command, store.expect_loaded())));
-        let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
+        let write = (RequestId { node: MemberId(1), boot: 1, counter }, envelope.encode().unwrap());
         let payload = Payload::pack(Stamp { time, is_transferred: false }, &[write]).remove(0);
         let entry = Entry::new(LogPosition { index: store.summary().applied + 1, term }, &payload);
         let mut results = Results::new();

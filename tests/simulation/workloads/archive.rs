@@ -27,7 +27,7 @@ pub fn start(world: &Shared, until: Millis) {
         let mut archive = Archive::default();
         while let Some(service) = service(&world, until, &mut rng).await {
             // This member may have been deposed without knowing it.
-            if service.leadership().leader == service.id() {
+            if service.leadership().leader == Some(service.id()) {
                 timeout(CLIENT_TIMEOUT, archive.upload(&world, &service, &mut rng)).await.ok();
             }
             sleep(Duration::from_millis(rng.u64(1..600))).await;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 use raftkv_channels::{ChangeFailure, ClusterChange};
-use raftkv_cluster::Member;
+use raftkv_cluster::{Member, MemberId};
 
 use crate::checkers::progress;
 use crate::workloads::clients::{self, ClientLoad};
@@ -519,7 +519,7 @@ fn remove(world: &mut World, id: u64) {
         // With two requests it is unknown which of them took effect.
         world.removals.entry(id).and_modify(|doubt| *doubt = true).or_insert(false);
         world.oracle.may_leave(id);
-        reconfigure(world, ClusterChange::Remove(id), id);
+        reconfigure(world, ClusterChange::Remove(MemberId(id)), id);
     }
 }
 
@@ -617,7 +617,7 @@ fn relocate(world: &mut World, id: u64) {
     let service = world.service(at).expect("the host is running");
     let shared = world.shared();
     tokio::spawn(async move {
-        let change = ClusterChange::Add(Member { id, urls: vec![new] });
+        let change = ClusterChange::Add(Member { id: MemberId(id), urls: vec![new] });
         let outcome = clients::reconfigure(&service, change.clone()).await;
         let mut world = lock(&shared);
         world.note_because(format_args!("{change:?} at {at}: "), &format!("{outcome:?}"));
@@ -635,7 +635,7 @@ fn relocate(world: &mut World, id: u64) {
 /// Returns whether there were any.
 pub fn close_old_addresses(world: &mut World, members: &[Member]) -> Result<bool, String> {
     let mut closed = false;
-    for Member { id, urls } in members {
+    for Member { id: MemberId(id), urls } in members {
         let host = world.host(*id);
         if host.is_moving {
             return Err(format!("member {id} is being moved"));

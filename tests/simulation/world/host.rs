@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
+use raftkv_cluster::{Member, MemberId, PeerUrl, bootstrap_hash};
 use raftkv_log::StartError;
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::internal::ReplayHook;
@@ -153,7 +153,7 @@ pub fn url(id: u64, moves: u64) -> PeerUrl {
 
 /// Returns a member that has never moved.
 pub fn member(id: u64) -> Member {
-    Member { id, urls: vec![url(id, 0)] }
+    Member { id: MemberId(id), urls: vec![url(id, 0)] }
 }
 
 impl World {
@@ -232,7 +232,10 @@ impl World {
 
     /// Whether the process of a host considers itself the leader.
     pub fn leads(&self, id: u64) -> bool {
-        self.hosts[&id].process.as_ref().is_some_and(|process| process.handle.leadership().leader == process.member)
+        self.hosts[&id]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.handle.leadership().leader == Some(MemberId(process.member)))
     }
 
     /// Returns the hosts with a running process that is not frozen.
@@ -292,7 +295,7 @@ impl World {
             Ok(None) => {
                 let initial_members: Vec<Member> =
                     self.hosts.values().filter(|host| !host.joiner).map(|host| member(host.id)).collect();
-                data_dir.create(bootstrap_hash(&initial_members), id, None, &initial_members, clock)
+                data_dir.create(bootstrap_hash(&initial_members), MemberId(id), None, &initial_members, clock)
             }
             Err(error) => Err(error),
         };
@@ -360,7 +363,7 @@ impl World {
             world.host(id).joining = false;
             let host = &world.hosts[&id];
             let admits = |view: &ClusterView| {
-                let is_listed = view.member_at(&host.urls).is_some_and(|member| member.id == id);
+                let is_listed = view.member_at(&host.urls).is_some_and(|member| member.id == MemberId(id));
                 is_listed && view.cluster_id.is_some() && view.command_format <= host.command_format()
             };
             match response.ok().filter(admits) {
@@ -374,7 +377,8 @@ impl World {
     fn create_joiner(&mut self, id: u64, view: ClusterView) {
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
         let ClusterView { cluster_id, initial_members, members, .. } = view;
-        let created = data_dir.create(bootstrap_hash(&initial_members), id, cluster_id, &initial_members, clock);
+        let created =
+            data_dir.create(bootstrap_hash(&initial_members), MemberId(id), cluster_id, &initial_members, clock);
         self.run_opened(id, &data_dir, created, members);
     }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::window::{Seen, Window};
-use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
+use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_transport::{
     ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers, find_duplicate,
@@ -203,7 +203,7 @@ pub struct PeerTable {
     /// Peers that are receiving a snapshot.
     snapshots_in_flight: BTreeSet<u64>,
     /// The leader that this process reports to its peers.
-    pub leader: u64,
+    pub leader: Option<MemberId>,
 }
 
 impl PeerTable {
@@ -248,19 +248,19 @@ impl Peers for SimulatedPeers {
         self.with(|world| world.send_snapshot(self.id, self.generation, message, snapshot));
     }
 
-    fn has_room(&self, peer: u64) -> bool {
+    fn has_room(&self, MemberId(peer): MemberId) -> bool {
         let mut is_connected = false;
         self.with(|world| is_connected = world.connected(self.id, peer).is_some());
         is_connected
     }
 
-    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, MemberId(peer): MemberId, body: Bytes) -> ForwardFuture<Bytes> {
         let (reply, response) = oneshot::channel();
         self.with(|world| world.call(self.id, self.generation, peer, body, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
-    fn set_leader(&self, leader: u64) {
+    fn set_leader(&self, leader: Option<MemberId>) {
         self.with(|world| world.peer_table(self.id).leader = leader);
     }
 
@@ -279,8 +279,11 @@ impl Peers for SimulatedPeers {
 
     fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>) {
         self.with(|world| {
-            let listed: BTreeMap<u64, Vec<PeerUrl>> =
-                peers.into_iter().filter(|peer| peer.id != self.member).map(|peer| (peer.id, peer.urls)).collect();
+            let listed: BTreeMap<u64, Vec<PeerUrl>> = peers
+                .into_iter()
+                .filter(|peer| peer.id != MemberId(self.member))
+                .map(|peer| (peer.id.0, peer.urls))
+                .collect();
             let known = world.peer_table(self.id);
             known.logged = logged;
             known.unlisted.retain(|peer, _| !listed.contains_key(peer));
@@ -303,7 +306,7 @@ impl Peers for SimulatedPeers {
         });
     }
 
-    fn drop_peer(&self, id: u64) {
+    fn drop_peer(&self, MemberId(id): MemberId) {
         self.with(|world| {
             let known = world.peer_table(self.id);
             known.peers.remove(&id);
@@ -322,7 +325,7 @@ impl Peers for SimulatedPeers {
             connected.extend(peers.keys().copied().filter(sends));
         });
         let status = |(id, urls)| PeerStatus {
-            id,
+            id: MemberId(id),
             urls,
             stream_in: connected.contains(&id),
             stream_out: false,
@@ -526,7 +529,7 @@ impl World {
         let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
             if self.scripted || self.chance(100) {
-                self.send_event(from, generation, PeerEvent::Unreachable { peer });
+                self.send_event(from, generation, PeerEvent::Unreachable { peer: MemberId(peer) });
             }
             return;
         };
@@ -561,8 +564,12 @@ impl World {
         self.net.stalled.remove(&link);
         self.net.streams.remove(&link);
         if let (Some(sender), Some(receiver)) = (self.process_id(link.from), self.process_id(link.to)) {
-            self.send_event(sender.host, sender.generation, PeerEvent::Unreachable { peer: receiver.member });
-            self.send_event(receiver.host, receiver.generation, PeerEvent::Unreachable { peer: sender.member });
+            self.send_event(sender.host, sender.generation, PeerEvent::Unreachable { peer: MemberId(receiver.member) });
+            self.send_event(
+                receiver.host,
+                receiver.generation,
+                PeerEvent::Unreachable { peer: MemberId(sender.member) },
+            );
         }
     }
 
@@ -628,10 +635,10 @@ impl World {
             None if is_heard => return,
             // A host without power does not respond. A host without the process refuses the
             // connection.
-            None if !lost && !self.scripted && self.rng.bool() => PeerEvent::ConnectionRefused { peer },
+            None if !lost && !self.scripted && self.rng.bool() => PeerEvent::ConnectionRefused { peer: MemberId(peer) },
             // A firewall can refuse a connection although the process is running.
-            Some(_) if !self.scripted && self.chance(100) => PeerEvent::ConnectionRefused { peer },
-            _ => PeerEvent::Unreachable { peer },
+            Some(_) if !self.scripted && self.chance(100) => PeerEvent::ConnectionRefused { peer: MemberId(peer) },
+            _ => PeerEvent::Unreachable { peer: MemberId(peer) },
         };
         self.send_event(id, caller.generation, event);
     }
@@ -645,7 +652,7 @@ impl World {
             return;
         }
         if calling.cluster_id.is_some_and(|cluster_id| responding.replaces.contains(&cluster_id)) {
-            let rejected = PeerEvent::Rejected { peer: wanted, rejection: PeerRejection::ClusterReplaced };
+            let rejected = PeerEvent::Rejected { peer: MemberId(wanted), rejection: PeerRejection::ClusterReplaced };
             self.send_event(caller.host, caller.generation, rejected);
             return;
         }
@@ -660,7 +667,7 @@ impl World {
         // A new process is a copy if another one with its directory responds at its address.
         let PeerTable { peers, logged, .. } = &responding.peer_table;
         let dialed = peers.get(&caller.member).cloned().unwrap_or_default();
-        let urls = possible_urls(caller.member, dialed, logged);
+        let urls = possible_urls(MemberId(caller.member), dialed, logged);
         let world = self.shared();
         tokio::spawn(async move {
             let discover = |url| startup::discover(world.clone(), peer.host, url);
@@ -700,7 +707,7 @@ impl World {
     /// A rejection arrives at the caller. Where any process may respond at an address, the caller
     /// believes only a peer that it accepts.
     fn on_rejected(&mut self, caller: ProcessId, peer: ProcessId, rejection: PeerRejection) {
-        let rejected = PeerEvent::Rejected { peer: peer.member, rejection };
+        let rejected = PeerEvent::Rejected { peer: MemberId(peer.member), rejection };
         if !self.is_supervised {
             self.send_event(caller.host, caller.generation, rejected);
             return;
@@ -721,9 +728,15 @@ impl World {
             return;
         }
         let leader = self.peer_table(sender.host).leader;
-        if self.send_event(receiver.host, receiver.generation, PeerEvent::Accepted { peer: sender.member, leader })
-            && self.send_event(sender.host, sender.generation, PeerEvent::StreamOpened { peer: receiver.member })
-        {
+        if self.send_event(
+            receiver.host,
+            receiver.generation,
+            PeerEvent::Accepted { peer: MemberId(sender.member), leader },
+        ) && self.send_event(
+            sender.host,
+            sender.generation,
+            PeerEvent::StreamOpened { peer: MemberId(receiver.member) },
+        ) {
             self.digest_numbers(&[1, receiver.host, sender.host]);
             let generations = Generations { sender: sender.generation, receiver: receiver.generation };
             self.net.streams.insert(Link { from: sender.host, to: receiver.host }, generations);
@@ -751,7 +764,7 @@ impl World {
         }
         let dropped = self.peer_table(id).dropped;
         let (reply, response) = oneshot::channel();
-        if !self.send_event(id, generation, PeerEvent::CheckPeer { peer, process, log, reply }) {
+        if !self.send_event(id, generation, PeerEvent::CheckPeer { peer: MemberId(peer), process, log, reply }) {
             return;
         }
         let world = self.shared();
@@ -907,6 +920,6 @@ impl World {
     }
 
     fn snapshot_sent(&mut self, id: u64, generation: u64, peer: u64, delivered: bool) {
-        self.send_event(id, generation, PeerEvent::SnapshotSent { peer, delivered });
+        self.send_event(id, generation, PeerEvent::SnapshotSent { peer: MemberId(peer), delivered });
     }
 }

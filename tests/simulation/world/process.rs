@@ -15,7 +15,7 @@ use raft::StateRole;
 use raftkv_channels as channel;
 use raftkv_channels::{Commit, CommitReceiver, CommitSender};
 use raftkv_cluster as cluster;
-use raftkv_cluster::{ClusterId, Member, PeerUrl, Profile};
+use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl, Profile};
 use raftkv_log::metrics::Metrics;
 use raftkv_log::testing::{DataDir, Opened, View, Wired, wire};
 use raftkv_log::{Handle, StartError};
@@ -266,7 +266,7 @@ impl World {
             },
             |_, events| {
                 peer_events = Some(events);
-                Box::new(SimulatedPeers { world: world.clone(), id, generation, member })
+                Box::new(SimulatedPeers { world: world.clone(), id, generation, member: member.0 })
             },
         );
         let (Ok(wired), Some(log_thread), Some(wal_events), Some(peer_events)) =
@@ -280,7 +280,7 @@ impl World {
         let (view, node) = (applier.view(), node.run(stop.clone()));
         self.host(id).process = Some(Process {
             generation,
-            member,
+            member: member.0,
             process,
             bootstrap_hash,
             cluster_id,
@@ -351,8 +351,8 @@ impl World {
     /// Connects to the members in the log, as the transport does when it starts.
     fn dial_members(&mut self, id: u64, generation: u64, members: Vec<Member>) {
         let process = self.process_mut(id);
-        let peers = members.into_iter().filter(|member| member.id != process.member);
-        process.peer_table.peers = peers.map(|member| (member.id, member.urls)).collect();
+        let peers = members.into_iter().filter(|member| member.id != MemberId(process.member));
+        process.peer_table.peers = peers.map(|member| (member.id.0, member.urls)).collect();
         let peers: Vec<u64> = process.peer_table.peers.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.dial(id, generation, peer));
     }

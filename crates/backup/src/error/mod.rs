@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
-use raftkv_log::ClusterId;
+use raftkv_log::{ClusterId, MemberId};
 use raftkv_store::backup::ServiceError;
 use rustix::io::Errno;
 
@@ -49,7 +49,7 @@ pub enum Error {
         "the backups must be encrypted, but member {0} has no --backup-recipients; set that flag. To turn encryption \
          off instead, see --backup-allow-plaintext"
     )]
-    NoRecipients(u64),
+    NoRecipients(MemberId),
     #[error("cannot back up to {location}: {source}")]
     Leader { location: String, source: LeaderError },
 

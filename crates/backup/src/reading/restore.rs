@@ -12,7 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use raftkv_base::counted;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
-use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};
+use raftkv_log::{ClusterId, ListenError, Member, MemberId, PeerUrl, StartError, Tls, WalError};
 use raftkv_store::backup::{InvalidSnapshot, State, Store, read_key_count, read_revision, read_snapshot};
 use raftkv_store::moment::Time;
 use tokio::task::JoinSet;
@@ -69,12 +69,12 @@ pub enum Error {
         "the cluster still has a quorum, according to member {0}, and recovery would lose its newer writes. Start this \
          member with its usual flags instead; it rejoins even if its files are corrupt"
     )]
-    HasQuorum(u64),
+    HasQuorum(MemberId),
     #[error(
         "member {0} is running, and has a newer log than this directory. Stop that member, and recover from its \
          directory instead, or its newer writes will be lost"
     )]
-    NewerMember(u64),
+    NewerMember(MemberId),
     #[error(
         "the former peer {0} belongs to another cluster with a leader, so the cluster may already have been \
          recovered. To join that cluster, move this data directory aside and start this member. If that cluster \
@@ -300,7 +300,7 @@ impl Survivor {
         let is_own_cluster = |view: &ClusterView| view.cluster_id == self.salvaged.cluster_id();
         let (own, foreign): (Vec<_>, Vec<_>) = views?.into_iter().partition(is_own_cluster);
         for view in &own {
-            let has_other_leader = view.leader != 0 && view.leader != self.directory.member();
+            let has_other_leader = view.leader.is_some_and(|leader| leader != self.directory.member());
             if has_other_leader || view.has_majority_in(own.iter()) {
                 return Err(Error::HasQuorum(view.id));
             }
@@ -308,7 +308,7 @@ impl Survivor {
         if let Some(view) = own.iter().find(|view| view.last > self.salvaged.position()) {
             return Err(Error::NewerMember(view.id));
         }
-        if let Some(view) = foreign.iter().find(|view| view.leader != 0)
+        if let Some(view) = foreign.iter().find(|view| view.leader.is_some())
             && let Some(url) = view.urls.first()
         {
             return Err(Error::OtherCluster(url.clone()));
@@ -374,6 +374,7 @@ impl Survivor {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_log::MemberId;
     use raftkv_store::backup::StateBuilder;
 
     use super::*;
@@ -422,7 +423,7 @@ mod tests {
     fn copied_etcd_snapshot_still_raises_the_revision() {
         let copied = state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1));
         let dir = tempfile::tempdir().unwrap();
-        let own = Member { id: 1, urls: vec![PeerUrl::default()] };
+        let own = Member { id: MemberId(1), urls: vec![PeerUrl::default()] };
         let summary = restore_etcd(copied, Vec::new(), dir.path(), own, FirstRevision::FromClock).unwrap();
         assert!(summary.ends_with("revision 90001000000000"), "{summary}");
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use raftkv_log::MemberId;
 use raftkv_store::backup::JournalExtent;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ pub struct ArchiveLag {
 
 impl ArchiveLag {
     /// Returns a problem if the backups of this `leader` are too far behind.
-    pub fn observe(&mut self, leader: u64, journal: JournalExtent, has_backup: bool) -> Option<ClusterProblem> {
+    pub fn observe(&mut self, leader: MemberId, journal: JournalExtent, has_backup: bool) -> Option<ClusterProblem> {
         let is_archived = self.sample.is_some_and(|(offset, _)| offset <= journal.start.offset);
         // An archived change can be restored only on top of a full backup.
         if is_archived && has_backup {
@@ -67,7 +68,7 @@ mod tests {
             tokio::time::advance(Duration::from_secs(seconds)).await;
             let [start, end] = offsets.map(|offset| JournalPosition { offset, ..JournalPosition::default() });
             let journal = JournalExtent { is_recording: true, start, end, size_bytes: end.offset - start.offset };
-            assert_eq!(backlog.observe(1, journal, has_backup).is_some(), is_behind, "{story}");
+            assert_eq!(backlog.observe(MemberId(1), journal, has_backup).is_some(), is_behind, "{story}");
         }
     }
 }

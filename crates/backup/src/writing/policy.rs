@@ -81,6 +81,8 @@ pub(crate) fn find_disagreements(settings: &SharedSettings) -> Vec<ClusterProble
 
 #[cfg(test)]
 mod tests {
+    use raftkv_log::MemberId;
+
     use super::*;
 
     const CAUTIOUS: BackupPolicy = BackupPolicy { retention: Duration::from_secs(1000), allows_plaintext: false };
@@ -88,7 +90,7 @@ mod tests {
 
     fn agreed_with_mistyped(other: MemberSettings) -> Option<BackupPolicy> {
         let own = MISTYPED.to_settings(true, &Recipients::default());
-        BackupPolicy::agreed(&SharedSettings { voters: [(1, own.clone()), (2, other)].into(), own })
+        BackupPolicy::agreed(&SharedSettings { voters: [(MemberId(1), own.clone()), (MemberId(2), other)].into(), own })
     }
 
     #[test]
@@ -101,9 +103,10 @@ mod tests {
             ([0, 7, 0], vec![1, 3]),
         ] {
             let voters = keys.map(|hash| MemberSettings::from([(BACKUP_RECIPIENTS.to_owned(), Setting::new(hash))]));
-            let settings = SharedSettings { voters: (1..).zip(voters).collect(), ..SharedSettings::default() };
+            let settings =
+                SharedSettings { voters: (1..).map(MemberId).zip(voters).collect(), ..SharedSettings::default() };
             let named = find_disagreements(&settings).into_iter().filter_map(|problem| problem.member);
-            assert_eq!(Vec::from_iter(named), expected, "{keys:?}");
+            assert_eq!(Vec::from_iter(named.map(|id| id.0)), expected, "{keys:?}");
         }
     }
 

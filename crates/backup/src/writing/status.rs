@@ -10,7 +10,7 @@
 use std::fmt;
 
 use raftkv_base::counted;
-use raftkv_log::ClusterId;
+use raftkv_log::{ClusterId, MemberId};
 use raftkv_store::moment::Time;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
@@ -113,7 +113,7 @@ impl fmt::Display for OtherTimeline {
 pub struct WrittenFile {
     /// The file has all changes up to this time.
     pub time: Time,
-    pub member: u64,
+    pub member: MemberId,
     pub url: String,
     pub size_bytes: u64,
     pub revision: u64,
@@ -136,7 +136,7 @@ impl WrittenFile {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedAttempt {
     pub time: Time,
-    pub member: u64,
+    pub member: MemberId,
     pub message: String,
 }
 
@@ -304,7 +304,7 @@ pub struct BackupStatus {
 
 impl BackupStatus {
     /// Returns the problems for the verdict. `id` is the member that has this status.
-    pub(crate) fn problems(&self, id: u64) -> Vec<ClusterProblem> {
+    pub(crate) fn problems(&self, id: MemberId) -> Vec<ClusterProblem> {
         let StatusRecord { error, verify_error, gaps, other_timelines, .. } = &self.record;
         let mut problems = Vec::new();
         if let Some(FailedAttempt { member, message, .. }) = error {
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn failed_verification_is_a_problem() {
-        let failure = FailedAttempt { time: Time(0), member: 2, message: "access denied".to_owned() };
+        let failure = FailedAttempt { time: Time(0), member: MemberId(2), message: "access denied".to_owned() };
         let status = BackupStatus {
             to: "/backups".to_owned(),
             timeline: None,
@@ -353,6 +353,6 @@ mod tests {
             spans: Vec::new(),
             record: StatusRecord { verify_error: Some(failure), ..StatusRecord::default() },
         };
-        assert!(ProblemKind::BackupFailing.is_in(&status.problems(1)));
+        assert!(ProblemKind::BackupFailing.is_in(&status.problems(MemberId(1))));
     }
 }

@@ -295,6 +295,8 @@ pub fn quoted(text: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_log::MemberId;
+
     use super::*;
 
     #[test]
@@ -302,7 +304,7 @@ mod tests {
         for error in [
             ApplyError::NoSpace.into(),
             store::Error::StoreFull,
-            store::Error::NotApplied(Rejection::DiskFull { member: 1 }),
+            store::Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }),
         ] {
             let reason = ApiError::write_failed(error).reason;
             assert!(reason.starts_with("not applied: "), "{reason}");

@@ -10,6 +10,7 @@ use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
 use raftkv_json_types::Problem;
+use raftkv_log::MemberId;
 use raftkv_memory_budget::Account;
 use raftkv_store::Header;
 
@@ -114,11 +115,11 @@ impl ResponseBuilder {
         ResponseBuilder { headers }
     }
 
-    /// Adds the index and term of the result, and the leader's ID unless it is 0 (unknown).
-    pub fn raft(mut self, header: Header, leader: u64) -> Self {
+    /// Adds the index and term of the result, and the leader's ID if it is known.
+    pub fn raft(mut self, header: Header, leader: Option<MemberId>) -> Self {
         self.headers.insert(&X_RAFT_INDEX, number(header.index));
         self.headers.insert(&X_RAFT_TERM, number(header.term));
-        if leader != 0 {
+        if let Some(MemberId(leader)) = leader {
             self.headers.insert(&X_RAFT_LEADER, number(leader));
         }
         self

@@ -7,6 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use raftkv_log::MemberId;
 use raftkv_log::metrics::{self as log, PeerLabel, ReasonLabel};
 
 use super::series::family;
@@ -31,7 +32,7 @@ fn sample_member(to: &mut Registry, api: &Api) {
     ] {
         family(to, name, "Always 1; the label has the version or ID", [(vec![(name, value)], ConstGauge::new(1_i64))]);
     }
-    gauge(to, "server_is_leader", "1 if this member is the leader", api.service.leadership().leader == id);
+    gauge(to, "server_is_leader", "1 if this member is the leader", api.service.leadership().leader == Some(id));
     gauge(to, "server_is_learner", "1 if this member is a learner", api.metrics.log.raft_is_learner.get());
 }
 
@@ -69,12 +70,12 @@ fn sample_log(to: &mut Registry, log: &log::Metrics) {
     to.register("disk_wal_fsync_duration_seconds", "Duration of a WAL fsync", log.wal_fsync_seconds.clone());
 }
 
-fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
+fn sample_peers(to: &mut Registry, log: &log::Metrics, id: MemberId) {
     let peers = log.peer_round_trips.lock().clone();
     let mut relabel = |name, help, label, counters: &Family<PeerLabel, Counter>| {
         let mut series = Vec::new();
         for &peer in peers.keys() {
-            if let Some(counter) = counters.get(&PeerLabel { peer }) {
+            if let Some(counter) = counters.get(&PeerLabel { peer: peer.0 }) {
                 series.push((vec![(label, id_label(peer))], counter.clone()));
             }
         }
@@ -86,7 +87,7 @@ fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
 
     let mut active = Vec::new();
     for &peer in peers.keys() {
-        if let Some(is_up) = log.peer_up.get(&PeerLabel { peer }) {
+        if let Some(is_up) = log.peer_up.get(&PeerLabel { peer: peer.0 }) {
             let labels = vec![("Local", id_label(id)), ("Remote", id_label(peer))];
             active.push((labels, is_up.clone()));
         }
@@ -98,6 +99,6 @@ fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
 }
 
 /// Formats a member ID as etcd does.
-fn id_label(id: u64) -> String {
-    format!("{id:x}")
+fn id_label(id: MemberId) -> String {
+    format!("{:x}", id.0)
 }

@@ -126,8 +126,8 @@ pub fn scrape(api: &Api) -> String {
 
 fn sample_service(to: &mut Registry, service: &Service) {
     let stats = service.stats();
-    gauge(to, "member_id", "ID of this member", service.id().cast_signed());
-    gauge(to, "raft_is_leader", "1 if this member is the leader", service.leadership().leader == service.id());
+    gauge(to, "member_id", "ID of this member", service.id().0.cast_signed());
+    gauge(to, "raft_is_leader", "1 if this member is the leader", service.leadership().leader == Some(service.id()));
     gauge(to, "raft_applied_index", "Index of the last applied raft entry", stats.applied);
     gauge(to, "store_keys", "Keys in the store", stats.keys);
     gauge(to, "store_revision", "Revision of the store", stats.revision);

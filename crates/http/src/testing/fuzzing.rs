@@ -6,7 +6,7 @@ use hyper::header::HeaderValue;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, PeerUrl, URLS_MAX};
+use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, MemberId, PeerUrl, URLS_MAX};
 
 use crate::rest::parameters::Parameters;
 use crate::rest::target::{Route, key};
@@ -28,7 +28,7 @@ pub fn target(bytes: &[u8]) {
             let again = key(&escaped).expect("an escaped key is a valid key");
             assert_eq!((&again, Route::of(&again)), (&found, Route::of(&found)));
             match member_id(&found, "usage") {
-                Ok(id) => assert!(id != 0 && found.iter().all(u8::is_ascii_digit)),
+                Ok(id) => assert!(id != MemberId(0) && found.iter().all(u8::is_ascii_digit)),
                 Err(rejection) => one_line(&rejection),
             }
         }

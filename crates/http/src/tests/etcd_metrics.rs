@@ -1,5 +1,6 @@
 //! Tests the metrics that have etcd's names.
 
+use raftkv_cluster::MemberId;
 use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use raftkv_log::metrics::{PeerLabel, ReasonLabel};
 use raftkv_test_support::grpc::{Client, code};
@@ -82,7 +83,7 @@ async fn log_and_store_appear_under_the_names_of_etcd() {
     let server = Server::with_quota(Limits::default(), OriginPolicy::default(), 1 << 30).await;
     server.other_client().put(b"k", b"v").await.unwrap();
     let (log, peer) = (&server.metrics.log, PeerLabel { peer: 26 });
-    log.round_trips_to(26).observe(3.0);
+    log.round_trips_to(MemberId(26)).observe(3.0);
     log.wal_fsync_seconds.observe(1.5);
     log.peer_up.get_or_create(&peer).set(1);
     log.peer_sent_bytes.get_or_create(&peer).inc_by(2);

@@ -1,6 +1,7 @@
 //! etcd's methods, called through the JSON gateway. Keys and values have four characters, which
 //! makes them valid base64.
 
+use raftkv_cluster::MemberId;
 use serde_json::Value;
 
 use super::*;
@@ -182,8 +183,8 @@ async fn unknown_method_or_precondition_is_rejected() {
 #[tokio::test]
 async fn alarm_is_listed_without_a_leader() {
     let server = Server::start().await;
-    server.other_client().set_alarm(Some(1)).await.unwrap();
-    server.leadership.send_modify(|leadership| leadership.leader = 0);
+    server.other_client().set_alarm(Some(MemberId(1))).await.unwrap();
+    server.leadership.send_modify(|leadership| leadership.leader = None);
     server.mode.send_replace(rejected(Rejection::NoLeader));
     run(&server, r#" > maintenance/alarm {} => {"alarms": [{"alarm": "NOSPACE"}]}"#).await;
 }
@@ -209,7 +210,7 @@ async fn configured_version_is_reported_everywhere() {
 #[tokio::test]
 async fn lost_leader_transfer_is_unavailable() {
     let server = Server::start().await;
-    server.leadership.send_modify(|leadership| leadership.leader = 1);
+    server.leadership.send_modify(|leadership| leadership.leader = Some(MemberId(1)));
     server.mode.send_replace(Mode::Reject(Failure::Unknown));
     run(&server, r#" > maintenance/transfer-leadership {"targetID": 7} => {"code": 14}"#).await;
 }

@@ -1,5 +1,7 @@
 //! Tests how requests appear in `/metrics`.
 
+use raftkv_cluster::MemberId;
+
 use super::*;
 
 /// Returns the request counters that are not 0, as `protocol operation outcome count`.
@@ -48,7 +50,8 @@ async fn http_requests_are_counted_by_operation() {
 async fn rejected_and_unknown_writes_are_told_apart() {
     let server = Server::start().await;
     let gateway = post("/v3/kv/put", r#"{"key":"YQ=="}"#);
-    let rejections = [Rejection::NoLeader, Rejection::Busy, Rejection::DiskFull { member: 1 }, Rejection::DiskHung];
+    let rejections =
+        [Rejection::NoLeader, Rejection::Busy, Rejection::DiskFull { member: MemberId(1) }, Rejection::DiskHung];
     for failure in rejections.map(Failure::Rejected).into_iter().chain([Failure::Unknown]) {
         server.mode.send_replace(Mode::Reject(failure));
         server.ask(put("a", "v")).await;

@@ -24,7 +24,7 @@ use raftkv_channels::{
     ChangeFailure, ClusterChange, Commit, CommitSender, Conflict, Failure, Leadership, Payload, Rejection, Request,
     RequestId, StateCopy,
 };
-use raftkv_cluster::{ClientUrl, ClusterId, LogPosition, Member, PeerUrl, Profile};
+use raftkv_cluster::{ClientUrl, ClusterId, LogPosition, Member, MemberId, PeerUrl, Profile};
 use raftkv_front_end::http::options::Options;
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
@@ -108,8 +108,10 @@ impl Server {
         let applier = Applier::new(raftkv_store::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);
-        let (leadership, leads) = watch::channel(Leadership { term: 3, leader: 7, is_transferred: false });
-        let other_member = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), VALUE_BYTES_MAX);
+        let (leadership, leads) =
+            watch::channel(Leadership { term: 3, leader: Some(MemberId(7)), is_transferred: false });
+        let other_member =
+            Service::new(MemberId(1), Handle::new(proposals, leads, applier.view(), Vec::new()), VALUE_BYTES_MAX);
         let service = other_member.clone().quota(quota_bytes);
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
@@ -212,13 +214,13 @@ impl Node {
             (Request::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
             // Reads continue while a disk is full.
             (Request::Read { reply }, Mode::Reject(Failure::Rejected(rejection)))
-                if rejection != Rejection::DiskFull { member: 1 } =>
+                if rejection != Rejection::DiskFull { member: MemberId(1) } =>
             {
                 channel::respond(reply, Err(rejection));
             }
             (Request::Write { command, reply }, _) => {
                 self.index += 1;
-                let request = RequestId { node: 1, boot: 1, counter: self.index };
+                let request = RequestId { node: MemberId(1), boot: 1, counter: self.index };
                 let (index, payload, replies) = (self.index, Payload::one(request, command), vec![Some(reply)]);
                 self.commits
                     .publish(vec![Commit::Apply { position: LogPosition { index, term: 3 }, payload, replies }])
@@ -234,10 +236,12 @@ impl Node {
                 channel::respond(reply, Err(ChangeFailure::Unknown));
             }
             // It accepts odd IDs only.
-            (Request::Reconfigure { change: ClusterChange::Join(_), reply }, _) => channel::respond(reply, Ok(5)),
+            (Request::Reconfigure { change: ClusterChange::Join(_), reply }, _) => {
+                channel::respond(reply, Ok(MemberId(5)))
+            }
             (Request::Reconfigure { change, reply }, _) => {
                 let id = change.member();
-                channel::respond(reply, if id % 2 == 1 { Ok(id) } else { Err(Conflict::LastVoter(id).into()) });
+                channel::respond(reply, if id.0 % 2 == 1 { Ok(id) } else { Err(Conflict::LastVoter(id).into()) });
             }
             (Request::Batch(_), _) => unreachable!("the handle has no batcher"),
             (Request::Describe { reply }, _) => drop(reply.send(Default::default())),
@@ -246,7 +250,7 @@ impl Node {
                     reply,
                     Some(
                         [(
-                            7,
+                            MemberId(7),
                             Lag {
                                 entries: 3,
                                 health: raftkv_log::status::MemberHealth::Healthy,
@@ -260,12 +264,12 @@ impl Node {
             }
             (Request::Verify { reply }, _) => channel::respond(reply, Default::default()),
             (Request::Positions { reply }, _) => channel::respond(reply, Default::default()),
-            (Request::HealthReports { reply }, _) => channel::respond(reply, [(1, health_report())].into()),
+            (Request::HealthReports { reply }, _) => channel::respond(reply, [(MemberId(1), health_report())].into()),
             (Request::Status { reply }, _) => channel::respond(reply, status(self.index)),
             (Request::Copy { reply }, _) => {
                 let (snapshot_reply, data) = oneshot::channel();
                 self.commits.publish(vec![Commit::Snapshot { reply: snapshot_reply }]).unwrap();
-                let members = vec![Member { id: 1, urls: Vec::new() }];
+                let members = vec![Member { id: MemberId(1), urls: Vec::new() }];
                 let copy = StateCopy {
                     position: LogPosition { index: self.index, term: 3 },
                     cluster_id: None,
@@ -289,17 +293,17 @@ fn health_report() -> raftkv_log::health::HealthReport {
 
 fn status(commit: u64) -> NodeStatus {
     NodeStatus {
-        id: 7,
+        id: MemberId(7),
         bootstrap_hash: "0123456789abcdef".into(),
         cluster_id: Some(CLUSTER_ID.into()),
         role: RaftRole::Leader,
         term: 3,
-        leader: 7,
+        leader: Some(MemberId(7)),
         commit,
         position: raftkv_log::status::Position {
             role: RaftRole::Leader,
             term: 3,
-            leader: 7,
+            leader: Some(MemberId(7)),
             stored: commit,
             committed: commit,
             applied: commit,
@@ -313,7 +317,7 @@ fn status(commit: u64) -> NodeStatus {
         members: vec![MemberStatus {
             stays_learner: false,
             is_too_small: false,
-            id: 7,
+            id: MemberId(7),
             urls: vec![PeerUrl::parse("http://a:1").unwrap()],
             profile: Profile {
                 name: "seven".into(),

@@ -1,5 +1,7 @@
 //! The status, headers and body of each response.
 
+use raftkv_cluster::MemberId;
+
 use super::*;
 
 #[tokio::test]
@@ -207,7 +209,7 @@ async fn failed_proposal_gets_its_status() {
         (rejected(Rejection::Busy), 503, "not applied: too many"),
         (rejected(Rejection::Stopping), 503, "not applied: the member is stopping"),
         (rejected(Rejection::DiskHung), 503, "not applied: the disk does not respond; try another member"),
-        (rejected(Rejection::DiskFull { member: 1 }), 507, "not applied: the disk of member 1 is full"),
+        (rejected(Rejection::DiskFull { member: MemberId(1) }), 507, "not applied: the disk of member 1 is full"),
         (Mode::Reject(Failure::Unknown), 504, "outcome unknown"),
     ] {
         server.mode.send_replace(mode);

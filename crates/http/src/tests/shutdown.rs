@@ -1,5 +1,7 @@
 //! Graceful shutdown: requests in flight finish, and idle connections do not delay it.
 
+use raftkv_cluster::MemberId;
+
 use super::*;
 
 #[tokio::test]
@@ -60,7 +62,7 @@ async fn all_listeners_serve_requests() {
     let applier = Applier::new(raftkv_store::Store::from(State::bootstrapped(1)));
     let (proposals, _proposed) = mpsc::channel(1);
     let (_, leads) = watch::channel(Leadership::default());
-    let service = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), 1);
+    let service = Service::new(MemberId(1), Handle::new(proposals, leads, applier.view(), Vec::new()), 1);
     let api = Api::new(service, Availability::always(), metrics, Limits::default());
     let mut listeners = Vec::new();
     for _ in 0..3 {

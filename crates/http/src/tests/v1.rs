@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use raftkv_cluster::MemberId;
 use raftkv_store::{Block, LeaseOption, Op};
 use serde_json::{Value, json};
 
@@ -178,7 +179,7 @@ async fn retry_on_full_disk_gets_original_response() {
     let server = Server::start().await;
     let add = |key| request_with("POST", "kv/n?add=1", &format!("idempotency-key: {key}\r\n"), "");
     let first = server.ask(add("a")).await;
-    server.mode.send_replace(Mode::Reject(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+    server.mode.send_replace(Mode::Reject(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     let again = server.ask(add("a")).await;
     assert_eq!((again.status, again.text(), again.header("etag")), (200, first.text(), first.header("etag")));
     assert_eq!(server.ask(add("b")).await.status, 507);
@@ -312,7 +313,7 @@ async fn txn_that_only_reads_needs_no_log_entry() {
     let mut client = server.client().await;
     client.v1("PUT", "kv/a", "", "1").await;
     let index = client.v1("GET", "kv/a", "", "").await.header("x-raft-index").map(str::to_owned);
-    server.mode.send_replace(Mode::Reject(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+    server.mode.send_replace(Mode::Reject(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     let read = client.v1("POST", "txn", "", r#"{"then": [{"get": {"key": "a"}}]}"#).await;
     assert_eq!((read.status, read.header("x-raft-index").map(str::to_owned)), (200, index));
     assert!(read.text().contains(r#""value":"1""#), "{}", read.text());

@@ -1,5 +1,6 @@
 //! Every write request, combined with every precondition and every reason for rejection.
 
+use raftkv_cluster::MemberId;
 use serde_json::Value;
 
 use super::*;
@@ -267,7 +268,7 @@ async fn every_guard_stops_every_write() {
         (rejected(Rejection::Stopping), 503),
         (rejected(Rejection::Behind), 503),
         (rejected(Rejection::Diverged), 503),
-        (rejected(Rejection::DiskFull { member: 1 }), 507),
+        (rejected(Rejection::DiskFull { member: MemberId(1) }), 507),
         (Mode::Reject(Failure::Unknown), 504),
     ] {
         for (headers, (method, target, body, _)) in with_and_without_key() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_channels::Payload;
-use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, MemberId};
 use raftkv_node::formats::notice::Notice;
 use raftkv_wal as wal;
 use raftkv_wal::Recovered;
@@ -18,7 +18,7 @@ pub struct LogTail {
     /// The member's current term.
     pub term: u64,
     /// The member for which it has voted in that term.
-    pub vote: Option<u64>,
+    pub vote: Option<MemberId>,
     /// The last entries, oldest first.
     pub entries: Vec<(LogPosition, EntryContent)>,
 }
@@ -58,7 +58,7 @@ impl LogTail {
                 entries.push((LogPosition { term: entry.term, index: entry.index }, EntryContent::of(&entry)));
             }
         }
-        let vote = Some(log.hard_state.vote).filter(|id| *id != raft::INVALID_ID);
+        let vote = MemberId::from_optional(log.hard_state.vote);
         Ok(LogTail { term: log.hard_state.term, vote, entries })
     }
 }

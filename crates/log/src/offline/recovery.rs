@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use raftkv_cluster::MemberId;
 use raftkv_wal as wal;
 use raftkv_wal::disk::DiskError;
 use raftkv_wal::identity::{DirectoryIdentity, IDENTITY, LOG_DIR, SNAPSHOT_DIR};
@@ -46,7 +47,7 @@ impl LockedDir {
                 |name| dir.disk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
             if (has_files(LOG_DIR)? || has_files(SNAPSHOT_DIR)?)
                 && let Some(identity) = DirectoryIdentity::salvage(dir.disk.as_ref(), &source)?
-                && identity.member != 0
+                && identity.member != MemberId(0)
             {
                 return Ok(LockedDir { dir, source, identity });
             }
@@ -60,7 +61,7 @@ impl LockedDir {
     }
 
     /// Returns the ID of the member that owns the directory.
-    pub fn member(&self) -> u64 {
+    pub fn member(&self) -> MemberId {
         self.identity.member
     }
 
@@ -199,7 +200,7 @@ mod tests {
 
     fn create_files(dir: &Path, member: u64) -> DirectoryIdentity {
         fs::create_dir_all(dir).unwrap();
-        let identity = DirectoryIdentity::create(&RealDisk, dir, 7, member, None).unwrap();
+        let identity = DirectoryIdentity::create(&RealDisk, dir, 7, MemberId(member), None).unwrap();
         for name in [SNAPSHOT_DIR, LOG_DIR] {
             fs::create_dir_all(dir.join(name).join(member.to_string())).unwrap();
         }
@@ -207,7 +208,7 @@ mod tests {
     }
 
     fn assert_has_files(dir: &Path, member: u64) {
-        assert_eq!(DirectoryIdentity::load(&RealDisk, dir).unwrap().unwrap().member, member);
+        assert_eq!(DirectoryIdentity::load(&RealDisk, dir).unwrap().unwrap().member, MemberId(member));
         for name in [SNAPSHOT_DIR, LOG_DIR] {
             assert!(dir.join(name).join(member.to_string()).exists(), "{name} of member {member}");
         }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use raftkv_cluster::{Member, PeerUrl, format_members};
+use raftkv_cluster::{Member, MemberId, PeerUrl, format_members};
 
 use super::decision::WaitsFor::Address;
 use super::decision::{Blocked, wait};
@@ -25,7 +25,7 @@ pub struct Machine {
 /// A member and its cluster, according to its data directory.
 #[derive(Debug, Clone)]
 pub struct StoredMember {
-    pub id: u64,
+    pub id: MemberId,
     /// Whether a restore or a disaster recovery created the directory.
     pub is_restored: bool,
     pub initial_members: Vec<Member>,
@@ -135,8 +135,8 @@ impl Startup {
             (Some(entry), _) => entry.id,
             (None, Some(id)) => id,
             // A member that starts alone is member 1.
-            (None, None) if self.members.is_empty() && self.join.is_none() => 1,
-            (None, None) => 0,
+            (None, None) if self.members.is_empty() && self.join.is_none() => MemberId(1),
+            (None, None) => MemberId(0),
         };
         let urls = match (&self.advertise, entry, &machine.routed_url) {
             (Some(urls), _, _) => urls.clone(),
@@ -214,7 +214,7 @@ impl Startup {
     /// Fails if the ID has no peer URL: it is neither in the member list nor advertised.
     pub fn check_id(&self) -> Result<(), StartError> {
         let Some(id) = self.id else { return Ok(()) };
-        let has_default_url = self.members.is_empty() && (self.join.is_some() || id == 1);
+        let has_default_url = self.members.is_empty() && (self.join.is_some() || id == MemberId(1));
         let has_url = has_default_url || self.advertise.is_some() || self.members.iter().any(|entry| entry.id == id);
         if has_url { Ok(()) } else { Err(StartError::NotListed { id }) }
     }

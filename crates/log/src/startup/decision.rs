@@ -11,7 +11,7 @@
 //!
 //! - The *seeds* are the URLs in the flags: the member list and the join URLs.
 //! - A *survey* has the reports of all reachable peers. A running member reports its *view* of its
-//!   cluster. In a view, leader 0 means none, and a cluster without an ID is still bootstrapping.
+//!   cluster. In a view, a cluster without an ID is still bootstrapping.
 //! - A *former peer*, or *inbound peer*, is a member of an existing cluster that has dialed this
 //!   address.
 //! - A member with a corrupt or outdated directory *heals*: it sets its files aside, and joins
@@ -21,7 +21,9 @@
 
 use raftkv_channels::Conflict;
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
-use raftkv_cluster::{ClusterId, Member, PeerUrl, ReplacedMember, format_members, format_urls, quorum, separation};
+use raftkv_cluster::{
+    ClusterId, Member, MemberId, PeerUrl, ReplacedMember, format_members, format_urls, quorum, separation,
+};
 use raftkv_wal as wal;
 use raftkv_wal::mark::Marked;
 
@@ -114,10 +116,10 @@ pub(super) fn wait<T>(what: WaitsFor, message: impl Into<String>) -> Result<T, B
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartupStep {
     /// Start as member `id`. Without a cluster ID, this bootstraps a new cluster.
-    Create { id: u64, cluster_id: Option<ClusterId>, initial_members: Vec<Member>, members: Vec<Member> },
+    Create { id: MemberId, cluster_id: Option<ClusterId>, initial_members: Vec<Member>, members: Vec<Member> },
     /// Ask the member at this peer URL to add `member`. An ID of 0 asks for a new one. `replaces`
     /// is the ID under which this machine ran before it lost its data.
-    Join { url: PeerUrl, member: Member, replaces: Option<u64> },
+    Join { url: PeerUrl, member: Member, replaces: Option<MemberId> },
 }
 
 impl Startup {
@@ -249,7 +251,7 @@ impl Startup {
         if let Some(obstacle) = &old.obstacle {
             return wait(Operator, format!("{marked}. {obstacle}"));
         }
-        let with_leader = survey.views().map(|(_, view)| view).filter(|view| view.leader != 0);
+        let with_leader = survey.views().map(|(_, view)| view).filter(|view| view.leader.is_some());
         if !view.has_majority_in(with_leader) {
             return wait(Leader, format!("{marked}. The other members have no quorum; start them. {recover}"));
         }
@@ -431,22 +433,22 @@ impl Startup {
         if has_run_with_other_directory(id, directory_id, &views) {
             self.check_replacement(own, id, has_responded(id, &views))?;
             let url = choose_join_url(url, view, &views)?;
-            return Ok(StartupStep::Join { url, member: Member { id: 0, urls }, replaces: Some(id) });
+            return Ok(StartupStep::Join { url, member: Member { id: MemberId(0), urls }, replaces: Some(id) });
         }
 
         // The predecessor seems never to have started, so this member can take its ID. Only the
         // leader or all other voters together can confirm that: a lagging member may never have
         // been connected to the predecessor.
-        let is_from_leader = view.id == view.leader;
+        let is_from_leader = view.leader == Some(view.id);
         let others_have_responded = view.voters.iter().all(|voter| *voter == id || has_responded(*voter, &views));
-        if is_from_leader || (view.leader == 0 && others_have_responded) {
+        if is_from_leader || (view.leader.is_none() && others_have_responded) {
             return Ok(start_as(id));
         }
         Ok(StartupStep::Join { url: choose_join_url(url, view, &views)?, member: Member { id, urls }, replaces: None })
     }
 
     /// Checks that this machine may replace member `id`, which the log lists at its address.
-    fn check_replacement(&self, own: &Member, id: u64, has_responded: bool) -> Result<(), Blocked> {
+    fn check_replacement(&self, own: &Member, id: MemberId, has_responded: bool) -> Result<(), Blocked> {
         if has_responded {
             let why =
                 format!("member {id} has moved away from this address, but the cluster has not recorded the move yet");
@@ -607,11 +609,11 @@ fn check_no_earlier_cluster(
 ///
 /// A peer may have recorded `directory_id` itself, before a crash interrupted this member's
 /// bootstrap.
-fn has_run_with_other_directory(id: u64, directory_id: u64, views: &[(&PeerUrl, &ClusterView)]) -> bool {
+fn has_run_with_other_directory(id: MemberId, directory_id: u64, views: &[(&PeerUrl, &ClusterView)]) -> bool {
     views.iter().any(|(_, view)| view.directories.get(&id).is_some_and(|known| *known != directory_id))
 }
 
-fn has_responded(id: u64, views: &[(&PeerUrl, &ClusterView)]) -> bool {
+fn has_responded(id: MemberId, views: &[(&PeerUrl, &ClusterView)]) -> bool {
     views.iter().any(|(_, view)| view.id == id)
 }
 
@@ -635,10 +637,10 @@ fn join_hint(survey: &Survey) -> &'static str {
 
 /// Returns the peer URL of a member that knows the leader. A seed may be a client URL.
 fn choose_join_url(url: &PeerUrl, view: &ClusterView, views: &[(&PeerUrl, &ClusterView)]) -> Result<PeerUrl, Blocked> {
-    let usable = views.iter().filter(|(url, view)| view.leader != 0 && view.urls.contains(url));
+    let usable = views.iter().filter(|(url, view)| view.leader.is_some() && view.urls.contains(url));
     match usable.max_by_key(|(_, view)| rank(view)) {
         Some((url, _)) => Ok((*url).clone()),
-        None if view.leader == 0 => wait(
+        None if view.leader.is_none() => wait(
             Leader,
             format!(
                 "{url} has data, but its cluster has no leader; start its other members. If a majority of the disks is \
@@ -658,7 +660,7 @@ fn choose_join_url(url: &PeerUrl, view: &ClusterView, views: &[(&PeerUrl, &Clust
 
 /// Orders views from old to new. Among equals, the leader's is the newest.
 fn rank(view: &ClusterView) -> (u64, bool) {
-    (view.commit, view.id == view.leader)
+    (view.commit, view.leader == Some(view.id))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raftkv_channels::{ChangeFailure, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
-use raftkv_cluster::{Member, PeerUrl};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 use raftkv_net::Tls;
 use raftkv_transport as transport;
 use raftkv_transport::{InboundPeers, StartupPort};
@@ -55,7 +55,7 @@ pub trait Environment: Clone + Send + Sync + 'static {
         &self,
         url: &PeerUrl,
         request: &JoinRequest,
-    ) -> impl Future<Output = Result<Result<u64, ChangeFailure>, DiscoveryError>> + Send;
+    ) -> impl Future<Output = Result<Result<MemberId, ChangeFailure>, DiscoveryError>> + Send;
 
     /// Tells the simulation which row of the startup decision applies.
     fn record_wait(&self, _: WaitsFor) {}
@@ -174,7 +174,11 @@ impl Environment for RealEnvironment {
         transport::invite(&self.tls, &url, &own).await;
     }
 
-    async fn join(&self, url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+    async fn join(
+        &self,
+        url: &PeerUrl,
+        request: &JoinRequest,
+    ) -> Result<Result<MemberId, ChangeFailure>, DiscoveryError> {
         transport::join(&self.tls, url, request).await
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use raftkv_channels::{JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
-use raftkv_cluster::{ClusterId, Member, PeerUrl, format_urls};
+use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl, format_urls};
 use raftkv_transport::PeerEvent;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -91,7 +91,7 @@ impl Monitor {
             let mut urls = environment.take_inbound_peers();
             urls.extend(foreign.iter().cloned());
             let is_restored_alone = matches!(self.origin, DirectoryOrigin::Restored { .. }) && own.members.len() == 1;
-            let is_idle = own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty();
+            let is_idle = own.leader.is_some() && !own.is_moving && !is_restored_alone && urls.is_empty();
             if is_idle && Instant::now() < due {
                 self.trust_members(&environment, &own, &mut ahead);
                 continue;
@@ -115,7 +115,7 @@ impl Monitor {
             for (peer, url) in located.clone() {
                 node.send(PeerEvent::Located { peer, url }).await.ok()?;
             }
-            if own.is_moving && own.leader != 0 {
+            if own.is_moving && own.leader.is_some() {
                 own_move.request(&environment, &own, &located).await;
             }
         }
@@ -230,7 +230,7 @@ fn warn_of_other_versions(survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
 
 /// Returns the peer URL at which each other member has responded. A URL that the log lists for the
 /// member takes precedence, which ends the use of a discovered one.
-fn locate_peers(own: &ClusterView, survey: &Survey) -> BTreeMap<u64, PeerUrl> {
+fn locate_peers(own: &ClusterView, survey: &Survey) -> BTreeMap<MemberId, PeerUrl> {
     let mut located = BTreeMap::new();
     for (url, view) in survey.views().filter(|(_, view)| view.id != own.id && own.is_same_cluster(view)) {
         let is_listed_for_peer = own.members.iter().any(|member| member.id == view.id && member.urls.contains(url));
@@ -255,7 +255,12 @@ struct Move {
 impl Move {
     /// Asks the next peer in turn to commit the URLs. The peer first checks that this member
     /// responds there, so a mistyped URL never gets into the log.
-    async fn request(&mut self, environment: &impl Environment, own: &ClusterView, peers: &BTreeMap<u64, PeerUrl>) {
+    async fn request(
+        &mut self,
+        environment: &impl Environment,
+        own: &ClusterView,
+        peers: &BTreeMap<MemberId, PeerUrl>,
+    ) {
         // Without peers, `max(1)` avoids a division by zero, and `nth` finds nothing.
         let Some(url) = peers.values().nth(self.attempts % peers.len().max(1)) else { return };
         self.attempts += 1;
@@ -323,5 +328,5 @@ fn preempts(view: &ClusterView, own: &ClusterView) -> bool {
 
 /// Whether `view` shows another cluster that has a leader, and a member at this member's address.
 fn displaces(view: &ClusterView, own: &ClusterView) -> bool {
-    !own.is_same_cluster(view) && view.leader != 0 && has_run_at(view, &own.urls)
+    !own.is_same_cluster(view) && view.leader.is_some() && has_run_at(view, &own.urls)
 }

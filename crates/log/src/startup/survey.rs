@@ -96,7 +96,7 @@ impl Survey {
 
     /// Whether the cluster of `view` has a leader, or enough running voters to elect one.
     fn is_working(&self, view: &ClusterView) -> bool {
-        view.leader != 0 || view.has_majority_in(self.views().map(|(_, view)| view))
+        view.leader.is_some() || view.has_majority_in(self.views().map(|(_, view)| view))
     }
 
     /// Describes the responses from `urls` for a log message. Assumes that none has the wanted

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_channels::{Leadership, Payload, ProposeSender};
-use raftkv_cluster::LogPosition;
 use raftkv_cluster::settings::{Setting, SharedSettings};
+use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_net::Tls;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
@@ -32,7 +32,7 @@ impl<S: StateMachine> Handle<S> {
         let in_flight_bytes_max = raftkv_node::SnapshotPolicy::default().in_flight_bytes_max();
         Handle {
             is_new_member: false,
-            id: 1,
+            id: MemberId(1),
             batcher: propose_channel.clone(),
             propose_channel,
             in_flight: TaskTracker::new(),

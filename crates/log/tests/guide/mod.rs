@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftkv_cluster::MemberId;
 use raftkv_log::{ClusterChange, Handle, Member, Options, PeerUrl, Replica, Startup, TestCluster};
 use raftkv_log::{Error, Replicated, Timestamp, Typed};
 use raftkv_log::{SecretSource, Tls, TlsSources};
@@ -84,7 +85,7 @@ async fn member_joins_with_tls_and_is_removed() -> Result<(), Error> {
     let secret_file = dir.path().join("secret");
     std::fs::write(&secret_file, String::from_iter((0..32).map(|byte| format!("{byte:02x}"))))?;
     let member_url = free_url()?;
-    let members = vec![Member { id: 1, urls: vec![member_url.clone()] }];
+    let members = vec![Member { id: MemberId(1), urls: vec![member_url.clone()] }];
     let first = start(members, dir.path().join("1"), tls(secret_file.clone())?).await?;
 
     let own_url = free_url()?;
@@ -105,11 +106,11 @@ async fn member_joins_with_tls_and_is_removed() -> Result<(), Error> {
 #[tokio::test(start_paused = true)]
 async fn next_leader_expires_a_silent_worker() {
     let mut cluster = TestCluster::<Typed<Workers>>::start(3);
-    for log in [1, 2, 3].map(|id| cluster.handle(id)) {
+    for log in [1, 2, 3].map(|id| cluster.handle(MemberId(id))) {
         tokio::spawn(async move { log.while_leading(|_term| expire_workers(&log)).await });
     }
     let leader = cluster.leader().await;
-    let (log, began) = (cluster.handle(leader % 3 + 1), Instant::now());
+    let (log, began) = (cluster.handle(MemberId(leader.0 % 3 + 1)), Instant::now());
     log.propose(Command::Heartbeat("mailer".into())).await.unwrap();
     cluster.crash(leader).await;
 

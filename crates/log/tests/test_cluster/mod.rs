@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftkv_cluster::MemberId;
 use raftkv_log::{ClusterChange, Error, LogPosition, StateMachine, TestCluster, Timestamp, WriteSnapshot};
 
 const NONE: u8 = 0;
@@ -173,7 +174,7 @@ async fn unstable_state_hash_is_caught() {
 #[should_panic = "the states differ between members 2 and 3"]
 async fn change_outside_of_the_log_is_caught() {
     let mut cluster = TestCluster::<Register<NONE>>::start(3);
-    cluster.handle(3).read_stale(|register| *register.value.lock() = 1);
+    cluster.handle(MemberId(3)).read_stale(|register| *register.value.lock() = 1);
     cluster.assert_equal_states().await;
 }
 
@@ -188,17 +189,17 @@ async fn local_field_can_be_excluded() {
 async fn state_survives_wiping_each_member_in_turn() {
     let mut cluster = TestCluster::<Register<NONE>>::start(3);
     cluster.leader().await;
-    cluster.crash(1).await;
+    cluster.crash(MemberId(1)).await;
     for id in 1..=3 {
         write(&mut cluster, &[9; 30]).await;
-        assert_eq!(cluster.wipe(id).await, id + 3);
+        assert_eq!(cluster.wipe(MemberId(id)).await, MemberId(id + 3));
     }
-    cluster.crash(6).await;
-    cluster.restart(6);
+    cluster.crash(MemberId(6)).await;
+    cluster.restart(MemberId(6));
     cluster.assert_equal_states().await;
-    let log = cluster.handle(6);
-    assert_eq!((log.id(), log.read(Register::fields).await), (6, Ok([9, 90])));
-    assert_eq!(Vec::from_iter(log.status().await.unwrap().members.iter().map(|member| member.id)), [4, 5, 6]);
+    let log = cluster.handle(MemberId(6));
+    assert_eq!((log.id(), log.read(Register::fields).await), (MemberId(6), Ok([9, 90])));
+    assert_eq!(Vec::from_iter(log.status().await.unwrap().members.iter().map(|member| member.id.0)), [4, 5, 6]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,17 +214,17 @@ async fn wipe_without_quorum_fails() {
 async fn added_members_outlive_the_first() {
     let mut cluster = TestCluster::<Register<NONE>>::start(1);
     write(&mut cluster, &[1]).await;
-    assert_eq!([cluster.add().await, cluster.add().await], [2, 3]);
-    cluster.crash(1).await;
+    assert_eq!([cluster.add().await, cluster.add().await], [MemberId(2), MemberId(3)]);
+    cluster.crash(MemberId(1)).await;
     write(&mut cluster, &[2]).await;
-    assert_eq!(cluster.handle(3).read(Register::fields).await, Ok([2, 2]));
+    assert_eq!(cluster.handle(MemberId(3)).read(Register::fields).await, Ok([2, 2]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn removed_member_does_not_fail_the_test() {
     let mut cluster = TestCluster::<Register<NONE>>::start(3);
     let leader = cluster.leader().await;
-    let removed = cluster.handle(leader).reconfigure(ClusterChange::Remove(leader % 3 + 1)).await.unwrap();
+    let removed = cluster.handle(leader).reconfigure(ClusterChange::Remove(MemberId(leader.0 % 3 + 1))).await.unwrap();
     assert!(cluster.handle(removed).barrier().await.is_err());
     cluster.assert_equal_states().await;
 }

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raftkv_cluster::MemberId;
 use raftkv_log::{Failure, LogPosition, Rejection, Replicated, StateMachine, TestCluster, Timestamp, Typed};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -72,7 +73,7 @@ async fn serde_types_survive_log_and_snapshot() {
     ];
     let mut cluster = TestCluster::<Typed<List>>::start(3);
     for value in &values {
-        cluster.handle(1).propose(value.clone()).await.unwrap();
+        cluster.handle(MemberId(1)).propose(value.clone()).await.unwrap();
     }
     let added = cluster.add().await;
     assert_eq!(cluster.handle(added).read(|list| list.0.clone()).await, Ok(values));
@@ -104,14 +105,14 @@ fn unreadable_snapshot_is_not_written() {
 #[tokio::test(start_paused = true)]
 async fn time_continues_after_a_restart() {
     let mut cluster = TestCluster::<Typed<List>>::start(1);
-    let mut previous = cluster.handle(1).propose(Value::Float(0.0)).await.unwrap();
+    let mut previous = cluster.handle(MemberId(1)).propose(Value::Float(0.0)).await.unwrap();
     // Some of these restarts load a snapshot, and others only replay the log.
     for _ in 0..12 {
-        cluster.crash(1).await;
-        cluster.restart(1);
+        cluster.crash(MemberId(1)).await;
+        cluster.restart(MemberId(1));
         cluster.leader().await;
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let now = cluster.handle(1).propose(Value::Float(0.0)).await.unwrap();
+        let now = cluster.handle(MemberId(1)).propose(Value::Float(0.0)).await.unwrap();
         assert!((4_500..5_500).contains(&(now.clock_millis - previous.clock_millis)), "{previous:?} to {now:?}");
         previous = now;
     }

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_cluster::MemberId;
 use raftkv_log::{Failure, Member, Options, PeerUrl, Rejection, Replica, Startup};
 use raftkv_log::{Replicated, StateMachine, Timestamp, Typed};
 use serde::{Deserialize, Serialize};
@@ -91,9 +92,12 @@ async fn new_commands_wait_for_the_last_upgrade() {
     let dir = tempfile::tempdir().unwrap();
     let listeners = [(); 2].map(|()| Arc::new(TcpListener::bind("127.0.0.1:0").unwrap()));
     let url = |listener: &TcpListener| PeerUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-    let members = Vec::from_iter((1..).zip(&listeners).map(|(id, listener)| Member { id, urls: vec![url(listener)] }));
+    let members = Vec::from_iter(
+        (1..).zip(&listeners).map(|(id, listener)| Member { id: MemberId(id), urls: vec![url(listener)] }),
+    );
     let options = |id: u64| {
-        let mut options = Options::new(Startup::cluster(id, members.clone()), dir.path().join(id.to_string()));
+        let mut options =
+            Options::new(Startup::cluster(MemberId(id), members.clone()), dir.path().join(id.to_string()));
         options.peer_listener = Some(listeners[id as usize - 1].clone());
         options.segment_bytes = raftkv_log::SEGMENT_BYTES_MIN;
         options.request_timeout = Duration::from_secs(60);
@@ -104,14 +108,14 @@ async fn new_commands_wait_for_the_last_upgrade() {
         old.stop();
         old.ended().await.unwrap();
         drop(old);
-        Replica::<Typed<New>>::start(options(id)).await.unwrap()
+        Replica::<Typed<New>>::start(options(id.0)).await.unwrap()
     };
     let start_old = |id| Replica::<Typed<Old>>::start(options(id));
     let (old, other) = tokio::try_join!(start_old(1), start_old(2)).unwrap();
     assert_eq!(other.handle().propose(OldCommand::Add { amount: 1 }).await, Ok(1));
 
     let new = upgrade(other).await;
-    let too_old = Err(Failure::Rejected(Rejection::NotUnderstood { member: 1 }));
+    let too_old = Err(Failure::Rejected(Rejection::NotUnderstood { member: MemberId(1) }));
     assert_eq!(new.handle().propose(NewCommand::Add { bonus: 0, amount: 1 }).await, Ok(2));
     assert_eq!(new.handle().propose(NewCommand::Add { bonus: 5, amount: 1 }).await, too_old);
     assert_eq!(new.handle().propose(NewCommand::Reset).await, too_old);

@@ -181,7 +181,7 @@ mod tests {
 
     use bytes::Bytes;
     use raftkv_channels::Applied;
-    use raftkv_cluster::{Member, PeerUrl, Process};
+    use raftkv_cluster::{Member, MemberId, PeerUrl, Process};
     use raftkv_wal::snapshot::Meta;
     use tokio::sync::oneshot;
 
@@ -190,11 +190,11 @@ mod tests {
 
     fn members() -> Members {
         let member = |id| Member { id, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
-        Members::new(1, &Meta::bootstrap(&[member(1), member(2)]), BTreeMap::new(), false)
+        Members::new(MemberId(1), &Meta::bootstrap(&[member(MemberId(1)), member(MemberId(2))]), BTreeMap::new(), false)
     }
 
     fn writes(count: u64, bytes: usize) -> Entry {
-        let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from(vec![7; bytes]));
+        let write = |counter| (RequestId { node: MemberId(1), boot: 1, counter }, Bytes::from(vec![7; bytes]));
         let (context, data) =
             Payload::pack(Default::default(), &(1..=count).map(write).collect::<Vec<_>>()).remove(0).into_entry();
         Entry { index: 2, term: 3, context, data, ..Entry::default() }
@@ -242,8 +242,11 @@ mod tests {
             Ok(Commit::Skip { .. })
         ));
         assert!(matches!(commit(r#""of a later version""#), Err(Stopped::NewerEntry { index: 2 })));
-        assert_eq!((members.cluster_id(), members.profile(2).name), (ClusterId::new(5), "b".to_owned()));
-        assert_eq!(members.check_process(2, Process { directory_id: 77, ..Process::default() }), DirectoryCheck::Known);
+        assert_eq!((members.cluster_id(), members.profile(MemberId(2)).name), (ClusterId::new(5), "b".to_owned()));
+        assert_eq!(
+            members.check_process(MemberId(2), Process { directory_id: 77, ..Process::default() }),
+            DirectoryCheck::Known
+        );
     }
 
     /// The service receives commits in log order, and the backlog counts their commands.

@@ -14,6 +14,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState};
+use raftkv_cluster::MemberId;
 
 use super::{Core, raft_rs};
 
@@ -52,7 +53,7 @@ impl Core {
     }
 
     /// Sends appends to a follower until it has been sent all entries, or must be paused.
-    fn fill_window(&mut self, id: u64) {
+    fn fill_window(&mut self, id: MemberId) {
         loop {
             let progress = self.raft.progress(id).expect("the follower is a member");
             if !self.may_send_more(progress) {
@@ -110,7 +111,7 @@ impl Core {
     ///
     /// It arrives after everything in flight. If anything was lost, the follower rejects the
     /// append, and raft retransmits the entries.
-    pub(super) fn probe_for_losses(&mut self, id: u64) {
+    pub(super) fn probe_for_losses(&mut self, id: MemberId) {
         let Some(progress) = self.raft.progress(id) else { return };
         if progress.state == ProgressState::Replicate && is_paused(progress) {
             let last_sent = progress.next_idx - 1;
@@ -128,13 +129,13 @@ impl Core {
             if message.get_msg_type() != MessageType::MsgAppend || message.entries.is_empty() {
                 continue;
             }
-            let is_probe =
-                self.raft.progress(message.to).is_some_and(|progress| progress.state == ProgressState::Probe);
+            let to = MemberId(message.to);
+            let is_probe = self.raft.progress(to).is_some_and(|progress| progress.state == ProgressState::Probe);
             if !is_probe {
                 continue;
             }
 
-            let previous_probe = self.unacked_probes.insert(message.to, message.index);
+            let previous_probe = self.unacked_probes.insert(to, message.index);
             if previous_probe == Some(message.index) {
                 raft_rs::strip_entries(message);
             }

@@ -9,13 +9,15 @@
 
 use std::collections::VecDeque;
 
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
+use raft::eraftpb::{Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_channels::Payload;
 use raftkv_cluster::LogPosition;
 use raftkv_wal::record::entry_bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::Configuration;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
 /// Freeing everything that a snapshot covers in one go would stall writes.
@@ -45,7 +47,7 @@ pub struct MemoryLog {
     /// Total on-disk size of the entries appended since startup.
     appended_bytes: u64,
     pub hard_state: HardState,
-    pub conf_state: ConfState,
+    pub configuration: Configuration,
 }
 
 /// An entry and the cumulative memory size of all entries up to it since startup.
@@ -60,10 +62,10 @@ struct Held {
 }
 
 impl MemoryLog {
-    /// Creates a log of contiguous `entries` after `start`. `conf_state` is the membership as of
+    /// Creates a log of contiguous `entries` after `start`. `configuration` is the membership as of
     /// the last applied entry.
-    pub fn new(start: LogPosition, conf_state: ConfState, hard_state: HardState, entries: Vec<Entry>) -> Self {
-        let mut log = MemoryLog { start, hard_state, conf_state, ..MemoryLog::default() };
+    pub fn new(start: LogPosition, configuration: Configuration, hard_state: HardState, entries: Vec<Entry>) -> Self {
+        let mut log = MemoryLog { start, hard_state, configuration, ..MemoryLog::default() };
         log.extend(entries);
         log
     }
@@ -143,7 +145,7 @@ impl MemoryLog {
         self.start = LogPosition { term: snapshot.term, index: snapshot.index };
         self.dropped = self.entries.len();
         self.start_bytes = self.end_bytes();
-        self.conf_state = snapshot.get_conf_state().clone();
+        self.configuration = snapshot.get_conf_state().into();
     }
 
     /// Returns the position of the last dropped entry.
@@ -194,7 +196,7 @@ impl MemoryLog {
 
 impl Storage for MemoryLog {
     fn initial_state(&self) -> Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.conf_state.clone()))
+        Ok(RaftState::new(self.hard_state.clone(), (&self.configuration).into()))
     }
 
     fn entries(
@@ -283,7 +285,7 @@ mod tests {
     }
 
     fn memory_log(entries: Vec<Entry>) -> MemoryLog {
-        MemoryLog::new(BOOTSTRAP, ConfState::default(), HardState::default(), entries)
+        MemoryLog::new(BOOTSTRAP, Configuration::default(), HardState::default(), entries)
     }
 
     #[test]

@@ -15,6 +15,7 @@
 
 #![warn(clippy::disallowed_methods)]
 
+mod configuration;
 mod disk_writes;
 mod flow_control;
 mod logger;
@@ -27,14 +28,15 @@ mod ready;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
+use raft::eraftpb::{ConfChangeV2, Entry, HardState, Message, MessageType, SnapshotMetadata};
 use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
 use raftkv_channels::{Payload, Rejection};
-use raftkv_cluster::LogPosition;
 use raftkv_cluster::status::{Progress, ProgressState, RaftRole};
+use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_wal::snapshot::{Meta, TermHashes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub use self::configuration::Configuration;
 use self::disk_writes::DiskWrites;
 use self::flow_control::APPENDS_MAX;
 use self::memory_log::MemoryLog;
@@ -77,18 +79,18 @@ pub struct Core {
     /// For each follower being probed, the index that precedes the entries of its last
     /// unacknowledged append. A leader *probes* a follower to find out where their logs match
     /// (Raft paper, section 5.3).
-    unacked_probes: BTreeMap<u64, u64>,
+    unacked_probes: BTreeMap<MemberId, u64>,
     /// The last read-index request of each follower, until this leader has committed in its term.
-    early_reads: BTreeMap<u64, Message>,
+    early_reads: BTreeMap<MemberId, Message>,
     /// The last *notice* that this node has proposed: an entry that no client has requested.
     last_notice: LogPosition,
     /// The followers that have helped to confirm a read since the last [`Core::read_index`].
-    read_quorum: BTreeSet<u64>,
+    read_quorum: BTreeSet<MemberId>,
     /// Whether the hard state changed since the last disk write. If only the commit index changed,
     /// it goes into the next one: a crash may lose it.
     has_unwritten_hard_state: bool,
-    /// The target of the last leadership transfer, or 0.
-    last_successor: u64,
+    /// The target of the last leadership transfer.
+    last_successor: Option<MemberId>,
     restoring: Option<Restoring>,
     /// The hashes by which members compare entries that are no longer in memory.
     term_hashes: TermHashes,
@@ -110,13 +112,13 @@ struct Restoring {
 #[derive(PartialEq)]
 struct Vote {
     term: u64,
-    candidate: u64,
+    candidate: Option<MemberId>,
 }
 
 /// The state from which a core starts.
 #[derive(Debug)]
 pub struct Start {
-    pub id: u64,
+    pub id: MemberId,
     /// The position just before `entries`.
     pub base: LogPosition,
     /// Index, term and membership of the last applied entry.
@@ -135,10 +137,9 @@ pub struct Start {
 /// Term, leader and log positions of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CoreStatus {
-    pub id: u64,
+    pub id: MemberId,
     pub term: u64,
-    /// 0 if no leader is known.
-    pub leader: u64,
+    pub leader: Option<MemberId>,
     /// Index of the last committed entry.
     pub commit: u64,
     /// Index of the last entry.
@@ -153,7 +154,7 @@ impl Core {
         hard_state.commit = hard_state.commit.max(applied.index);
 
         let config = Config {
-            id,
+            id: id.0,
             election_tick: election_ticks,
             // Leaves room for the timeout of a node that campaigns late.
             max_election_tick: 3 * election_ticks,
@@ -172,14 +173,14 @@ impl Core {
             ..Config::default()
         };
 
-        let written_vote = Vote { term: hard_state.term, candidate: hard_state.vote };
+        let written_vote = Vote { term: hard_state.term, candidate: MemberId::from_optional(hard_state.vote) };
         let last_written_index = base.index + entries.len() as u64;
-        let log = MemoryLog::new(base, applied.get_conf_state().clone(), hard_state, entries);
+        let log = MemoryLog::new(base, applied.get_conf_state().into(), hard_state, entries);
         Core {
             raft: RaftRs::new(&config, log),
             election_ticks,
             message_bytes_max,
-            seed: xxh3_64_with_seed(&id.to_le_bytes(), seed),
+            seed: xxh3_64_with_seed(&id.0.to_le_bytes(), seed),
             campaigns_late: false,
             waiting_messages: VecDeque::new(),
             disk_writes: DiskWrites::default(),
@@ -192,7 +193,7 @@ impl Core {
             last_notice: LogPosition::default(),
             read_quorum: BTreeSet::new(),
             has_unwritten_hard_state: false,
-            last_successor: 0,
+            last_successor: None,
             restoring: None,
             term_hashes: TermHashes::default(),
         }
@@ -222,11 +223,11 @@ impl Core {
     }
 
     /// Returns the voters and learners as of the last applied entry.
-    pub fn conf_state(&self) -> &ConfState {
-        &self.raft.store().conf_state
+    pub fn configuration(&self) -> &Configuration {
+        &self.raft.store().configuration
     }
 
-    pub fn is_member(&self, id: u64) -> bool {
+    pub fn is_member(&self, id: MemberId) -> bool {
         self.raft.progress(id).is_some()
     }
 
@@ -235,7 +236,7 @@ impl Core {
     /// In a joint configuration, this holds for both halves.
     fn is_only_voter(&self) -> bool {
         let id = self.raft.id();
-        let members = self.conf_state();
+        let members = self.configuration();
         members.voters.iter().chain(&members.voters_outgoing).all(|voter| *voter == id)
     }
 
@@ -320,7 +321,7 @@ impl Core {
         }
 
         // A learner never campaigns, so raft would remember an unreachable leader forever.
-        let knows_leader = self.raft.leader() != raft::INVALID_ID;
+        let knows_leader = self.raft.leader().is_some();
         if self.role() == RaftRole::Learner && knows_leader && self.raft.has_election_timed_out() {
             self.raft.become_leaderless_follower();
         }
@@ -369,7 +370,7 @@ impl Core {
     }
 
     /// Counts a follower toward this leader's next quorum check. This confirms no read.
-    pub fn mark_active(&mut self, follower: u64) {
+    pub fn mark_active(&mut self, follower: MemberId) {
         self.raft.mark_active(follower);
     }
 
@@ -385,7 +386,7 @@ impl Core {
 
     /// Steps raft with a message that `admit` has accepted.
     pub fn step(&mut self, message: Message) {
-        let from = message.from;
+        let from = MemberId(message.from);
         let kind = message.get_msg_type();
         if kind == MessageType::MsgReadIndex {
             return self.on_read_index(message);
@@ -430,7 +431,7 @@ impl Core {
             let (context, data) = payload.into_entry();
             Entry { context, data, ..Entry::default() }
         });
-        let mut message = Message { from: self.raft.id(), entries: entries.collect(), ..Message::default() };
+        let mut message = Message { from: self.raft.id().0, entries: entries.collect(), ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         // A leader drops a proposal only if too much is uncommitted. Then it has appended nothing.
         self.raft.step(message).map_err(|_| Rejection::Busy)?;
@@ -508,18 +509,18 @@ impl Core {
     /// once (Raft thesis, section 3.10).
     ///
     /// Returns that voter, or `None` if there is none.
-    pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> Option<u64> {
+    pub fn transfer_leadership(&mut self, is_candidate: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         if !self.is_leader() {
             return None;
         }
-        let voters = &self.conf_state().voters;
+        let voters = &self.configuration().voters;
         let candidates = self.raft.peers().filter(|(id, _)| is_candidate(*id) && voters.contains(id));
         let (successor, _) = candidates.max_by_key(|(id, progress)| {
-            let is_next_in_rotation = *id < self.last_successor;
+            let is_next_in_rotation = Some(*id) < self.last_successor;
             (progress.matched, is_next_in_rotation, *id)
         })?;
 
-        self.last_successor = successor;
+        self.last_successor = Some(successor);
         self.raft.transfer_leader(successor);
         Some(successor)
     }
@@ -530,7 +531,7 @@ impl Core {
     }
 
     /// Returns a member's replication progress, if this node is the leader.
-    pub fn progress(&self, id: u64) -> Option<Progress> {
+    pub fn progress(&self, id: MemberId) -> Option<Progress> {
         if !self.is_leader() {
             return None;
         }
@@ -550,7 +551,7 @@ impl Core {
     /// Returns the index that a member's log has reached.
     ///
     /// If this leader is sending a snapshot, the index is at least that of the snapshot.
-    pub fn reached(&self, id: u64) -> Option<u64> {
+    pub fn reached(&self, id: MemberId) -> Option<u64> {
         if !self.is_leader() {
             return None;
         }
@@ -559,16 +560,17 @@ impl Core {
     }
 
     /// Whether a snapshot is being sent to this member.
-    pub fn is_sending_snapshot(&self, id: u64) -> bool {
+    pub fn is_sending_snapshot(&self, id: MemberId) -> bool {
         self.raft.progress(id).is_some_and(|progress| progress.pending_snapshot > 0)
     }
 
     /// Records the index of the snapshot that the node sends for raft's `message`. Returns false if
     /// raft no longer waits for that transfer.
     pub fn begin_snapshot_transfer(&mut self, message: &Message, index: u64) -> bool {
-        let is_wanted = self.is_leader() && message.term == self.raft.term() && self.is_sending_snapshot(message.to);
+        let to = MemberId(message.to);
+        let is_wanted = self.is_leader() && message.term == self.raft.term() && self.is_sending_snapshot(to);
         if is_wanted {
-            self.raft.set_snapshot_index(message.to, index);
+            self.raft.set_snapshot_index(to, index);
         }
         is_wanted
     }
@@ -576,7 +578,7 @@ impl Core {
     /// Reports the result of a snapshot transfer.
     ///
     /// Until then, raft sends no entries to that member.
-    pub fn report_snapshot(&mut self, id: u64, delivered: bool) {
+    pub fn report_snapshot(&mut self, id: MemberId, delivered: bool) {
         if self.is_member(id) {
             let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.raft.report_snapshot(id, status);
@@ -584,7 +586,7 @@ impl Core {
     }
 
     /// Reports that messages to a member may have been lost.
-    pub fn report_unreachable(&mut self, id: u64) {
+    pub fn report_unreachable(&mut self, id: MemberId) {
         self.unacked_probes.remove(&id);
         if self.is_member(id) {
             self.raft.report_unreachable(id);

@@ -10,6 +10,7 @@
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raftkv_cluster::MemberId;
 
 use super::Core;
 
@@ -29,12 +30,13 @@ impl Core {
 }
 
 /// Whether `entry` is a membership change that removes member `id`.
-fn removes(entry: &Entry, id: u64) -> bool {
+fn removes(entry: &Entry, id: MemberId) -> bool {
     if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
         return false;
     }
-    let is_removal =
-        |single: &ConfChangeSingle| single.get_change_type() == ConfChangeType::RemoveNode && single.node_id == id;
+    let is_removal = |single: &ConfChangeSingle| {
+        single.get_change_type() == ConfChangeType::RemoveNode && MemberId(single.node_id) == id
+    };
     // A malformed change is reported when it is applied.
     ConfChangeV2::parse_from_bytes(&entry.data).is_ok_and(|change| change.changes.iter().any(is_removal))
 }

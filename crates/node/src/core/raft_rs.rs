@@ -4,7 +4,7 @@
 //! state and the *outbox*: the messages for the next `Ready`. `RaftRs` keeps the `RawNode`
 //! private, so only this module can reach them. It offers three things to the core:
 //!
-//! 1. The calls of `RawNode`, unchanged.
+//! 1. The calls of `RawNode`, with member IDs in place of its numbers.
 //! 2. Read-only views of the internal state.
 //! 3. *Interventions*, which change that state, or forge, rewrite or remove a message.
 //!
@@ -13,11 +13,12 @@
 
 use std::collections::BTreeSet;
 
-use raft::eraftpb::{ConfChangeV2, ConfState, Message, MessageType, SnapshotMetadata};
+use raft::eraftpb::{ConfChangeV2, Message, MessageType, SnapshotMetadata};
 use raft::{Config, INVALID_ID, Progress, RawNode, Ready, SnapshotStatus, StateRole, Unstable};
+use raftkv_cluster::MemberId;
 
-use super::logger;
 use super::memory_log::MemoryLog;
+use super::{Configuration, logger};
 
 /// The context of an append response from a follower with watchers. Part of the peer protocol.
 const WATCHERS_CONTEXT: &[u8] = b"w";
@@ -67,24 +68,24 @@ impl RaftRs {
         self.raw.propose_conf_change(Vec::new(), change)
     }
 
-    pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
-        self.raw.apply_conf_change(change)
+    pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> raft::Result<Configuration> {
+        self.raw.apply_conf_change(change).map(|state| Configuration::from(&state))
     }
 
     pub fn read_index(&mut self, context: Vec<u8>) {
         self.raw.read_index(context);
     }
 
-    pub fn transfer_leader(&mut self, to: u64) {
-        self.raw.transfer_leader(to);
+    pub fn transfer_leader(&mut self, to: MemberId) {
+        self.raw.transfer_leader(to.0);
     }
 
-    pub fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
-        self.raw.report_snapshot(id, status);
+    pub fn report_snapshot(&mut self, id: MemberId, status: SnapshotStatus) {
+        self.raw.report_snapshot(id.0, status);
     }
 
-    pub fn report_unreachable(&mut self, id: u64) {
-        self.raw.report_unreachable(id);
+    pub fn report_unreachable(&mut self, id: MemberId) {
+        self.raw.report_unreachable(id.0);
     }
 
     pub fn has_ready(&self) -> bool {
@@ -112,8 +113,8 @@ impl RaftRs {
 
 /// Read-only views of the internal state.
 impl RaftRs {
-    pub fn id(&self) -> u64 {
-        self.raw.raft.id
+    pub fn id(&self) -> MemberId {
+        MemberId(self.raw.raft.id)
     }
 
     pub fn term(&self) -> u64 {
@@ -124,14 +125,13 @@ impl RaftRs {
         self.raw.raft.state
     }
 
-    /// Returns the leader's ID, or 0 if no leader is known.
-    pub fn leader(&self) -> u64 {
-        self.raw.raft.leader_id
+    pub fn leader(&self) -> Option<MemberId> {
+        MemberId::from_optional(self.raw.raft.leader_id)
     }
 
     /// Returns the target of the leadership transfer in progress.
-    pub fn transferee(&self) -> Option<u64> {
-        self.raw.raft.lead_transferee
+    pub fn transferee(&self) -> Option<MemberId> {
+        self.raw.raft.lead_transferee.map(MemberId)
     }
 
     /// Whether this node is a voter, and may therefore campaign.
@@ -195,8 +195,8 @@ impl RaftRs {
     }
 
     /// Returns a member's replication progress. Only a leader keeps it up to date.
-    pub fn progress(&self, id: u64) -> Option<&Progress> {
-        self.raw.raft.prs().get(id)
+    pub fn progress(&self, id: MemberId) -> Option<&Progress> {
+        self.raw.raft.prs().get(id.0)
     }
 
     /// Returns the number of voters and learners.
@@ -205,14 +205,14 @@ impl RaftRs {
     }
 
     /// Returns the ID and the progress of each other member.
-    pub fn peers(&self) -> impl Iterator<Item = (u64, &Progress)> {
-        let members = self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress));
+    pub fn peers(&self) -> impl Iterator<Item = (MemberId, &Progress)> {
+        let members = self.raw.raft.prs().iter().map(|(id, progress)| (MemberId(*id), progress));
         members.filter(|(id, _)| *id != self.id())
     }
 
     /// Whether this node and `peers` together include a majority of the voters.
-    pub fn is_quorum_with(&self, peers: impl IntoIterator<Item = u64>) -> bool {
-        let members = peers.into_iter().chain([self.id()]).collect();
+    pub fn is_quorum_with(&self, peers: impl IntoIterator<Item = MemberId>) -> bool {
+        let members = peers.into_iter().chain([self.id()]).map(|id| id.0).collect();
         self.raw.raft.prs().has_quorum(&members)
     }
 }
@@ -239,20 +239,20 @@ impl RaftRs {
     }
 
     /// Counts a follower toward this leader's next quorum check, as a heartbeat response would.
-    pub fn mark_active(&mut self, follower: u64) {
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower) {
+    pub fn mark_active(&mut self, follower: MemberId) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.0) {
             progress.recent_active = true;
         }
     }
 
     /// Limits the unacknowledged appends to a follower. A limit of 0 pauses its replication.
-    pub fn limit_appends(&mut self, to: u64, appends_max: usize) {
-        self.raw.raft.adjust_max_inflight_msgs(to, appends_max);
+    pub fn limit_appends(&mut self, to: MemberId, appends_max: usize) {
+        self.raw.raft.adjust_max_inflight_msgs(to.0, appends_max);
     }
 
     /// Sends a follower its next entries, if any, and the commit index, unless it is paused.
-    pub fn send_append(&mut self, to: u64) {
-        self.raw.raft.send_append(to);
+    pub fn send_append(&mut self, to: MemberId) {
+        self.raw.raft.send_append(to.0);
     }
 
     /// Like [`RaftRs::send_append`], for all followers.
@@ -261,8 +261,8 @@ impl RaftRs {
     }
 
     /// Corrects the index of the snapshot that raft has asked this leader to send to a follower.
-    pub fn set_snapshot_index(&mut self, to: u64, index: u64) {
-        if let Some(progress) = self.raw.raft.mut_prs().get_mut(to) {
+    pub fn set_snapshot_index(&mut self, to: MemberId, index: u64) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(to.0) {
             progress.become_snapshot(index);
         }
     }
@@ -285,7 +285,7 @@ impl RaftRs {
 
     /// Sends an append without entries, even to a paused follower. The follower rejects it unless
     /// it has the entry at `previous_index`. Sends nothing if that entry is compacted.
-    pub fn send_empty_append(&mut self, to: u64, previous_index: u64) {
+    pub fn send_empty_append(&mut self, to: MemberId, previous_index: u64) {
         let Some(previous_term) = self.term_at(previous_index) else { return };
         let mut append = self.new_message(MessageType::MsgAppend, to);
         append.index = previous_index;
@@ -298,7 +298,7 @@ impl RaftRs {
     ///
     /// This leader must have committed an entry in its term, and be a quorum with that follower.
     pub fn respond_to_read_index(&mut self, request: Message) {
-        let mut response = self.new_message(MessageType::MsgReadIndexResp, request.from);
+        let mut response = self.new_message(MessageType::MsgReadIndexResp, MemberId(request.from));
         response.index = self.commit_index();
         // The only entry holds the context, by which the follower recognizes its request.
         response.entries = request.entries;
@@ -313,12 +313,12 @@ impl RaftRs {
     }
 
     /// Removes the heartbeats for the read with this context, except those to `receivers`.
-    pub fn restrict_read_heartbeats(&mut self, context: &[u8], receivers: &BTreeSet<u64>) {
-        self.raw.raft.msgs.retain(|message| message.context != context || receivers.contains(&message.to));
+    pub fn restrict_read_heartbeats(&mut self, context: &[u8], receivers: &BTreeSet<MemberId>) {
+        self.raw.raft.msgs.retain(|message| message.context != context || receivers.contains(&MemberId(message.to)));
     }
 
-    fn new_message(&self, msg_type: MessageType, to: u64) -> Message {
-        Message { msg_type, from: self.id(), to, term: self.term(), ..Message::default() }
+    fn new_message(&self, msg_type: MessageType, to: MemberId) -> Message {
+        Message { msg_type, from: self.id().0, to: to.0, term: self.term(), ..Message::default() }
     }
 }
 
@@ -337,8 +337,8 @@ pub fn set_snapshot_metadata(message: &mut Message, metadata: SnapshotMetadata) 
 /// Returns a heartbeat that a follower can step as if its leader had sent it.
 ///
 /// The heartbeat has no commit index and no context, so it commits nothing and confirms no read.
-pub fn forge_heartbeat(leader: u64, follower: u64, term: u64) -> Message {
-    Message { msg_type: MessageType::MsgHeartbeat, from: leader, to: follower, term, ..Message::default() }
+pub fn forge_heartbeat(leader: MemberId, follower: MemberId, term: u64) -> Message {
+    Message { msg_type: MessageType::MsgHeartbeat, from: leader.0, to: follower.0, term, ..Message::default() }
 }
 
 /// Returns the number that a heartbeat response echoes, if it responds to a liveness probe.

@@ -10,6 +10,7 @@
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::RequestId;
+use raftkv_cluster::MemberId;
 
 use super::Core;
 
@@ -22,7 +23,7 @@ impl Core {
     pub fn read_index(&mut self, context: RequestId, is_thrifty: bool) -> bool {
         // Raft silently drops the request if there is no leader, or if this leader has not
         // committed an entry in its term yet (Raft paper, section 8).
-        if self.raft.leader() == raft::INVALID_ID || (self.is_leader() && !self.raft.has_committed_in_term()) {
+        if self.raft.leader().is_none() || (self.is_leader() && !self.raft.has_committed_in_term()) {
             return false;
         }
         let responders = std::mem::take(&mut self.read_quorum);
@@ -42,10 +43,11 @@ impl Core {
         if !self.is_leader() {
             return;
         }
+        let follower = MemberId(request.from);
         if !self.raft.has_committed_in_term() {
             // Raft would drop the request, and the follower would retry only on its next tick.
-            self.early_reads.insert(request.from, request);
-        } else if self.raft.is_quorum_with([request.from]) {
+            self.early_reads.insert(follower, request);
+        } else if self.raft.is_quorum_with([follower]) {
             self.raft.respond_to_read_index(request);
         } else if let Err(error) = self.raft.step(request) {
             tracing::debug!(%error, "raft ignored a read-index request");

@@ -5,15 +5,14 @@
 
 use protobuf::Message as _;
 use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType,
-    SnapshotMetadata,
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata,
 };
 use raft::{ReadState, Ready};
-use raftkv_cluster::LogPosition;
+use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_wal::Append;
 
 use super::disk_writes::DiskWrites;
-use super::{Core, Restoring, Vote, WaitingMessages};
+use super::{Configuration, Core, Restoring, Vote, WaitingMessages};
 
 /// What the caller must do after an iteration.
 #[derive(Debug, Default)]
@@ -103,7 +102,7 @@ impl Core {
         // A new commit index alone needs no write.
         if ready.must_sync() {
             let hard_state = &self.raft.store().hard_state;
-            let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
+            let vote = Vote { term: hard_state.term, candidate: MemberId::from_optional(hard_state.vote) };
             if self.written_vote != vote {
                 self.written_vote = vote;
                 self.disk_writes.vote = number;
@@ -185,7 +184,7 @@ impl Core {
 
     /// Sends the messages that waited for disk writes that are durable now.
     fn release_messages(&mut self, effects: &mut Effects) {
-        // The waiting messages are not sorted by number: a leader's messages wait for its vote only.
+        // The queue is not sorted by number: a leader's messages wait for its vote only.
         self.waiting_messages.retain_mut(|WaitingMessages { disk_write, messages }| {
             let is_durable = self.disk_writes.is_durable(*disk_write);
             if is_durable {
@@ -226,17 +225,18 @@ impl Core {
         }
 
         let id = self.raft.id();
-        let takes_own_vote =
-            |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
+        let takes_own_vote = |single: &ConfChangeSingle| {
+            single.get_change_type() != ConfChangeType::AddNode && MemberId(single.node_id) == id
+        };
         if self.is_leader() && change.changes.iter().any(takes_own_vote) {
             // An earlier leader has proposed this. Raft does not make a leader step down when it
-            // loses its vote, as section 4.2.2 of the Raft thesis requires.
+            // loses its vote, although section 4.2.2 of the Raft thesis requires that.
             self.raft.become_leaderless_follower();
         }
 
         match self.change_membership(&change) {
-            Ok(conf_state) => {
-                self.raft.mut_store().conf_state = conf_state;
+            Ok(configuration) => {
+                self.raft.mut_store().configuration = configuration;
                 Some(change)
             }
             Err(error) => {
@@ -251,7 +251,7 @@ impl Core {
     }
 
     /// Passes a membership change to raft, and returns the new voters and learners.
-    fn change_membership(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
+    fn change_membership(&mut self, change: &ConfChangeV2) -> raft::Result<Configuration> {
         match change.get_changes() {
             // A replacement changes only one voter, so it needs no joint consensus (Raft thesis,
             // sections 4.1 and 4.3). Raft would enter it for any two changes, so it gets them one

@@ -27,7 +27,7 @@ pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
 }
 
 fn request(counter: u64) -> RequestId {
-    RequestId { node: 1, boot: 1, counter }
+    RequestId { node: MemberId(1), boot: 1, counter }
 }
 
 /// A core with a disk. A power cut loses the writes in the cache.
@@ -81,7 +81,7 @@ impl Disk {
     fn start_from(&self, id: u64, snapshot: SnapshotMetadata) -> Core {
         let Disk { hard_state, entries, .. } = self.clone();
         Core::new(Start {
-            id,
+            id: MemberId(id),
             base: self.base(),
             applied: snapshot,
             hard_state,
@@ -568,8 +568,8 @@ fn voter_that_is_up_with_longest_log_takes_over() {
         core.propose(write(1)).unwrap();
         settle(&mut core, others);
     }
-    assert!(core.transfer_leadership(|id| id != 4).is_some());
-    assert_eq!(core.raft.transferee(), Some(3));
+    assert!(core.transfer_leadership(|id| id != MemberId(4)).is_some());
+    assert_eq!(core.raft.transferee(), Some(MemberId(3)));
     assert_eq!(core.propose(write(2)), Err(Rejection::NoLeader), "the next leader would lack it");
     assert_eq!(
         (core.may_change(), core.propose_change(ConfChangeV2::default())),
@@ -596,7 +596,7 @@ fn new_leader_reads_after_commit_in_its_term() {
 /// Member 2 confirms two reads, and then freezes.
 #[tokio::test(start_paused = true)]
 async fn frequent_reads_ask_a_quorum_while_it_responds() {
-    let (mut core, mut reads) = (new_core(&[1, 2, 3], &[]), crate::reads::Reads::new(1, 1));
+    let (mut core, mut reads) = (new_core(&[1, 2, 3], &[]), crate::reads::Reads::new(MemberId(1), 1));
     core.campaign();
     settle(&mut core, &[2, 3]);
     let mut is_waiting = false;
@@ -605,7 +605,7 @@ async fn frequent_reads_ask_a_quorum_while_it_responds() {
             let retry = tokio::time::timeout(std::time::Duration::from_millis(5), reads.due());
             retry.await.expect("the leader does not wait for a tick");
         } else {
-            reads.accept(tokio::sync::oneshot::channel().0, crate::timer::Tick::NEVER);
+            reads.accept(tokio::sync::oneshot::channel().0, Tick::NEVER);
         }
         reads.request_index(&mut core, Tick(0));
         let mut heartbeats = core.handle_ready().messages;
@@ -629,11 +629,11 @@ fn follower_reaches_snapshot_while_it_is_sent() {
     settle(&mut core, &[2]);
     core.shrink(2, 0);
     for delivered in [false, true] {
-        assert_eq!((core.reached(3), core.is_sending_snapshot(3)), (Some(0), false));
+        assert_eq!((core.reached(MemberId(3)), core.is_sending_snapshot(MemberId(3))), (Some(0), false));
         respond(&mut core, 3, MessageType::MsgHeartbeatResponse, 0);
-        assert_eq!((core.reached(3), core.is_sending_snapshot(3)), (Some(2), true));
-        core.report_snapshot(3, delivered);
-        assert_eq!(core.progress(3).unwrap().next, if delivered { 3 } else { 1 });
+        assert_eq!((core.reached(MemberId(3)), core.is_sending_snapshot(MemberId(3))), (Some(2), true));
+        core.report_snapshot(MemberId(3), delivered);
+        assert_eq!(core.progress(MemberId(3)).unwrap().next, if delivered { 3 } else { 1 });
     }
 }
 

@@ -19,7 +19,7 @@ use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::Space;
 use raftkv_cluster::status::WalStatus;
-use raftkv_cluster::{LogPosition, quorum};
+use raftkv_cluster::{LogPosition, MemberId, quorum};
 use raftkv_transport::{DiskLatency, PeerCheck};
 use raftkv_wal::writer::{WalEvent, Writer};
 use raftkv_wal::{Append, FreeSpace};
@@ -57,7 +57,7 @@ pub struct DurableLog {
     free_space: FreeSpace,
     /// A follower whose disk is full, if this member leads and every quorum includes such a
     /// follower.
-    needed_full_follower: Option<u64>,
+    needed_full_follower: Option<MemberId>,
     /// Space reserved for terms and votes.
     reserve_bytes: u64,
     /// Size of the entries passed to raft in this iteration but not appended yet.
@@ -197,7 +197,12 @@ impl DurableLog {
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
     /// store. Such writes could not commit, and would block a later deletion behind them.
-    pub fn note_full_followers(&mut self, voters: &[u64], unreachable: usize, is_full_follower: impl Fn(u64) -> bool) {
+    pub fn note_full_followers(
+        &mut self,
+        voters: &[MemberId],
+        unreachable: usize,
+        is_full_follower: impl Fn(MemberId) -> bool,
+    ) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
         let healthy = voters.len() - members.len() - unreachable;
         let needs_full_followers = !members.is_empty() && healthy < quorum(voters.len());
@@ -297,7 +302,7 @@ impl DurableLog {
     /// `id`, or a follower that the quorum needs.
     ///
     /// `space` tells whether the command grows the state. It is called only if a disk is full.
-    pub fn lacks_space_for(&self, id: u64, space: impl FnOnce() -> Space) -> Option<u64> {
+    pub fn lacks_space_for(&self, id: MemberId, space: impl FnOnce() -> Space) -> Option<MemberId> {
         let member = if self.is_full() { id } else { self.needed_full_follower? };
         let is_rejected = match space() {
             Space::Takes => true,
@@ -374,7 +379,7 @@ mod tests {
             let entries = vec![entry(index, 50)];
             let hard_state = Some(HardState::default());
             log.append(
-                Append { entries, hard_state, directory_ids: [(2, 7)].into(), ..Append::default() },
+                Append { entries, hard_state, directory_ids: [(MemberId(2), 7)].into(), ..Append::default() },
                 OnDurable::AcceptPeer(reply),
             );
             response
@@ -402,18 +407,22 @@ mod tests {
     async fn full_majority_keeps_writes_out() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
         for (full, blocks) in [(&[2][..], false), (&[2, 3], true), (&[3], false)] {
-            log.note_full_followers(&[1, 2, 3], 0, |id| full.contains(&id));
+            log.note_full_followers(&[MemberId(1), MemberId(2), MemberId(3)], 0, |id| full.contains(&id.0));
             assert_eq!(is_full_for(&log, Space::Takes), blocks, "{full:?}");
             assert!(!is_full_for(&log, Space::Frees));
         }
         for (full, expected) in [(&[][..], None), (&[3], Some(3))] {
-            log.note_full_followers(&[1, 2, 3], 1, |id| full.contains(&id));
-            assert_eq!(log.lacks_space_for(1, || Space::Takes), expected, "member 2 is unreachable");
+            log.note_full_followers(&[MemberId(1), MemberId(2), MemberId(3)], 1, |id| full.contains(&id.0));
+            assert_eq!(
+                log.lacks_space_for(MemberId(1), || Space::Takes),
+                expected.map(MemberId),
+                "member 2 is unreachable"
+            );
         }
     }
 
     fn is_full_for(log: &DurableLog, space: Space) -> bool {
-        log.lacks_space_for(1, || space).is_some()
+        log.lacks_space_for(MemberId(1), || space).is_some()
     }
 
     /// A node that cannot write its vote has to stop, so entries never take the last bytes.
@@ -461,7 +470,7 @@ mod tests {
     async fn directory_ids_wait_for_their_own_append_only() {
         let (mut log, mut disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
         let mut core = new_core(&[1], &[]);
-        log.append(Append { directory_ids: [(2, 7)].into(), ..Append::default() }, OnDurable::Nothing);
+        log.append(Append { directory_ids: [(MemberId(2), 7)].into(), ..Append::default() }, OnDurable::Nothing);
         assert!(!log.are_directory_ids_durable());
         disk.work().await;
         assert!(disk.iterate());
@@ -477,11 +486,11 @@ mod tests {
     fn full_followers_block_from_half_of_the_voters() {
         for (count, tolerated) in [(0, 0), (2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
             let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
-            let voters: Vec<u64> = (1..=count).collect();
-            log.note_full_followers(&voters, 0, |id| id == 9);
+            let voters = Vec::from_iter((1..=count).map(MemberId));
+            log.note_full_followers(&voters, 0, |id| id == MemberId(9));
             assert!(!is_full_for(&log, Space::Takes), "a learner does not count");
             for full in 1..count {
-                log.note_full_followers(&voters, 0, |id| id <= full);
+                log.note_full_followers(&voters, 0, |id| id <= MemberId(full));
                 assert_eq!(is_full_for(&log, Space::Takes), full > tolerated, "{full} of {count}");
             }
         }

@@ -183,7 +183,7 @@ impl CommitTimer {
 mod tests {
     use bytes::Bytes;
     use raftkv_channels::{Payload, RequestId};
-    use raftkv_cluster::LogPosition;
+    use raftkv_cluster::{LogPosition, MemberId};
 
     use super::*;
     use crate::fixtures::{agree, new_core, new_log, settle};
@@ -197,7 +197,7 @@ mod tests {
         settle(&mut core, &[2, 3]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
         hung_disk.tick(&wal, &mut core, Tick(0));
-        let request = RequestId { node: 1, boot: 1, counter: 1 };
+        let request = RequestId { node: MemberId(1), boot: 1, counter: 1 };
         core.propose(vec![Payload::one(request, Bytes::from_static(b"x"))]).unwrap();
         let effects = core.handle_ready();
         wal.write(effects.disk_writes);

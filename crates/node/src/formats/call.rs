@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_channels as channel;
+use raftkv_cluster::MemberId;
 use raftkv_transport::Peers;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -43,8 +44,8 @@ pub fn ask_members<T: DeserializeOwned + Send + 'static>(
     peers: &dyn Peers,
     call: &Call,
     limit: Duration,
-    mut responses: BTreeMap<u64, T>,
-    reply: oneshot::Sender<BTreeMap<u64, T>>,
+    mut responses: BTreeMap<MemberId, T>,
+    reply: oneshot::Sender<BTreeMap<MemberId, T>>,
 ) {
     let call = to_json(call);
     let mut requests = Vec::new();

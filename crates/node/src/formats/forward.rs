@@ -13,6 +13,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raftkv_channels::{Rejection, RequestId};
+use raftkv_cluster::MemberId;
 
 use super::call::to_json;
 
@@ -26,8 +27,8 @@ pub enum Forward {
 }
 
 impl Forward {
-    pub fn into_message(self, from: u64, to: u64) -> Message {
-        let message = Message { msg_type: MessageType::MsgPropose, from, to, ..Message::default() };
+    pub fn into_message(self, from: MemberId, to: MemberId) -> Message {
+        let message = Message { msg_type: MessageType::MsgPropose, from: from.0, to: to.0, ..Message::default() };
         match self {
             Forward::Writes { batch, writes } => {
                 let entries = writes.into_iter().map(|(request, command)| {
@@ -61,7 +62,7 @@ impl Forward {
 mod tests {
     use super::*;
 
-    const REQUEST: RequestId = RequestId { node: 1, boot: 2, counter: 3 };
+    const REQUEST: RequestId = RequestId { node: MemberId(1), boot: 2, counter: 3 };
 
     /// Any change of these fields needs a new version of the peer protocol.
     #[test]
@@ -71,7 +72,7 @@ mod tests {
         let entries = vec![Entry { context, data: "a".into(), ..Entry::default() }].into();
         let message =
             Message { msg_type: MessageType::MsgPropose, from: 1, to: 2, index: 7, entries, ..Message::default() };
-        assert_eq!(writes.clone().into_message(1, 2), message);
+        assert_eq!(writes.clone().into_message(MemberId(1), MemberId(2)), message);
         assert_eq!(Forward::read(&message), Some(writes));
     }
 
@@ -82,14 +83,14 @@ mod tests {
         let context = r#"[[{"node":1,"boot":2,"counter":3},"Busy"]]"#.into();
         let message =
             Message { msg_type: MessageType::MsgPropose, from: 2, to: 1, index: 7, context, ..Message::default() };
-        assert_eq!(response.clone().into_message(2, 1), message);
+        assert_eq!(response.clone().into_message(MemberId(2), MemberId(1)), message);
         assert_eq!(Forward::read(&message), Some(response));
     }
 
     #[test]
     fn write_without_a_request_id_is_malformed() {
         let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into()), (REQUEST, Bytes::new())] };
-        let mut message = writes.clone().into_message(1, 2);
+        let mut message = writes.clone().into_message(MemberId(1), MemberId(2));
         assert_eq!(Forward::read(&message), Some(writes));
         message.entries[1].context.truncate(5);
         assert_eq!(Forward::read(&message), None);

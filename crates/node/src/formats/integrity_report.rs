@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use raftkv_cluster::quorum;
 use raftkv_cluster::status::FindingKind;
+use raftkv_cluster::{MemberId, quorum};
 use raftkv_transport::MessageHeader;
 use serde::{Deserialize, Serialize};
 
@@ -15,18 +15,18 @@ use crate::timer::Tick;
 /// What a member knows about its own integrity. It is both the request and the response.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct IntegrityReport {
-    pub member: u64,
+    pub member: MemberId,
     /// The sender's boot number and tick. They order reports that overtake each other.
     pub sent_at: (u64, Tick),
     pub header: MessageHeader,
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     pub faults: Faults,
     /// How the sender compares with each peer.
-    pub comparisons: BTreeMap<u64, Comparison>,
+    pub comparisons: BTreeMap<MemberId, Comparison>,
     /// Asks the receiver to verify itself. The number increases with each new request.
     pub request: Option<u64>,
     /// For each member, the number of its last request for which the sender has verified itself.
-    pub served: BTreeMap<u64, u64>,
+    pub served: BTreeMap<MemberId, u64>,
     /// Whether the sender's last attempt could not read its files.
     #[serde(rename = "cannot_verify", default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_verify: bool,
@@ -34,7 +34,7 @@ pub struct IntegrityReport {
 
 impl IntegrityReport {
     /// Whether the sender has verified itself since a member's request.
-    pub fn has_served(&self, member: u64, request: u64) -> bool {
+    pub fn has_served(&self, member: MemberId, request: u64) -> bool {
         self.served.get(&member).is_some_and(|served| *served >= request)
     }
 
@@ -45,7 +45,7 @@ impl IntegrityReport {
     /// Whether the sender and the members that have agreed with it at `index` are a sound quorum.
     ///
     /// `reports` includes this report. `voters` are the voters according to the receiver.
-    pub fn has_quorum(&self, index: u64, reports: &[&IntegrityReport], voters: &[u64]) -> bool {
+    pub fn has_quorum(&self, index: u64, reports: &[&IntegrityReport], voters: &[MemberId]) -> bool {
         if !self.is_sound() {
             return false;
         }
@@ -99,7 +99,7 @@ impl Comparison {
 }
 
 /// Whether `group` includes a majority of `voters`.
-pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
+pub fn is_quorum(group: &[MemberId], voters: &[MemberId]) -> bool {
     voters.iter().filter(|id| group.contains(id)).count() >= quorum(voters.len())
 }
 
@@ -112,9 +112,9 @@ mod tests {
     /// Returns the reports of members 2 and 3, which have agreed at entry 5.
     fn pair() -> [IntegrityReport; 2] {
         [(2, 3), (3, 2)].map(|(member, other)| IntegrityReport {
-            member,
-            voters: vec![1, 2, 3],
-            comparisons: [(other, Comparison { index: 5, difference: None })].into(),
+            member: MemberId(member),
+            voters: vec![MemberId(1), MemberId(2), MemberId(3)],
+            comparisons: [(MemberId(other), Comparison { index: 5, difference: None })].into(),
             ..IntegrityReport::default()
         })
     }
@@ -132,7 +132,10 @@ mod tests {
             for flawed in 0..2 {
                 let mut reports = pair();
                 flaw(&mut reports[flawed]);
-                assert!(!reports[0].has_quorum(5, &reports.each_ref(), &[1, 2, 3]), "{reports:?}");
+                assert!(
+                    !reports[0].has_quorum(5, &reports.each_ref(), &[MemberId(1), MemberId(2), MemberId(3)]),
+                    "{reports:?}"
+                );
             }
         }
     }
@@ -145,8 +148,12 @@ mod tests {
             let (index, applied, own_voters, their_voters, expected) = case;
             let [mut two, three] = pair();
             two.header.hashes = Some(Hashes { index: applied, log: 0, state: 0, term: 0 });
-            two.voters = (1..=their_voters).collect();
-            assert_eq!(two.has_quorum(index, &[&two, &three], &Vec::from_iter(1..=own_voters)), expected, "{case:?}");
+            two.voters = (1..=their_voters).map(MemberId).collect();
+            assert_eq!(
+                two.has_quorum(index, &[&two, &three], &Vec::from_iter((1..=own_voters).map(MemberId))),
+                expected,
+                "{case:?}"
+            );
         }
     }
 
@@ -155,6 +162,6 @@ mod tests {
         let [mut two, mut three] = pair();
         two.header.hashes = Some(Hashes { index: 5, log: 0, state: 0, term: 0 });
         three.header.hashes = Some(Hashes { index: 6, log: 0, state: 0, term: 0 });
-        assert!(!two.has_quorum(6, &[&two, &three], &[1, 2, 3]));
+        assert!(!two.has_quorum(6, &[&two, &three], &[MemberId(1), MemberId(2), MemberId(3)]));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_channels::{ClusterChange, JoinRequest, RequestId};
-use raftkv_cluster::Member;
+use raftkv_cluster::{Member, MemberId};
 use serde::{Deserialize, Serialize};
 
 /// A membership change as stored in the context field of raft's `ConfChangeV2`.
@@ -23,15 +23,16 @@ impl LoggedChange {
     pub fn of(change: &ConfChangeV2) -> Option<Self> {
         let logged: LoggedChange = serde_json::from_slice(change.get_context()).ok()?;
         // Raft skips changes of ID 0, and no snapshot could record a member with this ID.
-        if logged.change.member() == 0 {
+        if logged.change.member() == MemberId(0) {
             return None;
         }
         Some(logged)
     }
 
     /// Returns the change for raft. A replacement first removes the old member.
-    pub fn to_raft(&self, kind: ConfChangeType, id: u64) -> ConfChangeV2 {
-        let single = |change_type, node_id| ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
+    pub fn to_raft(&self, kind: ConfChangeType, id: MemberId) -> ConfChangeV2 {
+        let single =
+            |change_type, id: MemberId| ConfChangeSingle { change_type, node_id: id.0, ..ConfChangeSingle::default() };
         let mut changes = Vec::new();
         if let Some(old) = self.change.removed()
             && old != id
@@ -49,7 +50,7 @@ impl LoggedChange {
 ///
 /// Removed members stay in the list.
 pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a Entry>) -> Vec<Member> {
-    let mut members: BTreeMap<u64, Member> = members.into_iter().map(|member| (member.id, member)).collect();
+    let mut members: BTreeMap<MemberId, Member> = members.into_iter().map(|member| (member.id, member)).collect();
     for entry in entries.filter(|entry| entry.get_entry_type() == EntryType::EntryConfChangeV2) {
         let mut change = ConfChangeV2::default();
         if change.merge_from_bytes(&entry.data).is_err() {
@@ -73,29 +74,29 @@ mod tests {
     use super::*;
 
     fn member(id: u64, port: u64) -> Member {
-        Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] }
+        Member { id: MemberId(id), urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] }
     }
 
     /// Logs on disk contain these bytes, so the format must not change.
     #[test]
     fn change_keeps_its_format() {
-        let request = RequestId { node: 1, boot: 2, counter: 3 };
+        let request = RequestId { node: MemberId(1), boot: 2, counter: 3 };
         let text = |change| serde_json::to_string(&LoggedChange { request, change }).unwrap();
         let request = r#"{"request":{"node":1,"boot":2,"counter":3},"change":"#;
         assert_eq!(
             text(ClusterChange::Add(member(4, 9004))),
             format!(r#"{request}{{"add":{{"id":4,"urls":["http://127.0.0.1:9004"]}}}}}}"#)
         );
-        assert_eq!(text(ClusterChange::Remove(4)), format!(r#"{request}{{"remove":4}}}}"#));
-        assert_eq!(text(ClusterChange::Promote(4)), format!(r#"{request}{{"promote":4}}}}"#));
+        assert_eq!(text(ClusterChange::Remove(MemberId(4))), format!(r#"{request}{{"remove":4}}}}"#));
+        assert_eq!(text(ClusterChange::Promote(MemberId(4))), format!(r#"{request}{{"promote":4}}}}"#));
     }
 
     #[test]
     fn members_in_the_log_have_their_newest_address() {
         let entry = |member: Member| {
-            let request = RequestId { node: 1, boot: 1, counter: 1 };
-            let change =
-                LoggedChange { request, change: ClusterChange::Add(member) }.to_raft(ConfChangeType::AddNode, 2);
+            let request = RequestId { node: MemberId(1), boot: 1, counter: 1 };
+            let change = LoggedChange { request, change: ClusterChange::Add(member) }
+                .to_raft(ConfChangeType::AddNode, MemberId(2));
             let data = change.write_to_bytes().unwrap().into();
             Entry { entry_type: EntryType::EntryConfChangeV2, data, ..Entry::default() }
         };

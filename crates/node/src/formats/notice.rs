@@ -4,7 +4,7 @@
 //! names are part of the log format.
 
 use raft::eraftpb::Entry;
-use raftkv_cluster::{ClusterId, Process};
+use raftkv_cluster::{ClusterId, MemberId, Process};
 use serde::{Deserialize, Serialize};
 
 /// An entry that the leader generates itself. Its data is JSON. Unlike a write, it has no context.
@@ -15,7 +15,7 @@ pub enum Notice {
     /// `command_format` until every member supports a newer one.
     Bootstrap { id: ClusterId, command_format: u32 },
     /// Announces a process of member `id`: its name, its URLs, and the formats that it can apply.
-    Member { id: u64, process: Process },
+    Member { id: MemberId, process: Process },
     /// A no-op. Its commit shows a leader with a hung disk that the other disks work.
     Probe,
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::state_checks::StateChecks;
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::FindingKind;
 use raftkv_transport::{Hashes, MessageHeader};
 use raftkv_wal::snapshot::Meta;
@@ -21,7 +22,7 @@ use crate::timer::Tick;
 /// How a peer differs from this member.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerDifference {
-    pub peer: u64,
+    pub peer: MemberId,
     pub kind: FindingKind,
     pub index: u64,
     /// The tick at which the difference was found.
@@ -33,11 +34,11 @@ pub struct PeerDifference {
 /// The last comparison with each peer.
 pub struct Comparisons {
     checks: Arc<StateChecks>,
-    peers: BTreeMap<u64, Recorded>,
+    peers: BTreeMap<MemberId, Recorded>,
     /// The peers that differ from this member while a quorum has agreed with this member. This
     /// cannot be recomputed later, because the comparison with a member of that quorum is forgotten
     /// when it restarts.
-    at_fault: BTreeSet<u64>,
+    at_fault: BTreeSet<MemberId>,
 }
 
 #[derive(Clone, Copy)]
@@ -60,7 +61,7 @@ impl Comparisons {
 
     /// Compares the hashes at a peer's applied index. If this member has not applied that entry
     /// yet, the peer does the comparison instead, at this member's applied index.
-    pub fn compare(&mut self, peer: u64, header: &MessageHeader, core: &Core, now: Tick) {
+    pub fn compare(&mut self, peer: MemberId, header: &MessageHeader, core: &Core, now: Tick) {
         let Some(Hashes { index, log, state, term }) = header.hashes else { return };
         let status = core.status();
         // A leader has every entry that was committed up to its term (Raft paper, section 5.4).
@@ -96,11 +97,11 @@ impl Comparisons {
             let log_hash = extend_hash(theirs.log_hash, entry);
             theirs = PeerEntry { index: entry.index, term: Some(entry.term), log_hash, term_hash: None };
         }
-        self.record(append.from, Comparison { index: theirs.index, difference: Some(FindingKind::Log) }, now);
+        self.record(MemberId(append.from), Comparison { index: theirs.index, difference: Some(FindingKind::Log) }, now);
     }
 
     /// Checks that a peer's snapshot includes the entries that this member has published.
-    pub fn compare_snapshot(&mut self, peer: u64, snapshot: &Meta, published: u64, core: &Core, now: Tick) {
+    pub fn compare_snapshot(&mut self, peer: MemberId, snapshot: &Meta, published: u64, core: &Core, now: Tick) {
         if !continues_log(core, published, snapshot) {
             self.record(peer, Comparison { index: published, difference: Some(FindingKind::Log) }, now);
         }
@@ -108,13 +109,13 @@ impl Comparisons {
 
     /// Adopts the peer's result if it is for a later entry. Often only the member that is ahead has
     /// the hashes to compare.
-    pub fn adopt(&mut self, peer: u64, theirs: Comparison, now: Tick) {
+    pub fn adopt(&mut self, peer: MemberId, theirs: Comparison, now: Tick) {
         if self.peers.get(&peer).is_none_or(|own| own.comparison.index < theirs.index) {
             self.record(peer, theirs, now);
         }
     }
 
-    fn record(&mut self, peer: u64, new: Comparison, now: Tick) {
+    fn record(&mut self, peer: MemberId, new: Comparison, now: Tick) {
         let recorded = Recorded { comparison: new, since: now };
         let stored = self.peers.entry(peer).or_insert(recorded);
         let known = stored.comparison;
@@ -147,24 +148,24 @@ impl Comparisons {
     fn quorum_agrees_at(&self, index: u64, core: &Core) -> bool {
         let mut agreeing = vec![core.status().id];
         agreeing.extend(self.peers.keys().filter(|peer| self.agrees_at(**peer, index)));
-        is_quorum(&agreeing, &core.conf_state().voters)
+        is_quorum(&agreeing, &core.configuration().voters)
     }
 
     /// Forgets the peers that have restarted or left.
-    pub fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {
+    pub fn forget(&mut self, is_gone: impl Fn(MemberId) -> bool) {
         self.peers.retain(|peer, _| !is_gone(*peer));
     }
 
-    pub fn results(&self) -> BTreeMap<u64, Comparison> {
+    pub fn results(&self) -> BTreeMap<MemberId, Comparison> {
         self.peers.iter().map(|(peer, recorded)| (*peer, recorded.comparison)).collect()
     }
 
     /// Whether a peer has agreed with this member at `index` or later.
-    pub fn agrees_at(&self, peer: u64, index: u64) -> bool {
+    pub fn agrees_at(&self, peer: MemberId, index: u64) -> bool {
         self.peers.get(&peer).is_some_and(|recorded| recorded.comparison.agrees_at(index))
     }
 
-    pub fn difference(&self, peer: u64) -> Option<PeerDifference> {
+    pub fn difference(&self, peer: MemberId) -> Option<PeerDifference> {
         let Recorded { comparison, since } = *self.peers.get(&peer)?;
         let kind = comparison.difference?;
         Some(PeerDifference {
@@ -215,7 +216,7 @@ mod tests {
     }
 
     fn result(comparisons: &Comparisons) -> Option<(u64, Option<FindingKind>)> {
-        comparisons.results().get(&2).map(|result| (result.index, result.difference))
+        comparisons.results().get(&MemberId(2)).map(|result| (result.index, result.difference))
     }
 
     #[test]
@@ -239,7 +240,7 @@ mod tests {
             let header =
                 MessageHeader { term, hashes: Some(Hashes { index, log, state, term: 0 }), ..MessageHeader::default() };
             let mut comparisons = comparisons();
-            comparisons.compare(2, &header, core, Tick(0));
+            comparisons.compare(MemberId(2), &header, core, Tick(0));
             assert_eq!(result(&comparisons), expected, "{case}");
         }
     }
@@ -254,7 +255,7 @@ mod tests {
             let header =
                 MessageHeader { hashes: Some(Hashes { index, log: 0, state: 0, term }), ..MessageHeader::default() };
             let mut comparisons = comparisons();
-            comparisons.compare(2, &header, &core, Tick(0));
+            comparisons.compare(MemberId(2), &header, &core, Tick(0));
             assert_eq!(result(&comparisons), expected, "entry {index}");
         }
     }
@@ -290,12 +291,12 @@ mod tests {
             (8, Some(State), (7, Some(Log))),
             (7, None, (7, None)),
         ] {
-            comparisons.record(2, Comparison { index, difference }, Tick(0));
+            comparisons.record(MemberId(2), Comparison { index, difference }, Tick(0));
             assert_eq!(result(&comparisons), Some(expected));
         }
         for (index, is_adopted) in [(7, false), (8, true)] {
-            comparisons.adopt(2, Comparison { index, difference: Some(Log) }, Tick(0));
-            assert_eq!(comparisons.difference(2).is_some(), is_adopted);
+            comparisons.adopt(MemberId(2), Comparison { index, difference: Some(Log) }, Tick(0));
+            assert_eq!(comparisons.difference(MemberId(2)).is_some(), is_adopted);
         }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftkv_channels::clock::Clock;
+use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{KindLabel, Metrics};
 use raftkv_cluster::status::{Finding, FindingKind};
 use tracing::{error, info};
@@ -16,7 +17,7 @@ use crate::timer::Tick;
 
 /// The last finding of each member and kind.
 pub struct Findings {
-    all: BTreeMap<(u64, FindingKind), RecordedFinding>,
+    all: BTreeMap<(MemberId, FindingKind), RecordedFinding>,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
 }
@@ -37,7 +38,7 @@ impl Findings {
     }
 
     /// Opens a finding for each new fault of a member, and closes its other findings.
-    pub fn update(&mut self, member: u64, faults: &Faults, now: Tick) {
+    pub fn update(&mut self, member: MemberId, faults: &Faults, now: Tick) {
         for kind in FindingKind::ALL {
             let open = self.all.get_mut(&(member, kind)).filter(|record| record.finding.is_open);
             match (open, faults.get(&kind).cloned()) {

@@ -28,6 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
 use raftkv_channels::state_checks::StateChecks;
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::{FindingKind, Verification};
 use raftkv_transport::{MessageHeader, Packet, Peers};
 use tokio::sync::oneshot;
@@ -59,7 +60,7 @@ const FILE_REPAIRS_MAX: u32 = 2;
 
 /// The integrity checks of a member. Times are in ticks.
 pub struct Integrity {
-    id: u64,
+    id: MemberId,
     boot: u64,
     election_ticks: u64,
     pub checks: Arc<StateChecks>,
@@ -83,7 +84,7 @@ pub struct Integrity {
 /// A leader's claim that this member has acknowledged entries that its log lacks.
 #[derive(Clone, Copy)]
 pub struct Loss {
-    pub leader: u64,
+    pub leader: MemberId,
     /// The commit index in the leader's heartbeat.
     pub commit: u64,
     /// The last index in this member's log.
@@ -136,7 +137,7 @@ impl Integrity {
     }
 
     /// Whether the log of a peer contradicts this member's.
-    pub fn contradicts(&self, peer: u64) -> bool {
+    pub fn contradicts(&self, peer: MemberId) -> bool {
         self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
     }
 
@@ -175,11 +176,12 @@ impl Integrity {
     /// Compares the hashes in a packet. Returns whether raft may see its message.
     pub fn admit(&mut self, packet: &Packet, core: &Core, now: Tick) -> bool {
         let Packet { header, message } = packet;
-        self.comparisons.compare(message.from, header, core, now);
+        let from = MemberId(message.from);
+        self.comparisons.compare(from, header, core, now);
         if let Some(hash) = header.previous_log_hash {
             self.comparisons.compare_append(message, hash, core, now);
         }
-        let Some(PeerDifference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
+        let Some(PeerDifference { kind, since, .. }) = self.comparisons.difference(from) else { return true };
         self.update_diverged(core);
 
         // Raft would count this member as having entries that it lacks, and overwrite its data.
@@ -199,7 +201,7 @@ impl Integrity {
     }
 
     /// Forgets what an earlier process of a peer has reported or requested.
-    pub fn on_restart(&mut self, peer: u64) {
+    pub fn on_restart(&mut self, peer: MemberId) {
         self.comparisons.forget(|id| id == peer);
         self.verifier.forget_request(peer);
     }
@@ -218,7 +220,7 @@ impl Integrity {
             member: self.id,
             sent_at: (self.boot, now),
             header,
-            voters: core.conf_state().voters.clone(),
+            voters: core.configuration().voters.clone(),
             faults: self.faults.clone(),
             comparisons: self.comparisons.results(),
             // The newer request also serves the older one.
@@ -355,9 +357,8 @@ impl Integrity {
         let is_undecided =
             |difference: PeerDifference| difference.kind == FindingKind::Log && !difference.is_peer_at_fault;
         let has_other_log = match core.status().leader {
-            // No leader is known.
-            0 => self.comparisons.differences().any(is_undecided),
-            leader => self.contradicts(leader) || self.faults.contains_key(&FindingKind::Log),
+            None => self.comparisons.differences().any(is_undecided),
+            Some(leader) => self.contradicts(leader) || self.faults.contains_key(&FindingKind::Log),
         };
         self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
@@ -370,7 +371,7 @@ impl Integrity {
     fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<PeerDifference> {
         for report in reports {
             if let Some(difference) = self.comparisons.difference(report.member)
-                && report.has_quorum(difference.index, reports, &core.conf_state().voters)
+                && report.has_quorum(difference.index, reports, &core.configuration().voters)
             {
                 return Some(difference);
             }
@@ -393,7 +394,7 @@ impl Integrity {
 
         // The cluster must be able to continue without this member. With index 0, an agreement at
         // any entry counts.
-        let has_quorum = verified.iter().any(|report| report.has_quorum(0, &verified, &core.conf_state().voters));
+        let has_quorum = verified.iter().any(|report| report.has_quorum(0, &verified, &core.configuration().voters));
         if has_quorum { Some(Stopped::CorruptState { detail }) } else { None }
     }
 
@@ -404,9 +405,9 @@ impl Integrity {
         let mut reports = self.reports.since(now.earlier_by(report_age_ticks_max));
         reports.push(own);
         for waiting in std::mem::take(&mut self.waiting) {
-            let report_of = |id: &u64| reports.iter().find(|report| report.member == *id);
+            let report_of = |id: &MemberId| reports.iter().find(|report| report.member == *id);
             let is_verified =
-                |id: &u64| report_of(id).is_some_and(|report| report.has_served(self.id, waiting.request));
+                |id: &MemberId| report_of(id).is_some_and(|report| report.has_served(self.id, waiting.request));
             let (verified, unreachable): (Vec<_>, Vec<_>) =
                 members.iter().map(|member| member.id).partition(is_verified);
 

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftkv_base::blocking;
+use raftkv_cluster::MemberId;
 use raftkv_transport::Peers;
 use tokio::task::JoinSet;
 
@@ -16,10 +17,10 @@ use crate::timer::Tick;
 /// The last report of each peer, and the calls that ask for the next ones.
 #[derive(Default)]
 pub struct Reports {
-    received: BTreeMap<u64, ReceivedReport>,
+    received: BTreeMap<MemberId, ReceivedReport>,
     calls: JoinSet<ReportResponse>,
     /// The peers with a call in `calls`.
-    called: BTreeSet<u64>,
+    called: BTreeSet<MemberId>,
 }
 
 struct ReceivedReport {
@@ -29,14 +30,14 @@ struct ReceivedReport {
 }
 
 struct ReportResponse {
-    peer: u64,
+    peer: MemberId,
     /// `None` if the call has failed or the response is unreadable. A later tick calls again.
     report: Option<IntegrityReport>,
 }
 
 impl Reports {
     /// Sends a call to a peer, unless the previous call is still open.
-    pub fn call(&mut self, peer: u64, call: &Bytes, peers: &dyn Peers) {
+    pub fn call(&mut self, peer: MemberId, call: &Bytes, peers: &dyn Peers) {
         if self.called.contains(&peer) {
             return;
         }

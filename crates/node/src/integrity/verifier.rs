@@ -8,8 +8,8 @@ use std::io;
 use std::time::Duration;
 
 use raftkv_base::{Backoff, blocking};
-use raftkv_cluster::LogPosition;
 use raftkv_cluster::status::FindingKind;
+use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_wal::{ScrubError, Scrubber};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -40,7 +40,7 @@ pub struct Verifier {
     /// The number of the last complete verification.
     completed: u64,
     /// The last request of each member.
-    requests: BTreeMap<u64, VerificationRequest>,
+    requests: BTreeMap<MemberId, VerificationRequest>,
     /// The result of the last verification.
     pub faults: Faults,
     /// Consecutive verifications that have found a bad file.
@@ -105,7 +105,7 @@ impl Verifier {
     }
 
     /// Schedules a verification at the request of `member`. Ignores duplicate and stale requests.
-    pub fn request(&mut self, member: u64, number: u64) {
+    pub fn request(&mut self, member: MemberId, number: u64) {
         if self.requests.get(&member).is_none_or(|known| known.number < number) {
             // A running verification began before the request, so it does not count.
             let served_by = self.completed + self.running.len() as u64 + 1;
@@ -115,12 +115,12 @@ impl Verifier {
     }
 
     /// Forgets the request of a member that has restarted, because its numbers start over.
-    pub fn forget_request(&mut self, member: u64) {
+    pub fn forget_request(&mut self, member: MemberId) {
         self.requests.remove(&member);
     }
 
     /// Returns the number of each member's last request, if a verification has served it.
-    pub fn served(&self) -> BTreeMap<u64, u64> {
+    pub fn served(&self) -> BTreeMap<MemberId, u64> {
         let served = self.requests.iter().filter(|(_, request)| request.served_by <= self.completed);
         served.map(|(member, request)| (*member, request.number)).collect()
     }

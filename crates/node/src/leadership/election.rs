@@ -11,8 +11,8 @@ use std::time::Duration;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::Leadership;
 use raftkv_cluster::metrics::Metrics;
-use raftkv_cluster::quorum;
 use raftkv_cluster::status::RaftRole;
+use raftkv_cluster::{MemberId, quorum};
 use tokio::sync::watch;
 use tracing::info;
 
@@ -24,7 +24,7 @@ use crate::timer::Tick;
 
 /// Leadership as this member sees it.
 pub struct Election {
-    id: u64,
+    id: MemberId,
     /// Ticks without a heartbeat before a follower starts an election.
     timeout_ticks: usize,
     leadership: Leadership,
@@ -43,7 +43,7 @@ pub struct Election {
 
 impl Election {
     pub fn new(
-        id: u64,
+        id: MemberId,
         timeout_ticks: usize,
         tick: Duration,
         published: watch::Sender<Leadership>,
@@ -63,7 +63,7 @@ impl Election {
         }
     }
 
-    pub fn leader(&self) -> u64 {
+    pub fn leader(&self) -> Option<MemberId> {
         self.leadership.leader
     }
 
@@ -74,8 +74,9 @@ impl Election {
             core.tick();
         }
 
-        let leader = self.leader();
-        if leader != 0 && leader != self.id {
+        if let Some(leader) = self.leader()
+            && leader != self.id
+        {
             self.check_leader(core, members, table.idle_ticks(leader, now));
         }
         self.campaign_at_start(core, members, table, true);
@@ -86,7 +87,7 @@ impl Election {
         let is_suspect = self.detector.tick(idle_ticks);
         if is_suspect && may_campaign(core, members) {
             count_reached("node: the leader has fallen silent");
-            info!(leader = self.leader(), "no heartbeat from the leader");
+            info!(leader = MemberId::or_zero(self.leader()), "no heartbeat from the leader");
             self.speed_up_election(core);
         }
     }
@@ -116,7 +117,7 @@ impl Election {
     /// alarm cannot keep disrupting the cluster.
     pub fn on_leader_gone(&mut self, core: &mut Core, members: &Members) {
         if self.reported_gone != self.leadership && may_campaign(core, members) {
-            info!(leader = self.leader(), "the leader's process has stopped");
+            info!(leader = MemberId::or_zero(self.leader()), "the leader's process has stopped");
             self.speed_up_election(core);
             self.reported_gone = self.leadership;
         }
@@ -142,9 +143,9 @@ impl Election {
     }
 
     /// Records a message from `member`.
-    pub fn heard(&mut self, member: u64) {
+    pub fn heard(&mut self, member: MemberId) {
         self.detector.heard(member);
-        if member == self.leadership.leader {
+        if Some(member) == self.leadership.leader {
             self.fast_ticks = 0;
         }
     }
@@ -157,7 +158,7 @@ impl Election {
     /// Publishes term and leader if they changed, and returns them.
     pub fn publish_change(&mut self, core: &Core) -> Option<Leadership> {
         let status = core.status();
-        let is_transferred = status.leader == self.id && status.term == self.transferred_term;
+        let is_transferred = status.leader == Some(self.id) && status.term == self.transferred_term;
         let leadership = Leadership { term: status.term, leader: status.leader, is_transferred };
         if leadership == self.leadership {
             return None;
@@ -165,20 +166,20 @@ impl Election {
 
         if leadership.leader != self.leadership.leader {
             match leadership.leader {
-                0 => info!(term = leadership.term, "no leader"),
-                leader if leader == self.id => info!(term = leadership.term, "became the leader"),
-                leader => info!(term = leadership.term, leader, "following the leader"),
+                None => info!(term = leadership.term, "no leader"),
+                Some(leader) if leader == self.id => info!(term = leadership.term, "became the leader"),
+                Some(leader) => info!(term = leadership.term, leader = leader.0, "following the leader"),
             }
-            if leadership.leader != 0 {
+            if leadership.leader.is_some() {
                 self.metrics.raft_leader_changes.inc();
             }
         }
 
         self.leadership = leadership;
         self.metrics.raft_term.set(leadership.term.cast_signed());
-        self.metrics.raft_leader.set(leadership.leader.cast_signed());
+        self.metrics.raft_leader.set(MemberId::or_zero(leadership.leader).cast_signed());
         self.published.send_replace(leadership);
-        if leadership.leader != 0 {
+        if leadership.leader.is_some() {
             self.fast_ticks = 0;
             self.is_starting = false;
             self.detector.watch(leadership);
@@ -188,9 +189,9 @@ impl Election {
 }
 
 /// Returns the connected voter with the lowest ID, if a quorum is connected and has no leader.
-fn first_candidate(core: &Core, table: &PeerTable) -> Option<u64> {
-    let voters = &core.conf_state().voters;
-    let is_connected = |id: &u64| {
+fn first_candidate(core: &Core, table: &PeerTable) -> Option<MemberId> {
+    let voters = &core.configuration().voters;
+    let is_connected = |id: &MemberId| {
         let peer = table.get(*id);
         *id == core.status().id || (peer.is_attached && peer.is_leaderless)
     };
@@ -214,12 +215,18 @@ mod tests {
     use crate::fixtures::{new_core, settle};
 
     fn election() -> Election {
-        Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default())
+        Election::new(
+            MemberId(1),
+            10,
+            Duration::from_millis(100),
+            watch::channel(Leadership::default()).0,
+            Arc::default(),
+        )
     }
 
     fn members(is_fresh: bool) -> Members {
         let member = |id| Member { id, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
-        Members::new(1, &Meta::bootstrap(&[1, 2, 3].map(member)), BTreeMap::new(), is_fresh)
+        Members::new(MemberId(1), &Meta::bootstrap(&[1, 2, 3].map(MemberId).map(member)), BTreeMap::new(), is_fresh)
     }
 
     /// Makes the node follow member 2 in this term.
@@ -233,18 +240,18 @@ mod tests {
     #[test]
     fn lowest_id_of_connected_quorum_campaigns_first() {
         let core = new_core(&[1, 2, 3], &[4]);
-        let mut table = PeerTable::new(1, 10);
-        table.note_accepted(4, 0);
-        table.note_attached(4);
+        let mut table = PeerTable::new(MemberId(1), 10);
+        table.note_accepted(MemberId(4), None);
+        table.note_attached(MemberId(4));
         assert_eq!(first_candidate(&core, &table), None, "member 4 does not vote");
-        table.note_accepted(3, 0);
+        table.note_accepted(MemberId(3), None);
         assert_eq!(first_candidate(&core, &table), None, "member 3 does not receive our messages yet");
-        table.note_attached(3);
-        assert_eq!(first_candidate(&core, &table), Some(1));
-        table.note_accepted(3, 2);
+        table.note_attached(MemberId(3));
+        assert_eq!(first_candidate(&core, &table), Some(MemberId(1)));
+        table.note_accepted(MemberId(3), Some(MemberId(2)));
         assert_eq!(first_candidate(&core, &table), None, "it has a leader");
-        table.note_unreachable(3);
-        table.note_accepted(3, 0);
+        table.note_unreachable(MemberId(3));
+        table.note_accepted(MemberId(3), None);
         assert_eq!(first_candidate(&core, &table), None, "it no longer receives our messages");
     }
 
@@ -258,9 +265,9 @@ mod tests {
         follow(&mut core, &mut election, 2);
         election.on_leader_gone(&mut core, &members);
         assert!(election.has_fast_ticks());
-        election.heard(3);
+        election.heard(MemberId(3));
         assert!(election.has_fast_ticks(), "another member says nothing about the leader");
-        election.heard(2);
+        election.heard(MemberId(2));
         assert!(!election.has_fast_ticks());
         election.on_leader_gone(&mut core, &members);
         assert!(!election.has_fast_ticks(), "the leader was alive after the first report");
@@ -306,7 +313,7 @@ mod tests {
                 follow(&mut core, &mut election, term);
                 settle(&mut core, &[]);
                 let ticks = (1..99).find(|_| {
-                    election.tick(&mut core, &members, &PeerTable::new(1, 10), Tick(1));
+                    election.tick(&mut core, &members, &PeerTable::new(MemberId(1), 10), Tick(1));
                     core.role() == RaftRole::Candidate
                 });
                 assert!(ticks.is_some_and(|ticks| expected.contains(&ticks)), "{ticks:?} in term {term}");
@@ -328,12 +335,12 @@ mod tests {
         let members = members(false);
         let mut core = new_core(&[1, 2, 3], &[]);
         follow(&mut core, &mut election, 2);
-        let mut table = PeerTable::new(1, 10);
-        table.note_accepted(3, 0);
-        table.note_attached(3);
+        let mut table = PeerTable::new(MemberId(1), 10);
+        table.note_accepted(MemberId(3), None);
+        table.note_attached(MemberId(3));
         let context = raft::CAMPAIGN_TRANSFER.into();
         core.step(Message { msg_type: MessageType::MsgRequestVote, from: 3, term: 3, context, ..Message::default() });
-        assert_eq!(election.publish_change(&core).unwrap().leader, 0);
+        assert_eq!(election.publish_change(&core).unwrap().leader, None);
         settle(&mut core, &[]);
         election.tick(&mut core, &members, &table, Tick(1));
         assert_eq!(core.role(), RaftRole::Follower);
@@ -346,7 +353,7 @@ mod tests {
             let mut election = election();
             let members = members(is_fresh);
             let mut core = new_core(&[1, 2, 3], &[]);
-            (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(1, 10), Tick(1)));
+            (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(MemberId(1), 10), Tick(1)));
             assert_eq!(core.role() == RaftRole::Follower, is_fresh);
         }
     }

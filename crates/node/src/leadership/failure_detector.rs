@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use raftkv_channels::Leadership;
+use raftkv_cluster::MemberId;
 use tokio::time::Instant;
 
 use crate::timer::ticks;
@@ -66,8 +67,8 @@ impl FailureDetector {
     }
 
     /// Records a message from a member.
-    pub fn heard(&mut self, member: u64) {
-        if member != self.watched.leader {
+    pub fn heard(&mut self, member: MemberId) {
+        if Some(member) != self.watched.leader {
             return;
         }
         let now = Instant::now();
@@ -97,14 +98,14 @@ mod tests {
     const TICK: Duration = Duration::from_millis(100);
 
     fn following(mut detector: FailureDetector, regular_ticks: u64) -> FailureDetector {
-        detector.watch(Leadership { term: 2, leader: 2, is_transferred: false });
+        detector.watch(Leadership { term: 2, leader: Some(MemberId(2)), is_transferred: false });
         hear(&mut detector, regular_ticks);
         detector
     }
 
     fn hear(detector: &mut FailureDetector, ticks: u64) {
         for _ in 0..ticks {
-            detector.heard(detector.watched.leader);
+            detector.heard(detector.watched.leader.unwrap());
             assert!(!detector.tick(0));
         }
     }
@@ -112,7 +113,7 @@ mod tests {
     /// Returns the tick at which the leader becomes a suspect. Member 3 keeps sending.
     fn suspected_at(detector: &mut FailureDetector) -> Option<u64> {
         (1..99).find(|idle_ticks| {
-            detector.heard(3);
+            detector.heard(MemberId(3));
             detector.tick(*idle_ticks)
         })
     }
@@ -145,7 +146,7 @@ mod tests {
         for (term, expected) in [(2, None), (3, Some(4))] {
             let mut detector = following(FailureDetector::new(10, TICK), 10);
             advance(5 * TICK).await;
-            detector.watch(Leadership { term, leader: 2, is_transferred: false });
+            detector.watch(Leadership { term, leader: Some(MemberId(2)), is_transferred: false });
             hear(&mut detector, 1);
             assert_eq!(suspected_at(&mut detector), expected, "the next leader is of term {term}");
         }

@@ -25,7 +25,7 @@ use std::mem;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::{Conflict, LeaderPriority};
-use raftkv_cluster::quorum;
+use raftkv_cluster::{MemberId, quorum};
 use raftkv_transport::ReportedHealth;
 use tracing::{info, warn};
 
@@ -64,12 +64,12 @@ pub struct Succession {
     /// When this member may next transfer leadership to a better connected voter.
     better_connected_retry_at: Tick,
     /// The voter to which this member is transferring leadership.
-    successor: Option<u64>,
-    /// The last known leader, or 0.
-    last_leader: u64,
+    successor: Option<MemberId>,
+    /// The last known leader.
+    last_leader: Option<MemberId>,
     /// Whether that leader was still reachable when its leadership ended, or during the election.
     was_reachable: bool,
-    backoffs: BTreeMap<u64, BackoffPeriod>,
+    backoffs: BTreeMap<MemberId, BackoffPeriod>,
 }
 
 /// The last period for which a member was avoided as a transfer target.
@@ -116,7 +116,7 @@ impl Succession {
         });
         if let Some(successor) = self.transfer_among(&voters, core, table, now) {
             warn!(
-                successor,
+                successor = successor.0,
                 "transferring leadership, because commits are timing out and this member cannot reach a voter"
             );
             self.better_connected_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
@@ -152,7 +152,7 @@ impl Succession {
 
     /// Starts an operator's transfer, unless `member` is unreachable or would not keep the
     /// leadership.
-    pub fn transfer_to(&self, member: u64, core: &mut Core, table: &PeerTable, now: Tick) -> Result<(), Conflict> {
+    pub fn transfer_to(&self, member: MemberId, core: &mut Core, table: &PeerTable, now: Tick) -> Result<(), Conflict> {
         if !table.is_reachable(member, now) {
             return Err(Conflict::DoesNotTakeOver(member));
         }
@@ -166,7 +166,7 @@ impl Succession {
     }
 
     /// Starts a transfer to the best of `voters`, and returns that one.
-    fn transfer_among(&self, voters: &[u64], core: &mut Core, table: &PeerTable, now: Tick) -> Option<u64> {
+    fn transfer_among(&self, voters: &[MemberId], core: &mut Core, table: &PeerTable, now: Tick) -> Option<MemberId> {
         // A lagging voter would not take over in time, but one that cannot store writes is worse.
         let rank = |id| {
             let priority = self.priority_as_successor(id, core, table, now);
@@ -178,7 +178,7 @@ impl Succession {
     }
 
     /// Returns the voters to which `leader` would transfer leadership.
-    fn preferred_voters(&self, leader: u64, core: &Core, table: &PeerTable, now: Tick) -> Vec<u64> {
+    fn preferred_voters(&self, leader: MemberId, core: &Core, table: &PeerTable, now: Tick) -> Vec<MemberId> {
         let priority = priority(leader, core, table, now);
         let stores_writes = priority > LeaderPriority::FullDisk;
         let mut voters = table.reachable_voters(core, now);
@@ -195,36 +195,31 @@ impl Succession {
     /// During its backoff, a member ranks no higher than one with a slow disk. A working leader
     /// therefore skips it. A leader with a hung disk, a full disk or a failed integrity check can
     /// still choose it.
-    fn priority_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
+    fn priority_as_successor(&self, member: MemberId, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
         let priority = priority(member, core, table, now);
         let is_backing_off = self.backoffs.get(&member).is_some_and(|backoff| now < backoff.until);
         if is_backing_off { priority.min(LeaderPriority::SlowDisk) } else { priority }
     }
 
-    fn has_caught_up(&self, member: u64, core: &Core, table: &PeerTable) -> bool {
+    fn has_caught_up(&self, member: MemberId, core: &Core, table: &PeerTable) -> bool {
         let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.caught_up_index);
         has_entries && !table.get(member).health.has_apply_backlog
     }
 
     /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
-    pub fn leader_changed(&mut self, leader: u64, core: &Core, table: &PeerTable, now: Tick) {
+    pub fn leader_changed(&mut self, leader: Option<MemberId>, core: &Core, table: &PeerTable, now: Tick) {
         // A leader that shuts down gracefully exits as soon as it has a successor, which may be
         // before this member hears from that successor. So it also counts as reachable if it was at
         // the start of the election.
-        let previous = self.last_leader;
-        self.was_reachable |=
-            table.is_reachable(previous, now) && table.idle_ticks(previous, now) < EARLY_TIMEOUT_TICKS_MIN;
-        if leader == 0 {
-            return;
-        }
+        let is_reachable = |id| table.is_reachable(id, now) && table.idle_ticks(id, now) < EARLY_TIMEOUT_TICKS_MIN;
+        self.was_reachable |= self.last_leader.is_some_and(is_reachable);
+        let Some(leader) = leader else { return };
 
-        self.backoffs.retain(|id, _| core.conf_state().voters.contains(id));
+        self.backoffs.retain(|id, _| core.configuration().voters.contains(id));
         self.end_transfer(core, table, now);
-        self.last_leader = leader;
+        let previous = self.last_leader.replace(leader);
         let was_reachable = mem::take(&mut self.was_reachable);
-        if previous == 0 || previous == leader {
-            return;
-        }
+        let Some(previous) = previous.filter(|previous| *previous != leader) else { return };
         if !was_reachable {
             self.back_off(previous, "was unreachable as the leader", core, table, now);
         } else if priority(previous, core, table, now) < LeaderPriority::LastResort {
@@ -235,7 +230,7 @@ impl Succession {
     /// Starts the backoff of the last transfer's target, unless that member has become the leader.
     fn end_transfer(&mut self, core: &Core, table: &PeerTable, now: Tick) {
         if let Some(successor) = self.successor.take()
-            && successor != core.status().leader
+            && Some(successor) != core.status().leader
         {
             self.back_off(successor, "did not complete a leadership transfer", core, table, now);
             // Raft accepts no writes during a transfer. So even if this member is the only possible
@@ -248,7 +243,7 @@ impl Succession {
 
     /// Starts a backoff for `member` that is twice as long as its previous one. The length returns
     /// to the minimum after `BACKOFF_TIMEOUTS_MAX` without a failure.
-    fn back_off(&mut self, member: u64, reason: &str, core: &Core, table: &PeerTable, now: Tick) {
+    fn back_off(&mut self, member: MemberId, reason: &str, core: &Core, table: &PeerTable, now: Tick) {
         let timeouts = match self.backoffs.get(&member) {
             Some(last) if now <= last.until + BACKOFF_TIMEOUTS_MAX * table.timeout_ticks() => {
                 BACKOFF_TIMEOUTS_MAX.min(2 * last.timeouts)
@@ -280,7 +275,7 @@ fn delay_timeouts(priority: LeaderPriority) -> u64 {
     }
 }
 
-fn priority(member: u64, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
+fn priority(member: MemberId, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
     match table.get(member).health {
         ReportedHealth { is_hung: true, .. } => LeaderPriority::HungDisk,
         ReportedHealth { is_full: true, .. } => LeaderPriority::FullDisk,
@@ -294,7 +289,7 @@ fn priority(member: u64, core: &Core, table: &PeerTable, now: Tick) -> LeaderPri
 }
 
 /// Whether a majority of the voters has much faster disks than `member`.
-fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: Tick) -> bool {
+fn has_slow_disk(member: MemberId, core: &Core, table: &PeerTable, now: Tick) -> bool {
     let latency = |id| table.get(id).health.disk_latency;
     let median_millis = latency(member).map_or(0, |latency| latency.median_millis);
     // Another disk is much faster if even its slowest appends take less than this. A median of
@@ -302,15 +297,15 @@ fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: Tick) -> bool
     let fast_millis = (median_millis / SLOW_FACTOR).min(median_millis.saturating_sub(SLOW_MILLIS_MIN));
     let latencies = table.reachable_voters(core, now).into_iter().filter_map(latency);
     let much_faster = latencies.filter(|latency| latency.slowest_millis < fast_millis).count();
-    much_faster >= quorum(core.conf_state().voters.len())
+    much_faster >= quorum(core.configuration().voters.len())
 }
 
 /// Whether the disks allow a quick election of `member`. See [`ELECTABLE_MILLIS_MAX`].
-fn would_win_quickly(member: u64, core: &Core, table: &PeerTable, now: Tick) -> bool {
+fn would_win_quickly(member: MemberId, core: &Core, table: &PeerTable, now: Tick) -> bool {
     let latency = |id| table.get(id).health.disk_latency;
     let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
     let fast_voters = table.reachable_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
-    is_fast(member) && fast_voters >= quorum(core.conf_state().voters.len())
+    is_fast(member) && fast_voters >= quorum(core.configuration().voters.len())
 }
 
 #[cfg(test)]
@@ -359,10 +354,10 @@ mod tests {
             let mut core = new_core(&ALL, &[]);
             core.campaign();
             settle(&mut core, followers);
-            let mut table = PeerTable::new(1, 10);
+            let mut table = PeerTable::new(MemberId(1), 10);
             for (id, health) in ALL.into_iter().zip(health) {
-                table.note_health(id, health);
-                table.note_message(id, Tick(0));
+                table.note_health(MemberId(id), health);
+                table.note_message(MemberId(id), Tick(0));
             }
             let commit = core.status().commit;
             let succession = Succession { sampled_commit: commit, caught_up_index: commit, ..Succession::default() };
@@ -374,7 +369,7 @@ mod tests {
             let mut transfers = Vec::new();
             for now in ticks.map(Tick) {
                 self.core.tick();
-                ALL.into_iter().for_each(|id| self.table.note_message(id, now));
+                ALL.into_iter().for_each(|id| self.table.note_message(MemberId(id), now));
                 self.succession.tick(&mut self.core, &self.table, now);
                 transfers.extend(self.targets().into_iter().map(|to| (now.0, to)));
             }
@@ -396,12 +391,12 @@ mod tests {
 
         /// Member 1 succeeds member 2, whose last message had this health. Then member 2 recovers.
         fn succeed(&mut self, health: ReportedHealth, heard_at: Tick, now: Tick) {
-            self.table.note_health(2, health);
-            self.table.note_message(2, heard_at);
+            self.table.note_health(MemberId(2), health);
+            self.table.note_message(MemberId(2), heard_at);
             for leader in [2, 1] {
-                self.succession.leader_changed(leader, &self.core, &self.table, now);
+                self.succession.leader_changed(MemberId::from_optional(leader), &self.core, &self.table, now);
             }
-            self.table.note_health(2, NORMAL);
+            self.table.note_health(MemberId(2), NORMAL);
         }
     }
 
@@ -456,7 +451,7 @@ mod tests {
             let mut transfers = Vec::new();
             for now in (0..700).map(Tick) {
                 cluster.core.tick();
-                reachable.iter().for_each(|id| cluster.table.note_message(*id, now));
+                reachable.iter().for_each(|id| cluster.table.note_message(MemberId(*id), now));
                 cluster.succession.transfer_to_better_connected(&mut cluster.core, &cluster.table, now);
                 transfers.extend(cluster.targets().into_iter().map(|to| (now.0, to)));
             }
@@ -488,7 +483,7 @@ mod tests {
     fn interrupted_advantage_restarts_the_wait() {
         let mut cluster = Cluster::new([NORMAL, NORMAL, LAST_RESORT], &ALL);
         for (health, ticks) in [(SLOW, 0..49), (NORMAL, 49..50), (SLOW, 50..100)] {
-            cluster.table.note_health(1, health);
+            cluster.table.note_health(MemberId(1), health);
             assert_eq!(cluster.transfers(ticks), []);
         }
         assert_eq!(cluster.transfers(100..101), [(100, 2)]);
@@ -512,9 +507,14 @@ mod tests {
             let mut cluster = Cluster::new([LAST_RESORT, NORMAL, LAST_RESORT], &ALL);
             for leader in [2, 0, 3] {
                 if leader == 3 || (leader == 0 && exits_first) {
-                    cluster.table.note_unreachable(2);
+                    cluster.table.note_unreachable(MemberId(2));
                 }
-                cluster.succession.leader_changed(leader, &cluster.core, &cluster.table, Tick(0));
+                cluster.succession.leader_changed(
+                    MemberId::from_optional(leader),
+                    &cluster.core,
+                    &cluster.table,
+                    Tick(0),
+                );
             }
             assert_eq!(cluster.transfers(0..611)[0], (expected, 2));
         }
@@ -527,7 +527,7 @@ mod tests {
         let periods = [(0, 600), (1000, 1200), (38_200, 2400)].into_iter().chain(capped).chain([(112_001, 600)]);
         for (start, ticks) in periods {
             cluster.succeed(FULL, Tick(start), Tick(start));
-            assert_eq!(cluster.succession.backoffs[&2].until, Tick(start + ticks), "from {start}");
+            assert_eq!(cluster.succession.backoffs[&MemberId(2)].until, Tick(start + ticks), "from {start}");
         }
     }
 
@@ -556,16 +556,19 @@ mod tests {
 
     #[test]
     fn operators_transfer_to_lower_priority_is_refused() {
-        let refusal = |priority, preferred| Err(Conflict::LowerPriority { member: 2, priority, preferred });
+        let refusal = |priority, preferred| Err(Conflict::LowerPriority { member: MemberId(2), priority, preferred });
         for (health, expected) in [
             ([NORMAL, NORMAL, NORMAL], Ok(())),
             ([LAST_RESORT, LAST_RESORT, FULL], Ok(())),
-            ([NORMAL, LAST_RESORT, LAST_RESORT], refusal(LeaderPriority::LastResort, 1)),
-            ([NORMAL, SLOW, NORMAL], refusal(LeaderPriority::SlowDisk, 1)),
-            ([FULL, FULL, NORMAL], refusal(LeaderPriority::FullDisk, 3)),
+            ([NORMAL, LAST_RESORT, LAST_RESORT], refusal(LeaderPriority::LastResort, MemberId(1))),
+            ([NORMAL, SLOW, NORMAL], refusal(LeaderPriority::SlowDisk, MemberId(1))),
+            ([FULL, FULL, NORMAL], refusal(LeaderPriority::FullDisk, MemberId(3))),
         ] {
             let mut cluster = Cluster::new(health, &ALL);
-            assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, Tick(0)), expected);
+            assert_eq!(
+                cluster.succession.transfer_to(MemberId(2), &mut cluster.core, &cluster.table, Tick(0)),
+                expected
+            );
             assert_eq!(cluster.core.is_transferring(), expected.is_ok(), "{health:?}");
         }
     }
@@ -574,6 +577,6 @@ mod tests {
     fn operators_transfer_ignores_the_targets_backoff() {
         let mut cluster = Cluster::new([NORMAL; 3], &ALL);
         cluster.succeed(FULL, Tick(0), Tick(0));
-        assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, Tick(0)), Ok(()));
+        assert_eq!(cluster.succession.transfer_to(MemberId(2), &mut cluster.core, &cluster.table, Tick(0)), Ok(()));
     }
 }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::ReportedHealth;
 
@@ -22,9 +23,9 @@ const STUCK_TIMEOUTS: u64 = 5;
 
 /// One row per member, including this one, which is always reachable.
 pub struct PeerTable {
-    id: u64,
+    id: MemberId,
     timeout_ticks: u64,
-    rows: BTreeMap<u64, Peer>,
+    rows: BTreeMap<MemberId, Peer>,
     /// The commit index at each tick of the last [`STUCK_TIMEOUTS`]. It outlasts
     /// an election, so that a stuck member never counts as healthy under a new leader.
     commits: RecentIndexes,
@@ -65,12 +66,12 @@ struct Advance {
 }
 
 impl PeerTable {
-    pub fn new(id: u64, timeout_ticks: u64) -> Self {
+    pub fn new(id: MemberId, timeout_ticks: u64) -> Self {
         let commits = RecentIndexes::new(STUCK_TIMEOUTS * timeout_ticks);
         PeerTable { id, timeout_ticks, rows: BTreeMap::new(), commits }
     }
 
-    pub fn get(&self, id: u64) -> Peer {
+    pub fn get(&self, id: MemberId) -> Peer {
         self.rows.get(&id).copied().unwrap_or_default()
     }
 
@@ -80,17 +81,17 @@ impl PeerTable {
     }
 
     /// Whether a member sent a message within the last election timeout, and is still connected.
-    pub fn is_reachable(&self, id: u64, now: Tick) -> bool {
+    pub fn is_reachable(&self, id: MemberId, now: Tick) -> bool {
         self.was_reachable_within(1, id, now)
     }
 
     /// Like [`PeerTable::is_reachable`], for this many election timeouts.
-    pub fn was_reachable_within(&self, timeouts: u64, id: u64, now: Tick) -> bool {
+    pub fn was_reachable_within(&self, timeouts: u64, id: MemberId, now: Tick) -> bool {
         id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
     }
 
     /// Returns whether a member can store new entries. To respond to heartbeats is not enough.
-    pub fn health(&self, id: u64, now: Tick) -> MemberHealth {
+    pub fn health(&self, id: MemberId, now: Tick) -> MemberHealth {
         let peer = self.get(id);
         if !self.is_reachable(id, now) {
             MemberHealth::Unreachable
@@ -106,14 +107,14 @@ impl PeerTable {
     }
 
     /// Returns those of `ids` that cannot store new entries, each with the reason.
-    pub fn unhealthy(&self, ids: &[u64], now: Tick) -> Vec<(u64, MemberHealth)> {
+    pub fn unhealthy(&self, ids: &[MemberId], now: Tick) -> Vec<(MemberId, MemberHealth)> {
         let all = ids.iter().map(|id| (*id, self.health(*id, now)));
         all.filter(|(_, health)| *health != MemberHealth::Healthy).collect()
     }
 
     /// Returns the reachable voters.
-    pub fn reachable_voters(&self, core: &Core, now: Tick) -> Vec<u64> {
-        core.conf_state().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
+    pub fn reachable_voters(&self, core: &Core, now: Tick) -> Vec<MemberId> {
+        core.configuration().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
     }
 
     /// Whether a reachable follower has watchers.
@@ -123,12 +124,12 @@ impl PeerTable {
 
     /// Whether a member could serve as leader immediately: it is reachable, and has no large
     /// backlog of entries to apply.
-    pub fn may_lead(&self, id: u64, now: Tick) -> bool {
+    pub fn may_lead(&self, id: MemberId, now: Tick) -> bool {
         self.is_reachable(id, now) && !self.get(id).health.has_apply_backlog
     }
 
     /// Returns the whole ticks since a member's last message.
-    pub fn idle_ticks(&self, id: u64, now: Tick) -> u64 {
+    pub fn idle_ticks(&self, id: MemberId, now: Tick) -> u64 {
         if id == self.id {
             return 0;
         }
@@ -139,7 +140,7 @@ impl PeerTable {
     ///
     /// Followers exchange no messages, so the count restarts with each leader and term. For a new
     /// member, it starts with the addition.
-    pub fn unreachable_ticks(&self, id: u64, now: Tick) -> u64 {
+    pub fn unreachable_ticks(&self, id: MemberId, now: Tick) -> u64 {
         if self.is_reachable(id, now) {
             return 0;
         }
@@ -148,7 +149,7 @@ impl PeerTable {
 
     /// Returns for how long a reachable member that lacks entries has accepted none from this
     /// leader.
-    pub fn ticks_without_progress(&self, id: u64, now: Tick) -> u64 {
+    pub fn ticks_without_progress(&self, id: MemberId, now: Tick) -> u64 {
         self.get(id).last_advance.map_or(0, |last| now - last.since)
     }
 
@@ -182,53 +183,53 @@ impl PeerTable {
         }
     }
 
-    pub fn note_message(&mut self, id: u64, now: Tick) {
+    pub fn note_message(&mut self, id: MemberId, now: Tick) {
         let peer = self.row(id);
         peer.heard_at = Some(now);
         peer.idle_since = Some(now + 1);
     }
 
-    pub fn note_health(&mut self, id: u64, health: ReportedHealth) {
+    pub fn note_health(&mut self, id: MemberId, health: ReportedHealth) {
         self.row(id).health = health;
     }
 
     pub fn note_append_response(&mut self, response: &Message, now: Tick) {
-        let peer = self.row(response.from);
+        let peer = self.row(MemberId(response.from));
         peer.append_response_at = now;
         if !response.reject {
             peer.matched = peer.matched.map(|matched| matched.max(response.index));
         }
     }
 
-    pub fn note_watchers(&mut self, id: u64, has_watchers: bool) {
+    pub fn note_watchers(&mut self, id: MemberId, has_watchers: bool) {
         self.row(id).has_watchers = has_watchers;
     }
 
     /// Records a heartbeat response from the current term, if it belongs to a liveness check.
     pub fn note_heartbeat_response(&mut self, response: &Message) {
         if let Some(number) = raft_rs::liveness_probe_number(response) {
-            let peer = self.row(response.from);
+            let peer = self.row(MemberId(response.from));
             peer.last_check = peer.last_check.max(number);
         }
     }
 
-    /// Records that a peer accepted this member's handshake, and its leader (0 for none).
-    pub fn note_accepted(&mut self, id: u64, leader: u64) {
-        self.row(id).is_leaderless = leader == 0;
+    /// Records that a peer accepted this member's handshake, and whether it knows a leader.
+    pub fn note_accepted(&mut self, id: MemberId, leader: Option<MemberId>) {
+        self.row(id).is_leaderless = leader.is_none();
     }
 
-    pub fn note_attached(&mut self, id: u64) {
+    pub fn note_attached(&mut self, id: MemberId) {
         self.row(id).is_attached = true;
     }
 
     /// Records a refused connection. The peer is unreachable until its next message.
-    pub fn note_refused(&mut self, id: u64) {
+    pub fn note_refused(&mut self, id: MemberId) {
         self.row(id).heard_at = None;
     }
 
     /// Records a broken connection or lost messages. The peer is unreachable until its next
     /// message.
-    pub fn note_unreachable(&mut self, id: u64) {
+    pub fn note_unreachable(&mut self, id: MemberId) {
         let peer = self.row(id);
         peer.heard_at = None;
         peer.is_attached = false;
@@ -236,11 +237,11 @@ impl PeerTable {
     }
 
     /// Restarts [`PeerTable::ticks_without_progress`].
-    pub fn reset_progress_timer(&mut self, id: u64) {
+    pub fn reset_progress_timer(&mut self, id: MemberId) {
         self.row(id).last_advance = None;
     }
 
-    fn row(&mut self, id: u64) -> &mut Peer {
+    fn row(&mut self, id: MemberId) -> &mut Peer {
         self.rows.entry(id).or_default()
     }
 }
@@ -258,81 +259,93 @@ mod tests {
         core.campaign();
         settle(&mut core, &[2]);
         let meta = Meta::bootstrap(&Vec::from_iter(ids.iter().copied().map(member)));
-        table.tick(&core, &Members::new(1, &meta, BTreeMap::new(), false), core.last_index(), now);
+        table.tick(&core, &Members::new(MemberId(1), &meta, BTreeMap::new(), false), core.last_index(), now);
     }
 
     #[test]
     fn member_is_unreachable_after_timeout() {
-        let mut table = PeerTable::new(1, 10);
-        assert!(table.is_reachable(1, Tick(99)) && !table.is_reachable(2, Tick(0)), "member 2 was never heard");
-        table.note_message(2, Tick(5));
-        assert_eq!([15, 16].map(Tick).map(|now| table.is_reachable(2, now)), [true, false]);
-        assert_eq!([35, 36].map(Tick).map(|now| table.was_reachable_within(3, 2, now)), [true, false]);
-        assert!(table.may_lead(2, Tick(15)));
-        table.note_health(2, ReportedHealth { has_apply_backlog: true, ..ReportedHealth::default() });
-        assert!(table.is_reachable(2, Tick(15)) && !table.may_lead(2, Tick(15)), "its service would respond late");
+        let mut table = PeerTable::new(MemberId(1), 10);
+        assert!(
+            table.is_reachable(MemberId(1), Tick(99)) && !table.is_reachable(MemberId(2), Tick(0)),
+            "member 2 was never heard"
+        );
+        table.note_message(MemberId(2), Tick(5));
+        assert_eq!([15, 16].map(Tick).map(|now| table.is_reachable(MemberId(2), now)), [true, false]);
+        assert_eq!([35, 36].map(Tick).map(|now| table.was_reachable_within(3, MemberId(2), now)), [true, false]);
+        assert!(table.may_lead(MemberId(2), Tick(15)));
+        table.note_health(MemberId(2), ReportedHealth { has_apply_backlog: true, ..ReportedHealth::default() });
+        assert!(
+            table.is_reachable(MemberId(2), Tick(15)) && !table.may_lead(MemberId(2), Tick(15)),
+            "its service would respond late"
+        );
     }
 
     #[test]
     fn outage_counts_from_election_or_addition() {
-        let mut table = PeerTable::new(1, 10);
-        table.note_message(2, Tick(5));
+        let mut table = PeerTable::new(MemberId(1), 10);
+        table.note_message(MemberId(2), Tick(5));
         table.leader_changed();
         tick(&mut table, &[1, 2], Tick(100));
-        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, Tick(150))), [0, 50, 0]);
+        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(MemberId(id), Tick(150))), [0, 50, 0]);
         tick(&mut table, &[1, 2, 3], Tick(150));
-        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(id, Tick(170))), [0, 70, 20]);
+        assert_eq!([1, 2, 3].map(|id| table.unreachable_ticks(MemberId(id), Tick(170))), [0, 70, 20]);
     }
 
     #[test]
     fn message_between_ticks_resets_idle_time() {
-        let mut table = PeerTable::new(1, 10);
+        let mut table = PeerTable::new(MemberId(1), 10);
         tick(&mut table, &[1, 2], Tick(100));
-        table.note_message(2, Tick(150));
-        table.note_unreachable(2);
+        table.note_message(MemberId(2), Tick(150));
+        table.note_unreachable(MemberId(2));
         tick(&mut table, &[1, 2], Tick(151));
-        assert_eq!([150, 151, 152].map(Tick).map(|now| table.idle_ticks(2, now)), [0, 0, 1]);
-        assert_eq!(table.unreachable_ticks(2, Tick(152)), 52);
+        assert_eq!([150, 151, 152].map(Tick).map(|now| table.idle_ticks(MemberId(2), now)), [0, 0, 1]);
+        assert_eq!(table.unreachable_ticks(MemberId(2), Tick(152)), 52);
     }
 
     #[test]
     fn member_that_stores_nothing_is_unhealthy() {
-        let mut table = PeerTable::new(1, 10);
-        assert_eq!(table.unhealthy(&[1, 2], Tick(0)), [(2, MemberHealth::Unreachable)]);
+        let mut table = PeerTable::new(MemberId(1), 10);
+        assert_eq!(table.unhealthy(&[MemberId(1), MemberId(2)], Tick(0)), [(MemberId(2), MemberHealth::Unreachable)]);
         // The entries that member 3 lacks are committed at tick 1.
         table.commits.push(0);
         for now in (1..=51).map(Tick) {
-            assert!(table.health(3, now.earlier_by(1)) != MemberHealth::Stuck, "at tick {now}");
-            table.note_message(2, now);
-            table.note_message(3, now);
+            assert!(table.health(MemberId(3), now.earlier_by(1)) != MemberHealth::Stuck, "at tick {now}");
+            table.note_message(MemberId(2), now);
+            table.note_message(MemberId(3), now);
             tick(&mut table, &[1, 2, 3], now);
-            table.reset_progress_timer(3);
+            table.reset_progress_timer(MemberId(3));
         }
-        assert_eq!(table.unhealthy(&[1, 2, 3], Tick(51)), [(3, MemberHealth::Stuck)]);
+        assert_eq!(
+            table.unhealthy(&[MemberId(1), MemberId(2), MemberId(3)], Tick(51)),
+            [(MemberId(3), MemberHealth::Stuck)]
+        );
 
-        table.note_unreachable(3);
+        table.note_unreachable(MemberId(3));
         table.leader_changed();
         tick(&mut table, &[1, 2, 3], Tick(51));
-        table.note_message(3, Tick(51));
-        assert_eq!(table.health(3, Tick(51)), MemberHealth::Stuck, "a new stream or leader changes nothing");
+        table.note_message(MemberId(3), Tick(51));
+        assert_eq!(table.health(MemberId(3), Tick(51)), MemberHealth::Stuck, "a new stream or leader changes nothing");
         table.note_append_response(&Message { from: 3, index: 1, ..Message::default() }, Tick(51));
-        assert_eq!(table.health(3, Tick(51)), MemberHealth::Stuck, "nor does a part of the entries");
+        assert_eq!(table.health(MemberId(3), Tick(51)), MemberHealth::Stuck, "nor does a part of the entries");
         table.note_append_response(&Message { from: 3, index: 2, ..Message::default() }, Tick(51));
-        assert_eq!(table.health(3, Tick(51)), MemberHealth::Healthy, "the missing entries do");
+        assert_eq!(table.health(MemberId(3), Tick(51)), MemberHealth::Healthy, "the missing entries do");
 
-        table.note_health(1, ReportedHealth { is_hung: true, ..ReportedHealth::default() });
-        table.note_health(2, ReportedHealth { is_full: true, ..ReportedHealth::default() });
-        assert_eq!(table.unhealthy(&[1, 2], Tick(51)), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
+        table.note_health(MemberId(1), ReportedHealth { is_hung: true, ..ReportedHealth::default() });
+        table.note_health(MemberId(2), ReportedHealth { is_full: true, ..ReportedHealth::default() });
+        assert_eq!(
+            table.unhealthy(&[MemberId(1), MemberId(2)], Tick(51)),
+            [(MemberId(1), MemberHealth::HungDisk), (MemberId(2), MemberHealth::FullDisk)]
+        );
     }
 
     /// Otherwise a member would get a snapshot as soon as it returns.
     #[test]
     fn unreachable_member_need_not_advance() {
-        let mut table = PeerTable::new(1, 10);
+        let mut table = PeerTable::new(MemberId(1), 10);
         tick(&mut table, &[1, 2, 3], Tick(100));
-        table.note_message(3, Tick(500));
+        table.note_message(MemberId(3), Tick(500));
         tick(&mut table, &[1, 2, 3], Tick(500));
         tick(&mut table, &[1, 2, 3], Tick(505));
-        assert_eq!(table.ticks_without_progress(3, Tick(505)), 5);
+        assert_eq!(table.ticks_without_progress(MemberId(3), Tick(505)), 5);
     }
 }

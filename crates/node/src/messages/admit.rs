@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raftkv_channels::{COMMAND_BYTES_MAX, Payload, RequestId};
-use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, MemberId};
 
 use crate::core::Core;
 
@@ -40,12 +40,13 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
 fn check_common_fields(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let status = core.status();
     let kind = message.get_msg_type();
-    if message.to != status.id {
+    if MemberId(message.to) != status.id {
         return reject("receiver");
     }
     // Responses must come from members. Requests may come from unknown nodes, because that is how a
     // lagging member learns about new ones.
-    if message.from == status.id || message.from == 0 || (is_response(kind) && !core.is_member(message.from)) {
+    let from = MemberId(message.from);
+    if from == status.id || from == MemberId(0) || (is_response(kind) && !core.is_member(from)) {
         return reject("sender");
     }
     // Only a read-index request carries no term.
@@ -74,6 +75,7 @@ fn check_common_fields(message: &Message, core: &Core) -> Result<(), AdmitError>
 
 fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let status = core.status();
+    let from = MemberId(message.from);
     match message.get_msg_type() {
         MessageType::MsgAppend => check_append(message, core),
         MessageType::MsgAppendResponse => {
@@ -85,7 +87,7 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
             Ok(())
         }
         MessageType::MsgHeartbeat => {
-            if message.term == status.term && status.leader != 0 && status.leader != message.from {
+            if message.term == status.term && status.leader.is_some_and(|leader| leader != from) {
                 return reject("two leaders");
             }
             // A heartbeat's commit index never exceeds what this follower has acknowledged.
@@ -99,7 +101,7 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
             _ => reject("read context"),
         },
         MessageType::MsgTimeoutNow => {
-            if message.from != status.leader {
+            if status.leader != Some(from) {
                 return reject("not the leader");
             }
             // A sole voter would win immediately, and raft asserts that a new leader's log is
@@ -170,9 +172,14 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
 
     // This version never uses joint consensus.
     let is_joint = !members.voters_outgoing.is_empty() || !members.learners_next.is_empty() || members.auto_leave;
-    let ids: BTreeSet<u64> = members.voters.iter().chain(&members.learners).copied().collect();
+    let ids: BTreeSet<MemberId> = members.voters.iter().chain(&members.learners).copied().map(MemberId).collect();
     let has_duplicates = ids.len() < members.voters.len() + members.learners.len();
-    if members.voters.is_empty() || is_joint || has_duplicates || ids.contains(&0) || !ids.contains(&status.id) {
+    if members.voters.is_empty()
+        || is_joint
+        || has_duplicates
+        || ids.contains(&MemberId(0))
+        || !ids.contains(&status.id)
+    {
         return reject("snapshot members");
     }
     Ok(())
@@ -219,8 +226,9 @@ fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
     Ok(())
 }
 
-/// Whether this node has committed an entry of another term at `index`.
-fn conflicts_with_committed(LogPosition { index, term }: LogPosition, core: &Core) -> bool {
+/// Whether this node has committed an entry of another term at the index of `position`.
+fn conflicts_with_committed(position: LogPosition, core: &Core) -> bool {
+    let LogPosition { index, term } = position;
     index <= core.commit_index() && core.term_at(index).is_some_and(|own_term| own_term != term)
 }
 
@@ -249,7 +257,7 @@ mod tests {
         let entries = (2..6).map(|index| Entry { index, term: 1 + index / 4, ..Entry::default() }).collect();
         let hard_state = raft::eraftpb::HardState { term: 3, commit: 4, ..Default::default() };
         Core::new(Start {
-            id: 1,
+            id: MemberId(1),
             base: BOOTSTRAP,
             applied: bootstrap(&[1, 2, 3], &[]),
             hard_state,

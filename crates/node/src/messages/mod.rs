@@ -19,7 +19,7 @@ use raftkv_channels as channel;
 use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{COMMAND_BYTES_MAX, Payload, Rejection, Request, RequestId, Space};
 use raftkv_cluster::metrics::ReasonLabel;
-use raftkv_cluster::{BOOTSTRAP, LogSummary, Process};
+use raftkv_cluster::{BOOTSTRAP, LogSummary, MemberId, Process};
 use raftkv_transport::{MessageHeader, Packet, PeerCheck, PeerEvent, PeerRejection, ReportedHealth};
 use raftkv_wal::Append;
 use raftkv_wal::record::entry_bytes;
@@ -97,7 +97,7 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::Describe { reply } => self.on_request(Request::Describe { reply }),
             PeerEvent::Located { peer, url } => {
                 if self.members.locate(peer, url.clone()) {
-                    info!(peer, %url, "found a member at a new address");
+                    info!(peer = peer.0, %url, "found a member at a new address");
                     self.connect_members();
                 }
             }
@@ -138,7 +138,7 @@ impl<A: Send + 'static> Node<A> {
             }
             PeerEvent::ConnectionRefused { peer } => {
                 self.peer_table.note_refused(peer);
-                if peer == self.election.leader() {
+                if Some(peer) == self.election.leader() {
                     self.election.on_leader_gone(&mut self.core, &self.members);
                 }
             }
@@ -149,14 +149,14 @@ impl<A: Send + 'static> Node<A> {
 
     /// Handles a stream to or from `peer` that has broken, or that has just opened. Messages are
     /// dropped while there is none.
-    fn on_messages_lost(&mut self, peer: u64) {
-        if peer == self.election.leader() {
+    fn on_messages_lost(&mut self, peer: MemberId) {
+        if Some(peer) == self.election.leader() {
             self.proposals.retry_forwards(self.now);
         }
     }
 
     /// Stops this member if a peer's rejection shows that it must not take part in the cluster.
-    fn on_handshake_rejected(&mut self, peer: u64, rejection: PeerRejection) -> Result<(), Stopped> {
+    fn on_handshake_rejected(&mut self, peer: MemberId, rejection: PeerRejection) -> Result<(), Stopped> {
         match rejection {
             PeerRejection::OtherDirectory => self.on_unknown_directory(peer),
             PeerRejection::Superseded => Err(Stopped::Superseded { peer }),
@@ -169,7 +169,7 @@ impl<A: Send + 'static> Node<A> {
             | PeerRejection::WrongReceiver
             | PeerRejection::Version
             | PeerRejection::NotAMember => {
-                debug!(peer, ?rejection, "rejected by a peer");
+                debug!(peer = peer.0, ?rejection, "rejected by a peer");
                 Ok(())
             }
         }
@@ -179,8 +179,8 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// Its data directory was then rolled back to a time when it was alone. Such a member elects
     /// itself, and accepts no messages from the real leader.
-    fn check_voters(&self, voters: &[u64]) -> Result<(), Stopped> {
-        let knows_all_changes = self.core.conf_state().voters == [self.settings.id] && self.core.may_change();
+    fn check_voters(&self, voters: &[MemberId]) -> Result<(), Stopped> {
+        let knows_all_changes = self.core.configuration().voters == [self.settings.id] && self.core.may_change();
         if !knows_all_changes {
             return Ok(());
         }
@@ -193,7 +193,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Handles a peer that knows this member under a different directory ID.
-    fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
+    fn on_unknown_directory(&mut self, peer: MemberId) -> Result<(), Stopped> {
         // A member that has participated or knows its cluster ID belongs to the peer's cluster, so
         // its directory was wiped or swapped. Otherwise the peer may be from an older cluster.
         if !self.members.vote_guard.is_fresh() || self.members.cluster_id().is_some() {
@@ -219,9 +219,9 @@ impl<A: Send + 'static> Node<A> {
     /// On a slow link, heartbeats queue behind a large message for longer than the election
     /// timeout. The follower must not campaign then, and it must respond, or the leader would lose
     /// its quorum.
-    fn on_partial_message(&mut self, peer: u64) -> Result<(), Stopped> {
+    fn on_partial_message(&mut self, peer: MemberId) -> Result<(), Stopped> {
         let status = self.core.status();
-        if peer != status.leader {
+        if Some(peer) != status.leader {
             self.note_active(peer);
             return Ok(());
         }
@@ -231,7 +231,7 @@ impl<A: Send + 'static> Node<A> {
 
     /// Counts a follower toward this leader's quorum while its forwarded writes keep arriving. On a
     /// slow link, its heartbeat responses queue behind them.
-    fn note_active(&mut self, follower: u64) {
+    fn note_active(&mut self, follower: MemberId) {
         if self.core.is_leader() && self.core.is_member(follower) {
             self.core.mark_active(follower);
             self.peer_table.note_message(follower, self.now);
@@ -242,9 +242,10 @@ impl<A: Send + 'static> Node<A> {
     fn on_forward(&mut self, message: &Message) {
         match Forward::read(message) {
             Some(Forward::Writes { batch, writes }) => {
-                self.note_active(message.from);
-                let response = Forward::Response { batch, rejected: self.append_forwarded(message.from, &writes) };
-                self.proposals.outbox.push(response.into_message(self.settings.id, message.from));
+                let from = MemberId(message.from);
+                self.note_active(from);
+                let response = Forward::Response { batch, rejected: self.append_forwarded(from, &writes) };
+                self.proposals.outbox.push(response.into_message(self.settings.id, from));
             }
             Some(Forward::Response { batch, rejected }) => self.proposals.on_response(batch, rejected, self.now),
             None => self.count_rejected("forwarded command"),
@@ -252,7 +253,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Stopped> {
-        let from = packet.message.from;
+        let from = MemberId(packet.message.from);
         if !self.members.may_be_of_older_cluster(from) && !self.integrity.admit(&packet, &self.core, self.now) {
             self.count_rejected("diverged");
             return Ok(());
@@ -265,7 +266,8 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// `time` is the cluster's time, if the sender leads.
     fn on_message(&mut self, message: Message, time: Option<Timestamp>) -> Result<(), Stopped> {
-        if self.members.may_be_of_older_cluster(message.from) {
+        let from = MemberId(message.from);
+        if self.members.may_be_of_older_cluster(from) {
             match message.get_msg_type() {
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                     self.members.vote_guard.hold_vote(message)
@@ -282,8 +284,8 @@ impl<A: Send + 'static> Node<A> {
             return self.on_rejected(&message, rejection);
         }
 
-        self.peer_table.note_message(message.from, self.now);
-        self.election.heard(message.from);
+        self.peer_table.note_message(from, self.now);
+        self.election.heard(from);
         if let Some(time) = time
             && is_from_leader(&message)
             && message.term >= self.core.status().term
@@ -299,6 +301,7 @@ impl<A: Send + 'static> Node<A> {
     /// or the memory for what the message asks.
     #[inline]
     fn step_if_able(&mut self, message: Message) {
+        let from = MemberId(message.from);
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.members.may_vote() => {
                 self.members.vote_guard.hold_vote(message);
@@ -324,14 +327,14 @@ impl<A: Send + 'static> Node<A> {
                 // The follower's client is waiting. If the follower is missing committed entries,
                 // notify it immediately.
                 let commit = self.core.status().commit;
-                if self.core.reached(message.from).is_some_and(|reached| reached < commit) {
+                if self.core.reached(from).is_some_and(|reached| reached < commit) {
                     self.commits.notifier.await_commit(commit);
                 }
                 self.core.step(message);
             }
             MessageType::MsgAppendResponse => {
                 self.peer_table.note_append_response(&message, self.now);
-                self.peer_table.note_watchers(message.from, raft_rs::has_watchers_tag(&message));
+                self.peer_table.note_watchers(from, raft_rs::has_watchers_tag(&message));
                 self.core.step(message);
             }
             MessageType::MsgHeartbeatResponse => {
@@ -345,6 +348,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn on_rejected(&mut self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
+        let from = MemberId(message.from);
         match rejection {
             AdmitError::Invalid(reason) => {
                 debug!(from = message.from, kind = ?message.get_msg_type(), reason, "message rejected");
@@ -353,10 +357,10 @@ impl<A: Send + 'static> Node<A> {
             }
             // This directory never held the entries, so another directory acknowledged them.
             AdmitError::DataLost { last, .. } if self.members.vote_guard.is_fresh() && last == BOOTSTRAP.index => {
-                Err(Stopped::OtherDirectory { peer: message.from, is_new: true })
+                Err(Stopped::OtherDirectory { peer: from, is_new: true })
             }
             AdmitError::DataLost { commit, last } => {
-                self.integrity.on_loss(Loss { leader: message.from, commit, last, since: self.now });
+                self.integrity.on_loss(Loss { leader: from, commit, last, since: self.now });
                 Ok(())
             }
         }
@@ -395,9 +399,10 @@ impl<A: Send + 'static> Node<A> {
         }
         // If this member's log contradicts the sender's, it may hold the only copy of acknowledged
         // writes, so the snapshot must not replace it.
+        let from = MemberId(message.from);
         let published = self.commits.published();
-        self.integrity.comparisons.compare_snapshot(message.from, &received.meta, published, &self.core, self.now);
-        if self.integrity.contradicts(message.from) {
+        self.integrity.comparisons.compare_snapshot(from, &received.meta, published, &self.core, self.now);
+        if self.integrity.contradicts(from) {
             self.count_rejected("diverged");
             return Ok(());
         }
@@ -434,7 +439,7 @@ impl<A: Send + 'static> Node<A> {
 
     /// Appends forwarded writes if this member is the leader, and returns the rejected ones. The
     /// sender sees the others when they commit.
-    fn append_forwarded(&mut self, from: u64, writes: &[(RequestId, Bytes)]) -> Vec<(RequestId, Rejection)> {
+    fn append_forwarded(&mut self, from: MemberId, writes: &[(RequestId, Bytes)]) -> Vec<(RequestId, Rejection)> {
         let reject_all = |rejection| writes.iter().map(|(request, _)| (*request, rejection)).collect();
         let not_understood = Rejection::NotUnderstood { member: self.settings.id };
         // Every member must be able to store and apply each command in the log.
@@ -442,7 +447,7 @@ impl<A: Send + 'static> Node<A> {
             |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
         if !writes.iter().all(is_valid) {
             warn!(
-                from,
+                from = from.0,
                 "rejected writes forwarded by a peer: they are too large, or have another member's request ID; \
                  check that peer's version"
             );
@@ -499,7 +504,13 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Checks the directory ID in a handshake. A new one is persisted before the response is sent.
-    fn check_peer(&mut self, peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck>) {
+    fn check_peer(
+        &mut self,
+        peer: MemberId,
+        process: Process,
+        log: Option<LogSummary>,
+        reply: oneshot::Sender<PeerCheck>,
+    ) {
         let directory_id = process.directory_id;
         match self.members.check_process(peer, process) {
             DirectoryCheck::Known | DirectoryCheck::New => {
@@ -518,7 +529,7 @@ impl<A: Send + 'static> Node<A> {
                 if self.members.is_new_rejection(peer, directory_id) {
                     count_reached("node: a wiped peer is rejected");
                     warn!(
-                        peer,
+                        peer = peer.0,
                         "rejected a peer whose data directory was wiped or replaced; it must rejoin under a new ID"
                     );
                 }

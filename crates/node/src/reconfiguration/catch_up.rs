@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::{Progress, ProgressState};
 
 use crate::core::Core;
@@ -20,7 +21,7 @@ const ROUND_TIMEOUTS_MAX: u64 = 120;
 /// The current round of each learner, in this leader's term.
 #[derive(Default)]
 pub struct CatchUp {
-    rounds: BTreeMap<u64, Round>,
+    rounds: BTreeMap<MemberId, Round>,
 }
 
 struct Round {
@@ -36,12 +37,12 @@ struct Round {
 
 impl CatchUp {
     /// Forgets the members that are no longer learners.
-    pub fn retain(&mut self, learners: &[u64]) {
+    pub fn retain(&mut self, learners: &[MemberId]) {
         self.rounds.retain(|id, _| learners.contains(id));
     }
 
     /// Updates the round of learner `id`. Returns whether the learner has finished it in time.
-    pub fn advance(&mut self, id: u64, core: &Core, table: &PeerTable, now: Tick) -> bool {
+    pub fn advance(&mut self, id: MemberId, core: &Core, table: &PeerTable, now: Tick) -> bool {
         let commit = core.status().commit;
         let round = self.rounds.entry(id).or_insert(Round {
             target: commit,
@@ -73,18 +74,18 @@ impl CatchUp {
     }
 
     /// Whether learner `id` keeps up with the log, so that an operator may promote it.
-    pub fn has_caught_up(&self, id: u64) -> bool {
+    pub fn has_caught_up(&self, id: MemberId) -> bool {
         self.rounds.get(&id).is_some_and(|round| round.has_caught_up)
     }
 
     /// Records that the promotion of learner `id` is blocked. Returns true only the first time, so
     /// that the caller logs one warning.
-    pub fn report_wait(&mut self, id: u64) -> bool {
+    pub fn report_wait(&mut self, id: MemberId) -> bool {
         self.rounds.get_mut(&id).is_some_and(|round| !mem::replace(&mut round.is_wait_reported, true))
     }
 
     /// Whether the round of learner `id` has lasted so long that it may never end.
-    pub fn is_stuck(&self, id: u64, table: &PeerTable, now: Tick) -> bool {
+    pub fn is_stuck(&self, id: MemberId, table: &PeerTable, now: Tick) -> bool {
         let ticks_max = ROUND_TIMEOUTS_MAX * table.timeout_ticks();
         self.rounds.get(&id).is_some_and(|round| now - round.since >= ticks_max)
     }

@@ -14,12 +14,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::eraftpb::ConfState;
 use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::{
     ChangeFailure, ChangeReply, ClusterChange, Conflict, Failure, JoinRequest, Rejection, RequestId,
 };
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::{ForwardError, Peers};
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ use tracing::{debug, info, warn};
 use super::catch_up::CatchUp;
 use super::decision::{Decision, promotion_must_wait, voters_after};
 use super::liveness_check::{Liveness, LivenessCheck};
-use crate::core::Core;
+use crate::core::{Configuration, Core};
 use crate::formats::call::{Call, to_json};
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
@@ -110,7 +110,7 @@ pub(crate) enum LeaderResponse {
     /// The change is in the log, or the leadership transfer has begun.
     Accepted,
     /// The change is already in effect. Holds the member ID.
-    Applied(u64),
+    Applied(MemberId),
     Rejected(ChangeFailure),
     /// The receiver is no longer the leader.
     NotLeader,
@@ -125,7 +125,7 @@ pub struct Forwarded {
 /// The pending membership changes of this member.
 #[derive(Default)]
 pub struct Changes {
-    id: u64,
+    id: MemberId,
     boot: u64,
     last_counter: u64,
     waiting: VecDeque<PendingChange>,
@@ -140,7 +140,7 @@ pub struct Changes {
 
 impl Changes {
     /// `applied` holds the changes that were replayed at startup.
-    pub fn new(id: u64, boot: u64, applied: AppliedChanges) -> Self {
+    pub fn new(id: MemberId, boot: u64, applied: AppliedChanges) -> Self {
         Changes { id, boot, applied, ..Changes::default() }
     }
 
@@ -197,7 +197,9 @@ impl Changes {
         self.confirm_applied(core);
         if !core.is_leader() {
             self.return_forwarded();
-            self.forward(core.status().leader, peers, now);
+            if let Some(leader) = core.status().leader {
+                self.forward(leader, peers, now);
+            }
             return;
         }
 
@@ -208,7 +210,7 @@ impl Changes {
             self.waiting.extend(still_waiting);
         }
 
-        if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
+        if !core.configuration().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
             self.promote_learner(core, members, table, now);
         }
     }
@@ -240,10 +242,10 @@ impl Changes {
         }
     }
 
-    /// Sends the changes whose next attempt is due to `leader`, which is 0 if no leader is known.
-    fn forward(&mut self, leader: u64, peers: &dyn Peers, now: Tick) {
+    /// Sends `leader` the changes whose next attempt is due.
+    fn forward(&mut self, leader: MemberId, peers: &dyn Peers, now: Tick) {
         for waiting in &mut self.waiting {
-            if leader == 0 || waiting.retry_at > now {
+            if waiting.retry_at > now {
                 continue;
             }
             waiting.retry_at = now + RETRY_TICKS;
@@ -334,7 +336,7 @@ impl Changes {
         table: &PeerTable,
         now: Tick,
     ) -> Result<Decision, ChangeFailure> {
-        let decision = members.validate(logged, core.conf_state())?;
+        let decision = members.validate(logged, core.configuration())?;
         if let Decision::Propose(_) = decision {
             if let ClusterChange::Join(JoinRequest { replaces: Some(old), .. }) = logged.change {
                 self.check_replacement(old, core, members, table, now)?;
@@ -432,7 +434,7 @@ impl Changes {
     /// Requests that the log lists this member at its new URLs, if it is the only voter.
     fn request_own_move(&mut self, core: &Core, members: &Members, now: Tick) {
         // With other voters, one of them must first reach this member at its new URL.
-        let is_only_voter = core.conf_state().voters == [self.id];
+        let is_only_voter = core.configuration().voters == [self.id];
         if is_only_voter
             && self.waiting.is_empty()
             && let Some(own) = members.pending_move()
@@ -459,7 +461,7 @@ impl Changes {
     /// replacement has left the cluster short of a voter.
     fn check_replacement(
         &self,
-        old: u64,
+        old: MemberId,
         core: &Core,
         members: &Members,
         table: &PeerTable,
@@ -471,10 +473,10 @@ impl Changes {
             return Err(Conflict::AddressInUse { url, id: old });
         }
 
-        let ConfState { voters, learners, .. } = core.conf_state();
+        let Configuration { voters, learners, .. } = core.configuration();
         // Only a learner that will soon vote delays the replacement. That excludes one that waits
         // for an operator or for a repair, has too little memory, is unreachable, or is stuck.
-        let is_catching_up = |id: &&u64| {
+        let is_catching_up = |id: &&MemberId| {
             !members.awaits_operator(**id)
                 && promotion_obstacle(**id, voters, table, now).is_none()
                 && members.check_memory(**id).is_ok()
@@ -490,14 +492,14 @@ impl Changes {
     /// Proposes to promote the first learner that has caught up, and waits neither for an operator
     /// nor for a repair.
     fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: Tick) {
-        let learners = core.conf_state().learners.clone();
+        let learners = core.configuration().learners.clone();
         self.catch_up.retain(&learners);
         for id in learners {
             let has_caught_up = self.catch_up.advance(id, core, table, now);
             if !has_caught_up || members.awaits_operator(id) {
                 continue;
             }
-            if let Some((member, health)) = promotion_obstacle(id, &core.conf_state().voters, table, now) {
+            if let Some((member, health)) = promotion_obstacle(id, &core.configuration().voters, table, now) {
                 if self.catch_up.report_wait(id) {
                     warn!(
                         "cannot promote learner {id} yet, because member {member} {health}; repair or remove member \
@@ -508,13 +510,13 @@ impl Changes {
             }
 
             let logged = LoggedChange { request: self.next_request(), change: ClusterChange::Promote(id) };
-            let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state()) else { continue };
+            let Ok(Decision::Propose(change)) = members.validate(&logged, core.configuration()) else { continue };
             let liveness = self.check_liveness(&logged.change, core, table, now);
             if liveness != Liveness::Majority {
                 continue;
             }
             if core.propose_change(change).is_ok() {
-                info!(id, "the learner has caught up: promoting it to voter");
+                info!(id = id.0, "the learner has caught up: promoting it to voter");
                 return;
             }
         }
@@ -522,7 +524,7 @@ impl Changes {
 
     /// Checks that a quorum of voters would be reachable after a change.
     fn check_liveness(&mut self, change: &ClusterChange, core: &mut Core, table: &PeerTable, now: Tick) -> Liveness {
-        match voters_after(change, core.conf_state()) {
+        match voters_after(change, core.configuration()) {
             Some(voters) => self.liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS),
             None => Liveness::Majority,
         }
@@ -555,7 +557,12 @@ impl Changes {
 
 /// Returns the unhealthy member that blocks the automatic promotion of `learner` until it is
 /// repaired or removed. That is either a voter, or the learner itself if its disk is full or hung.
-pub fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: Tick) -> Option<(u64, MemberHealth)> {
+pub fn promotion_obstacle(
+    learner: MemberId,
+    voters: &[MemberId],
+    table: &PeerTable,
+    now: Tick,
+) -> Option<(MemberId, MemberHealth)> {
     if let health @ (MemberHealth::FullDisk | MemberHealth::HungDisk) = table.health(learner, now) {
         return Some((learner, health));
     }
@@ -570,7 +577,7 @@ pub struct AppliedChanges(VecDeque<AppliedChange>);
 struct AppliedChange {
     request: RequestId,
     /// The member that the change has affected.
-    member: u64,
+    member: MemberId,
 }
 
 impl AppliedChanges {
@@ -582,7 +589,7 @@ impl AppliedChanges {
     }
 
     /// Returns the affected member if the change with this request ID was applied recently.
-    fn find(&self, request: RequestId) -> Option<u64> {
+    fn find(&self, request: RequestId) -> Option<MemberId> {
         let applied = self.0.iter().find(|applied| applied.request == request)?;
         Some(applied.member)
     }
@@ -596,7 +603,7 @@ impl ChangeRequester {
         }
     }
 
-    fn confirm(self, member: u64) {
+    fn confirm(self, member: MemberId) {
         match self {
             ChangeRequester::Client(reply) => channel::respond(reply, Ok(member)),
             ChangeRequester::Member(reply) => respond(reply, &LeaderResponse::Applied(member)),
@@ -616,8 +623,8 @@ mod tests {
     fn applied_change_beyond_limit_drops_the_oldest() {
         let mut applied = AppliedChanges::default();
         for counter in 0..=APPLIED_MAX as u64 {
-            let request = RequestId { node: 1, boot: 1, counter };
-            applied.record(&LoggedChange { request, change: ClusterChange::Remove(2) });
+            let request = RequestId { node: MemberId(1), boot: 1, counter };
+            applied.record(&LoggedChange { request, change: ClusterChange::Remove(MemberId(2)) });
         }
         assert_eq!((applied.0.len(), applied.0[0].request.counter), (APPLIED_MAX, 1));
     }

@@ -1,10 +1,11 @@
 //! Validates a membership change against the current members. The leader (`changes`) does so
 //! before it proposes the change. Nothing here changes any state.
 
-use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
+use raft::eraftpb::{ConfChangeType, ConfChangeV2};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
-use raftkv_cluster::{Member, PeerUrl, URLS_MAX, quorum, separation};
+use raftkv_cluster::{Member, MemberId, PeerUrl, URLS_MAX, quorum, separation};
 
+use crate::core::Configuration;
 use crate::formats::logged_change::LoggedChange;
 use crate::membership::members::Members;
 
@@ -12,29 +13,34 @@ use crate::membership::members::Members;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decision {
     /// The change is already in effect. Holds the member ID.
-    AlreadyApplied(u64),
+    AlreadyApplied(MemberId),
     /// The leader transfers leadership. With `Some`, that is the requested change. With `None`, the
     /// change removes the leader, so any other voter must take over and propose it.
-    LeadershipTransfer(Option<u64>),
+    LeadershipTransfer(Option<MemberId>),
     Propose(ConfChangeV2),
 }
 
 impl Members {
-    /// Decides what the leader does with a change. `conf_state` has the voters and learners.
-    pub fn validate(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
+    /// Decides what the leader does with a change. `configuration` has the voters and learners.
+    pub fn validate(&self, logged: &LoggedChange, configuration: &Configuration) -> Result<Decision, ChangeFailure> {
         match &logged.change {
             ClusterChange::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
             ClusterChange::Add(member) | ClusterChange::Move(member) => {
-                self.validate_addition(member, logged, conf_state)
+                self.validate_addition(member, logged, configuration)
             }
-            ClusterChange::Join(join_request) => self.validate_join(join_request, logged, conf_state),
-            ClusterChange::Remove(id) => Ok(self.validate_removal(*id, logged, conf_state)?),
-            ClusterChange::Promote(id) => Ok(self.validate_promotion(*id, logged, conf_state)?),
-            ClusterChange::Lead(id) => Ok(self.validate_transfer(*id, conf_state)?),
+            ClusterChange::Join(join_request) => self.validate_join(join_request, logged, configuration),
+            ClusterChange::Remove(id) => Ok(self.validate_removal(*id, logged, configuration)?),
+            ClusterChange::Promote(id) => Ok(self.validate_promotion(*id, logged, configuration)?),
+            ClusterChange::Lead(id) => Ok(self.validate_transfer(*id, configuration)?),
         }
     }
 
-    fn validate_removal(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
+    fn validate_removal(
+        &self,
+        id: MemberId,
+        logged: &LoggedChange,
+        configuration: &Configuration,
+    ) -> Result<Decision, Conflict> {
         // A replaced member is already removed, but its machine may rejoin. Raft has
         // nothing to remove, but the entry keeps the machine from rejoining.
         if self.replaced(id).is_some() {
@@ -47,7 +53,7 @@ impl Members {
         if self.get(id).is_none() {
             return Err(Conflict::NoMember(id));
         }
-        if conf_state.voters == [id] {
+        if configuration.voters == [id] {
             return Err(Conflict::LastVoter(id));
         }
         if id == self.own_id() {
@@ -56,11 +62,16 @@ impl Members {
         Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)))
     }
 
-    fn validate_promotion(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
-        if conf_state.voters.contains(&id) {
+    fn validate_promotion(
+        &self,
+        id: MemberId,
+        logged: &LoggedChange,
+        configuration: &Configuration,
+    ) -> Result<Decision, Conflict> {
+        if configuration.voters.contains(&id) {
             return Ok(Decision::AlreadyApplied(id));
         }
-        if !conf_state.learners.contains(&id) {
+        if !configuration.learners.contains(&id) {
             return Err(Conflict::NotALearner(id));
         }
         if let Err(why) = self.check_memory(id) {
@@ -69,14 +80,14 @@ impl Members {
         Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, id)))
     }
 
-    fn validate_transfer(&self, id: u64, conf_state: &ConfState) -> Result<Decision, Conflict> {
+    fn validate_transfer(&self, id: MemberId, configuration: &Configuration) -> Result<Decision, Conflict> {
         if id == self.own_id() {
             return Ok(Decision::AlreadyApplied(id));
         }
         if self.get(id).is_none() {
             return Err(Conflict::NoMember(id));
         }
-        if !conf_state.voters.contains(&id) {
+        if !configuration.voters.contains(&id) {
             return Err(Conflict::CannotLead(id));
         }
         Ok(Decision::LeadershipTransfer(Some(id)))
@@ -87,12 +98,12 @@ impl Members {
         &self,
         member: &Member,
         logged: &LoggedChange,
-        conf_state: &ConfState,
+        configuration: &Configuration,
     ) -> Result<Decision, ChangeFailure> {
         let id = member.id;
         // The API checks this too, but another version may not. Such a member could not be stored
         // in a snapshot, or no peer would connect to it.
-        if id == 0 || !(1..=URLS_MAX).contains(&member.urls.len()) {
+        if id == MemberId(0) || !(1..=URLS_MAX).contains(&member.urls.len()) {
             let reason = format!("a member needs an ID of at least 1, and 1 to {URLS_MAX} URLs");
             return Err(ChangeFailure::Invalid(reason));
         }
@@ -111,7 +122,7 @@ impl Members {
         if self.get(id) == Some(member) && !matches!(logged.change, ClusterChange::Join(_)) {
             return Ok(Decision::AlreadyApplied(id));
         }
-        Ok(Decision::Propose(addition(logged, id, conf_state)))
+        Ok(Decision::Propose(addition(logged, id, configuration)))
     }
 
     /// Checks that no other member has one of the URLs of `member`.
@@ -148,7 +159,7 @@ impl Members {
         &self,
         join_request: &JoinRequest,
         logged: &LoggedChange,
-        conf_state: &ConfState,
+        configuration: &Configuration,
     ) -> Result<Decision, ChangeFailure> {
         if let Some(directory) = join_request.directory {
             let newest = directory.command_format;
@@ -159,7 +170,7 @@ impl Members {
             if let Some(id) = self.id_of_directory(directory.directory_id) {
                 let member = Member { id, urls: join_request.urls.clone() };
                 let moved = LoggedChange { change: ClusterChange::Add(member.clone()), ..logged.clone() };
-                return self.validate_addition(&member, &moved, conf_state);
+                return self.validate_addition(&member, &moved, configuration);
             }
         }
 
@@ -184,7 +195,7 @@ impl Members {
             // it.
             ([member], None)
                 if !self.has_started(member.id)
-                    && (member.id == join_request.id || !conf_state.voters.contains(&member.id)) =>
+                    && (member.id == join_request.id || !configuration.voters.contains(&member.id)) =>
             {
                 member.id
             }
@@ -195,13 +206,13 @@ impl Members {
             change: ClusterChange::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
             ..logged.clone()
         };
-        self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, conf_state)
+        self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, configuration)
     }
 }
 
 /// Builds the raft change that adds a learner, or updates the URLs of an existing member.
-fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
-    let is_voter = conf_state.voters.contains(&id);
+fn addition(logged: &LoggedChange, id: MemberId, configuration: &Configuration) -> ConfChangeV2 {
+    let is_voter = configuration.voters.contains(&id);
     let kind = if is_voter { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
     logged.to_raft(kind, id)
 }
@@ -216,8 +227,8 @@ pub fn promotion_must_wait(voters: usize, healthy_voters: usize) -> bool {
 }
 
 /// Returns the voters after a change, or `None` if it does not affect them.
-pub fn voters_after(change: &ClusterChange, conf_state: &ConfState) -> Option<Vec<u64>> {
-    let mut voters = conf_state.voters.clone();
+pub fn voters_after(change: &ClusterChange, configuration: &Configuration) -> Option<Vec<MemberId>> {
+    let mut voters = configuration.voters.clone();
     match change {
         ClusterChange::Promote(id) if voters.contains(id) => return None,
         ClusterChange::Promote(id) => voters.push(*id),

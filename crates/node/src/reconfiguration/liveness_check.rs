@@ -10,8 +10,8 @@
 //! exception does not apply to a change that removes a healthy member.
 
 use raftkv_channels::ClusterChange;
-use raftkv_cluster::quorum;
 use raftkv_cluster::status::MemberHealth;
+use raftkv_cluster::{MemberId, quorum};
 
 use crate::core::Core;
 use crate::membership::peer_table::PeerTable;
@@ -42,7 +42,7 @@ pub enum Liveness {
     /// Poll again after the next event.
     Unknown,
     /// These members are unhealthy or did not respond in time, and there is no quorum without them.
-    NoQuorum(Vec<(u64, MemberHealth)>),
+    NoQuorum(Vec<(MemberId, MemberHealth)>),
 }
 
 impl LivenessCheck {
@@ -54,7 +54,7 @@ impl LivenessCheck {
     pub fn poll(
         &mut self,
         change: &ClusterChange,
-        voters: &[u64],
+        voters: &[MemberId],
         core: &mut Core,
         table: &PeerTable,
         now: Tick,
@@ -108,7 +108,7 @@ impl LivenessCheck {
 
 /// Whether the new quorum must be healthy. Otherwise it is enough that its members respond.
 fn needs_healthy_quorum(change: &ClusterChange, core: &Core, table: &PeerTable, now: Tick) -> bool {
-    let current_voters = &core.conf_state().voters;
+    let current_voters = &core.configuration().voters;
     let healthy_voters = current_voters.len() - table.unhealthy(current_voters, now).len();
     let has_healthy_majority = healthy_voters >= quorum(current_voters.len());
     let removes_healthy = change.removed().is_some_and(|id| table.health(id, now) == MemberHealth::Healthy);
@@ -143,8 +143,9 @@ mod tests {
         voters: &[u64],
         up: &[u64],
     ) -> Liveness {
+        let voters = Vec::from_iter(voters.iter().copied().map(MemberId));
         for now in (1..).map(Tick) {
-            let liveness = liveness_check.poll(change, voters, core, &table, now, TIMEOUT);
+            let liveness = liveness_check.poll(change, &voters, core, &table, now, TIMEOUT);
             if liveness != Liveness::Unknown {
                 return liveness;
             }
@@ -157,37 +158,44 @@ mod tests {
     }
 
     fn unreachable(ids: &[u64]) -> Liveness {
-        Liveness::NoQuorum(ids.iter().map(|id| (*id, MemberHealth::Unreachable)).collect())
+        Liveness::NoQuorum(ids.iter().map(|id| (MemberId(*id), MemberHealth::Unreachable)).collect())
     }
 
     #[test]
     fn full_voter_counts_only_if_most_are_full() {
-        let no_quorum = |ids: &[u64]| Liveness::NoQuorum(ids.iter().map(|id| (*id, MemberHealth::FullDisk)).collect());
+        let no_quorum =
+            |ids: &[u64]| Liveness::NoQuorum(ids.iter().map(|id| (MemberId(*id), MemberHealth::FullDisk)).collect());
         for (full, expected) in
             [(&[3][..], no_quorum(&[3])), (&[2, 3], Liveness::Majority), (&[1, 3], no_quorum(&[1, 3]))]
         {
-            let mut table = PeerTable::new(1, TIMEOUT);
+            let mut table = PeerTable::new(MemberId(1), TIMEOUT);
             for id in [1, 2, 3] {
-                table.note_message(id, Tick(1));
-                table.note_health(id, ReportedHealth { is_full: full.contains(&id), ..ReportedHealth::default() });
+                table.note_message(MemberId(id), Tick(1));
+                table.note_health(
+                    MemberId(id),
+                    ReportedHealth { is_full: full.contains(&id), ..ReportedHealth::default() },
+                );
             }
             let mut check = LivenessCheck::default();
-            assert_eq!(poll(table, &mut check, &mut leader(), &ClusterChange::Remove(2), &[1, 3], &[2, 3]), expected);
+            assert_eq!(
+                poll(table, &mut check, &mut leader(), &ClusterChange::Remove(MemberId(2)), &[1, 3], &[2, 3]),
+                expected
+            );
         }
     }
 
     #[test]
     fn only_responding_members_count() {
-        let table = || PeerTable::new(1, TIMEOUT);
+        let table = || PeerTable::new(MemberId(1), TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
-        let without_two = ClusterChange::Remove(2);
+        let without_two = ClusterChange::Remove(MemberId(2));
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), unreachable(&[3]));
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
-        let four = ClusterChange::Promote(4);
+        let four = ClusterChange::Promote(MemberId(4));
         assert_eq!(poll(table(), &mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), unreachable(&[3, 4]));
         assert_eq!(
-            poll(table(), &mut liveness_check, &mut core, &ClusterChange::Remove(2), &[1], &[]),
+            poll(table(), &mut liveness_check, &mut core, &ClusterChange::Remove(MemberId(2)), &[1], &[]),
             Liveness::Majority,
             "it is alone"
         );
@@ -195,14 +203,23 @@ mod tests {
 
     #[test]
     fn abandoned_check_blocks_others_until_deadline() {
-        let table = PeerTable::new(1, TIMEOUT);
+        let table = PeerTable::new(MemberId(1), TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
         assert_eq!(
-            liveness_check.poll(&ClusterChange::Remove(2), &[1, 3], &mut core, &table, Tick(0), TIMEOUT),
+            liveness_check.poll(
+                &ClusterChange::Remove(MemberId(2)),
+                &[MemberId(1), MemberId(3)],
+                &mut core,
+                &table,
+                Tick(0),
+                TIMEOUT
+            ),
             Liveness::Unknown
         );
-        let mut poll_next = |now| liveness_check.poll(&ClusterChange::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
+        let mut poll_next = |now| {
+            liveness_check.poll(&ClusterChange::Remove(MemberId(3)), &[MemberId(1)], &mut core, &table, now, TIMEOUT)
+        };
         assert_eq!(poll_next(Tick(TIMEOUT)), Liveness::Unknown);
         assert_eq!(poll_next(Tick(TIMEOUT + 1)), Liveness::Majority);
     }
@@ -210,16 +227,25 @@ mod tests {
     /// Member 3 responded to the heartbeats for an earlier change, and then died.
     #[test]
     fn response_to_earlier_check_is_ignored() {
-        let mut table = PeerTable::new(1, TIMEOUT);
+        let mut table = PeerTable::new(MemberId(1), TIMEOUT);
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
-        let change = ClusterChange::Remove(2);
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, Tick(1), TIMEOUT), Liveness::Unknown);
+        let change = ClusterChange::Remove(MemberId(2));
+        assert_eq!(
+            liveness_check.poll(&change, &[MemberId(1), MemberId(3)], &mut core, &table, Tick(1), TIMEOUT),
+            Liveness::Unknown
+        );
         let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();
         assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);
         liveness_check.leader_changed();
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, Tick(2), TIMEOUT), Liveness::Unknown);
+        assert_eq!(
+            liveness_check.poll(&change, &[MemberId(1), MemberId(3)], &mut core, &table, Tick(2), TIMEOUT),
+            Liveness::Unknown
+        );
         table.note_heartbeat_response(&agree(&heartbeat).unwrap());
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, Tick(3), TIMEOUT), Liveness::Unknown);
+        assert_eq!(
+            liveness_check.poll(&change, &[MemberId(1), MemberId(3)], &mut core, &table, Tick(3), TIMEOUT),
+            Liveness::Unknown
+        );
     }
 }

@@ -5,7 +5,7 @@
 //! cluster's. Such a log may hold the only copy of acknowledged writes. Peers accept no messages
 //! from a removed member, so the handshake itself carries a summary of the log.
 
-use raftkv_cluster::LogSummary;
+use raftkv_cluster::{LogSummary, MemberId};
 use raftkv_transport::{PeerCheck, PeerRejection};
 
 use crate::integrity::log_comparison::{LogComparison, PeerEntry, compare_logs, term_hash};
@@ -39,7 +39,7 @@ impl<A: Send + 'static> Node<A> {
 
     /// Returns the response to the handshake of a removed peer. It is always a rejection, and only
     /// `MemberReplaced` tells the peer to rejoin.
-    pub(crate) fn check_removed(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
+    pub(crate) fn check_removed(&self, peer: MemberId, log: Option<LogSummary>) -> PeerCheck {
         if self.members.replaced(peer).is_none() {
             return Err(PeerRejection::Removed);
         }

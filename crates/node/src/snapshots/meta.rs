@@ -2,14 +2,14 @@
 //!
 //! A snapshot file stores it as [`Meta`]. Raft needs only a part of it, in its own types.
 
-use raft::eraftpb::{ConfState, SnapshotMetadata};
+use raft::eraftpb::SnapshotMetadata;
 use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::LogPosition;
 use raftkv_wal::snapshot::Meta;
 use tokio::sync::oneshot;
 
 use crate::commits::Commits;
-use crate::core::Core;
+use crate::core::{Configuration, Core};
 use crate::membership::members::Members;
 
 /// Asks the service for its state at the published index, and adds the metadata of that index.
@@ -35,24 +35,23 @@ pub fn meta_at(index: u64, core: &Core, members: &Members) -> Meta {
     let term = core.term_at(index).expect("the last entry applied is held");
     let log_hash = core.log_hash(index).expect("the last entry applied is held");
     let term_hashes = core.term_hashes().clone();
-    Meta { term_hashes, ..members.meta(LogPosition { index, term }, log_hash, core.conf_state()) }
+    Meta { term_hashes, ..members.meta(LogPosition { index, term }, log_hash, core.configuration()) }
 }
 
 /// Converts snapshot metadata to raft's type.
 pub fn metadata(meta: &Meta) -> SnapshotMetadata {
     let mut metadata = SnapshotMetadata { index: meta.index, term: meta.term, ..SnapshotMetadata::default() };
-    metadata.set_conf_state(conf_state(meta));
+    metadata.set_conf_state((&configuration(meta)).into());
     metadata
 }
 
-/// Converts a snapshot's voters and learners to raft's type.
-pub fn conf_state(meta: &Meta) -> ConfState {
-    ConfState {
+/// Returns a snapshot's voters and learners.
+pub fn configuration(meta: &Meta) -> Configuration {
+    Configuration {
         voters: meta.voters.clone(),
         learners: meta.learners.clone(),
         voters_outgoing: meta.voters_outgoing.clone(),
         learners_next: meta.learners_next.clone(),
         auto_leave: meta.auto_leave,
-        ..ConfState::default()
     }
 }

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::MemberId;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::Snapshots;
 use tokio::task::JoinError;
@@ -62,7 +63,13 @@ pub struct Snapshotter {
 }
 
 impl Snapshotter {
-    pub fn new(id: u64, files: Arc<Snapshots>, origin: StartupSnapshot, tick: Duration, is_temporary: bool) -> Self {
+    pub fn new(
+        id: MemberId,
+        files: Arc<Snapshots>,
+        origin: StartupSnapshot,
+        tick: Duration,
+        is_temporary: bool,
+    ) -> Self {
         Snapshotter {
             local: LocalSnapshots::new(id, origin, is_temporary),
             sender: SnapshotSender::new(tick),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raftkv_base::Backoff;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::MemberId;
 use tracing::info;
 
 use crate::core::Core;
@@ -27,7 +28,7 @@ const RETRY_TICKS_MAX: u32 = 50;
 pub struct SnapshotSender {
     tick: Duration,
     /// The followers whose last transfer failed.
-    pub(super) failed: BTreeMap<u64, FailedTransfers>,
+    pub(super) failed: BTreeMap<MemberId, FailedTransfers>,
 }
 
 /// Consecutive failed transfers to a follower.
@@ -44,7 +45,7 @@ impl SnapshotSender {
 
     /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so
     /// failures are reported after a backoff.
-    pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: Tick) {
+    pub fn on_sent(&mut self, peer: MemberId, delivered: bool, core: &mut Core, now: Tick) {
         if delivered {
             self.failed.remove(&peer);
             core.report_snapshot(peer, delivered);
@@ -83,7 +84,7 @@ fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTa
             && responds
             && let Some(last_index) = core.reached(id)
         {
-            info!(member = id, "a follower is not accepting log entries; sending it a snapshot");
+            info!(member = id.0, "a follower is not accepting log entries; sending it a snapshot");
             // Drop all entries from memory up to the one that the member needs next (a size limit
             // of 0). Raft can then only send a snapshot.
             core.shrink(last_index + 1, 0);

@@ -11,7 +11,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::health::SnapshotFailure;
 use raftkv_cluster::status::SnapshotStatus;
-use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, MemberId};
 use raftkv_wal as wal;
 use tracing::{info, warn};
 
@@ -36,7 +36,7 @@ const FULL_FACTOR: u64 = 10;
 
 /// This member's newest snapshot, and the attempt to take the next one.
 pub struct LocalSnapshots {
-    id: u64,
+    id: MemberId,
     /// A temporary member never restarts, so its snapshots omit the state. They only let it compact
     /// the log.
     is_temporary: bool,
@@ -108,7 +108,7 @@ pub struct StartupSnapshot {
 }
 
 impl LocalSnapshots {
-    pub(super) fn new(id: u64, origin: StartupSnapshot, is_temporary: bool) -> Self {
+    pub(super) fn new(id: MemberId, origin: StartupSnapshot, is_temporary: bool) -> Self {
         LocalSnapshots {
             id,
             is_temporary,

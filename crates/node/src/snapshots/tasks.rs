@@ -14,7 +14,7 @@ use raftkv_wal as wal;
 use raftkv_wal::snapshot::{Meta, Snapshots};
 use tokio::task::{JoinError, JoinSet};
 
-use super::meta::{conf_state, metadata};
+use super::meta::{configuration, metadata};
 use crate::core::raft_rs;
 
 /// The running tasks, and the snapshot files that they work on.
@@ -58,7 +58,7 @@ impl Received {
         let announced = message.get_snapshot().get_metadata();
         announced.index == self.meta.index
             && announced.term == self.meta.term
-            && *announced.get_conf_state() == conf_state(&self.meta)
+            && *announced.get_conf_state() == (&configuration(&self.meta)).into()
     }
 }
 

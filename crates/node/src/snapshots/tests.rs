@@ -23,19 +23,19 @@ fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
     let retention = LogRetention::new(SnapshotPolicy::default(), index, file_bytes);
     let newest = meta_at(index).position();
     let origin = StartupSnapshot { retention, newest, log: Growth::default(), log_base: 1 };
-    Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100), false)
+    Snapshotter::new(MemberId(id), Arc::new(files), origin, Duration::from_millis(100), false)
 }
 
 /// Returns the metadata of a snapshot with members 1 to 3.
 fn meta_at(index: u64) -> Meta {
     let url = PeerUrl::parse("http://a:1").unwrap();
-    let members: Vec<Member> = (1..=3).map(|id| Member { id, urls: vec![url.clone()] }).collect();
+    let members: Vec<Member> = (1..=3).map(|id| Member { id: MemberId(id), urls: vec![url.clone()] }).collect();
     Meta { index, ..Meta::bootstrap(&members) }
 }
 
 /// Returns the first tick from `now` on at which a snapshot of entry 72 starts.
 fn next_start(snapshotter: &mut Snapshotter, core: &Core, wal: &DurableLog, now: u64) -> Option<u64> {
-    let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
     let mut commits = Commits::<()>::new(channel::commit_channel().0, 72);
     (now..now + 200).find(|tick| {
         snapshotter.take_if_due(core, &members, &mut commits, wal, Tick(*tick));
@@ -49,7 +49,7 @@ fn leader() -> Core {
     let data = bytes::Bytes::from(vec![7; 4 << 20]);
     let entry = |index| Entry { index, term: 1, data: data.clone(), ..Entry::default() };
     let mut core = Core::new(Start {
-        id: 1,
+        id: MemberId(1),
         base: BOOTSTRAP,
         applied: SnapshotMetadata { index: 71, ..bootstrap(&[1, 2, 3], &[]) },
         hard_state: HardState { term: 1, commit: 71, ..HardState::default() },
@@ -68,9 +68,9 @@ fn leader() -> Core {
 /// the member could never catch up.
 #[test]
 fn slow_member_holds_256_mib_of_log_at_most() {
-    let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
-    let mut table = PeerTable::new(1, 10);
-    table.note_message(3, Tick(0));
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    let mut table = PeerTable::new(MemberId(1), 10);
+    table.note_message(MemberId(3), Tick(0));
     for (snapshot, dropped) in [(30, 8), (5, 5)] {
         let snapshotter = new_snapshotter(1, snapshot, 0);
         let mut core = leader();
@@ -86,10 +86,10 @@ fn delivered_snapshot_resets_backoff() {
     let mut snapshotter = new_snapshotter(1, 5, 0);
     let mut core = leader();
     for start in [Tick(100), Tick(200)] {
-        snapshotter.sender.on_sent(3, false, &mut core, start);
-        snapshotter.sender.on_sent(3, false, &mut core, start + 9);
-        assert_eq!(snapshotter.sender.failed[&3].report_at, start + 19);
-        snapshotter.sender.on_sent(3, true, &mut core, start + 20);
+        snapshotter.sender.on_sent(MemberId(3), false, &mut core, start);
+        snapshotter.sender.on_sent(MemberId(3), false, &mut core, start + 9);
+        assert_eq!(snapshotter.sender.failed[&MemberId(3)].report_at, start + 19);
+        snapshotter.sender.on_sent(MemberId(3), true, &mut core, start + 20);
         assert!(snapshotter.sender.failed.is_empty());
     }
 }
@@ -168,10 +168,10 @@ fn received_snapshot_must_match_its_message() {
     for other in [
         meta_at(6),
         Meta { term: 9, ..meta_at(5) },
-        Meta { voters: vec![1], ..meta_at(5) },
-        Meta { learners: vec![4], ..meta_at(5) },
-        Meta { voters_outgoing: vec![4], ..meta_at(5) },
-        Meta { learners_next: vec![4], ..meta_at(5) },
+        Meta { voters: vec![MemberId(1)], ..meta_at(5) },
+        Meta { learners: vec![MemberId(4)], ..meta_at(5) },
+        Meta { voters_outgoing: vec![MemberId(4)], ..meta_at(5) },
+        Meta { learners_next: vec![MemberId(4)], ..meta_at(5) },
         Meta { auto_leave: true, ..meta_at(5) },
     ] {
         assert!(!is_match(&other), "{other:?}");

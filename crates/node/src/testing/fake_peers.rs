@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
-use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
+use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl};
 use raftkv_transport::{ForwardError, ForwardFuture, MessageHeader, OutgoingSnapshot, Packet, PeerEvent, Peers};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -76,12 +76,14 @@ impl WritesReply {
     /// Responds with the same result for each write.
     pub fn send(self, result: Result<(), Rejection>) {
         let rejected = self.requests.iter().filter_map(|request| Some((*request, result.err()?))).collect();
-        self.peers.deliver(Forward::Response { batch: self.batch, rejected }.into_message(self.leader, 1));
+        self.peers.deliver(
+            Forward::Response { batch: self.batch, rejected }.into_message(MemberId(self.leader), MemberId(1)),
+        );
     }
 
     /// Breaks the stream instead of responding.
     pub fn lose(self) {
-        self.peers.emit(PeerEvent::Unreachable { peer: self.leader });
+        self.peers.emit(PeerEvent::Unreachable { peer: MemberId(self.leader) });
     }
 }
 
@@ -189,7 +191,7 @@ impl Peers for FakePeers {
             _ => true,
         };
         if delivered {
-            self.emit(PeerEvent::SnapshotSent { peer, delivered });
+            self.emit(PeerEvent::SnapshotSent { peer: MemberId(peer), delivered });
             state.without_log.remove(&peer);
             state.full.remove(&peer);
             self.deliver(response_to(&message, MessageType::MsgAppendResponse, index));
@@ -197,23 +199,23 @@ impl Peers for FakePeers {
             let (others, transfer_time) = (self.clone(), state.transfer_time);
             tokio::spawn(async move {
                 sleep(transfer_time).await;
-                others.emit(PeerEvent::SnapshotSent { peer, delivered });
+                others.emit(PeerEvent::SnapshotSent { peer: MemberId(peer), delivered });
             });
         }
     }
 
-    fn has_room(&self, _: u64) -> bool {
+    fn has_room(&self, _: MemberId) -> bool {
         !self.state().is_disconnected
     }
 
-    fn call(&self, _: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, _: MemberId, body: Bytes) -> ForwardFuture<Bytes> {
         let (reply, response) = oneshot::channel();
         // The test may have ended.
         self.forwarded.send(Forwarded::Change(body, reply)).ok();
         Box::pin(async { response.await.unwrap_or(Err(ForwardError::Unknown("no response".to_owned()))) })
     }
 
-    fn set_leader(&self, _: u64) {}
+    fn set_leader(&self, _: Option<MemberId>) {}
 
     fn set_log_summary(&self, log: Option<LogSummary>) {
         self.state().log = log;
@@ -225,8 +227,8 @@ impl Peers for FakePeers {
         self.state().listed = peers;
     }
 
-    fn drop_peer(&self, id: u64) {
-        self.state().dropped.insert(id);
+    fn drop_peer(&self, id: MemberId) {
+        self.state().dropped.insert(id.0);
     }
 
     fn status(&self) -> Vec<PeerStatus> {
@@ -267,5 +269,5 @@ pub fn response_to(message: &Message, kind: MessageType, index: u64) -> Message 
 }
 
 pub fn member(id: u64) -> Member {
-    Member { id, urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
+    Member { id: MemberId(id), urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
 }

@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raftkv_channels as channel;
 use raftkv_channels::{Failure, Rejection, RequestId, WriteReply};
+use raftkv_cluster::MemberId;
 
 use super::attempts::Attempts;
 use crate::timer::Tick;
@@ -23,7 +24,7 @@ const WRITES_MAX: usize = 16_384;
 
 /// The writes that this process has accepted but not completed.
 pub struct Pending<A> {
-    node: u64,
+    node: MemberId,
     boot: u64,
     /// Sorted by counter, which is also deadline order. Writes almost always complete in that
     /// order.
@@ -58,7 +59,7 @@ pub struct Expired {
 pub type Proposed = (RequestId, Bytes);
 
 impl<A> Pending<A> {
-    pub fn new(node: u64, boot: u64) -> Self {
+    pub fn new(node: MemberId, boot: u64) -> Self {
         Pending { node, boot, writes: VecDeque::new(), last_counter: 0, waiting: VecDeque::new(), bytes: 0 }
     }
 
@@ -297,7 +298,7 @@ mod tests {
     type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 
     fn pending() -> Pending<()> {
-        Pending::new(1, 7)
+        Pending::new(MemberId(1), 7)
     }
 
     fn write(pending: &mut Pending<()>, command: &'static str, deadline: Tick) -> WriteReceiver {
@@ -354,7 +355,8 @@ mod tests {
     #[test]
     fn late_response_leaves_later_attempt_open() {
         type Respond = fn(&mut Pending<()>, &[Proposed]);
-        let rejected: Respond = |pending, attempts| pending.rejected(&attempts[0], Rejection::DiskFull { member: 1 });
+        let rejected: Respond =
+            |pending, attempts| pending.rejected(&attempts[0], Rejection::DiskFull { member: MemberId(1) });
         let not_proposed: Respond = |pending, attempts| pending.not_proposed(attempts);
         let lost: Respond = |pending, attempts| pending.lost(attempts);
         for respond in [rejected, not_proposed, lost] {
@@ -379,9 +381,12 @@ mod tests {
         let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, Tick(5)));
         pending.take(1, 99);
         pending.leader_changed();
-        pending.reject_waiting(Rejection::DiskFull { member: 1 });
+        pending.reject_waiting(Rejection::DiskFull { member: MemberId(1) });
         assert!(responses[0].try_recv().is_err(), "the first write may be in a log");
-        assert_eq!(responses[1].try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+        assert_eq!(
+            responses[1].try_recv().unwrap(),
+            Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) }))
+        );
         assert_eq!(commands(&pending.take(9, 99)), [b"tried"]);
     }
 
@@ -403,7 +408,7 @@ mod tests {
         let _response = write(&mut pending, "a", Tick(5));
         let request = pending.take(1, 99)[0].0;
         assert!(pending.committed(RequestId { boot: 6, ..request }).is_none());
-        assert!(pending.committed(RequestId { node: 2, ..request }).is_none());
+        assert!(pending.committed(RequestId { node: MemberId(2), ..request }).is_none());
         assert!(pending.committed(request).is_some());
         assert!(pending.committed(request).is_none());
         assert_eq!((pending.len(), pending.bytes()), (0, 0));
@@ -469,7 +474,7 @@ mod tests {
                             clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
                         if let Some(counter) = in_log {
                             let (reply, _) =
-                                pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
+                                pending.committed(RequestId { node: MemberId(1), boot: 7, counter }).expect("a client waits");
                             reply.send(Ok(Applied { position: LogPosition { index: 2, term: 1 }, output: () })).unwrap();
                         }
                     }
@@ -478,7 +483,7 @@ mod tests {
                         pending.expire(now, Rejection::NoLeader);
                     }
                     10 => pending.leader_changed(),
-                    11 => pending.reject_waiting(Rejection::DiskFull { member: 1 }),
+                    11 => pending.reject_waiting(Rejection::DiskFull { member: MemberId(1) }),
                     _ => {}
                 }
                 for (counter, mut client) in std::mem::take(&mut clients) {

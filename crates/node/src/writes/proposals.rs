@@ -12,6 +12,7 @@ use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::{Payload, Rejection, RequestId, WriteReply};
+use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_transport::Peers;
 
@@ -32,7 +33,7 @@ const FORWARDS_MAX: usize = 4;
 
 /// The writes that this member accepted and that have no outcome yet.
 pub struct Proposals<A> {
-    id: u64,
+    id: MemberId,
     pub pending: Pending<A>,
     /// Decides when to flush a batch.
     pub group_commit: GroupCommit,
@@ -57,7 +58,7 @@ pub struct Proposals<A> {
 }
 
 impl<A> Proposals<A> {
-    pub fn new(id: u64, boot: u64, batch_bytes_max: usize, clock: Arc<Clock>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(id: MemberId, boot: u64, batch_bytes_max: usize, clock: Arc<Clock>, metrics: Arc<Metrics>) -> Self {
         Proposals {
             id,
             pending: Pending::new(id, boot),
@@ -84,7 +85,7 @@ impl<A> Proposals<A> {
         rules: Rules,
         now: Tick,
     ) {
-        let leader = core.status().leader;
+        let Some(leader) = core.status().leader else { return };
         if !self.may_propose(leader, peers, now) {
             return;
         }
@@ -134,12 +135,12 @@ impl<A> Proposals<A> {
         }
     }
 
-    fn may_propose(&self, leader: u64, peers: &dyn Peers, now: Tick) -> bool {
+    fn may_propose(&self, leader: MemberId, peers: &dyn Peers, now: Tick) -> bool {
         let may_send = || leader == self.id || (self.forwards.len() < FORWARDS_MAX && peers.has_room(leader));
-        self.pending.waiting() > 0 && leader != 0 && self.not_before <= now && may_send()
+        self.pending.waiting() > 0 && self.not_before <= now && may_send()
     }
 
-    fn forward(&mut self, writes: Vec<Proposed>, leader: u64) {
+    fn forward(&mut self, writes: Vec<Proposed>, leader: MemberId) {
         self.last_batch += 1;
         let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone() };
         self.outbox.push(forward.into_message(self.id, leader));
@@ -217,13 +218,13 @@ impl<A> Proposals<A> {
     }
 
     /// Retries all pending writes with a new leader, which may lack what the previous one accepted.
-    pub fn leader_changed(&mut self, leader: u64) {
+    pub fn leader_changed(&mut self, leader: Option<MemberId>) {
         // The previous leader may never respond, so the outcome of its batches is unknown.
         self.forwards.clear();
         // The previous leader's commit latency does not apply to the next.
         self.group_commit = GroupCommit::default();
         self.leader_hangs = false;
-        if leader != 0 {
+        if leader.is_some() {
             self.retry_now();
             self.pending.leader_changed();
         }
@@ -275,7 +276,7 @@ mod tests {
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: Tick) {
         let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
         let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
-        let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
+        let members = Members::new(MemberId(1), &Meta::default(), BTreeMap::new(), false);
         proposals.propose(core, &members, wal, &FakePeers::new().0, rules, now);
     }
 
@@ -284,7 +285,7 @@ mod tests {
         core.campaign();
         settle(&mut core, voters);
         assert!(core.is_leader());
-        (Proposals::new(1, 7, 1 << 20, Arc::default(), Arc::default()), core)
+        (Proposals::new(MemberId(1), 7, 1 << 20, Arc::default(), Arc::default()), core)
     }
 
     /// The log is still preparing its next segment, or the disk is full.
@@ -303,7 +304,7 @@ mod tests {
             } else {
                 proposals.expire(Tick(5), Rejection::Busy);
             }
-            let reason = if is_full { Rejection::DiskFull { member: 1 } } else { Rejection::Busy };
+            let reason = if is_full { Rejection::DiskFull { member: MemberId(1) } } else { Rejection::Busy };
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
         assert_eq!((core.status().last, proposals.pending.len()), (last, 0));
@@ -317,7 +318,7 @@ mod tests {
         let (reply, mut response) = oneshot::channel();
         proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, Tick(5));
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
-        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     }
 
     /// The first write has a format that the cluster does not use yet.
@@ -350,7 +351,7 @@ mod tests {
     fn writes_are_rejected_if_too_much_is_uncommitted() {
         let (mut proposals, mut core) = leader(&[1, 2]);
         let (mut wal, _disk) = new_log(8 << 10, 0);
-        let request = RequestId { node: 2, boot: 1, counter: 1 };
+        let request = RequestId { node: MemberId(2), boot: 1, counter: 1 };
         let large = Payload::one(request, vec![7; 4 << 20].into());
         while core.propose(vec![large.clone()]).is_ok() {}
         let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];

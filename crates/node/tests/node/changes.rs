@@ -1,7 +1,7 @@
 //! Tests of membership changes requested by operators and forwarded by other members.
 
 use raftkv_channels::{Conflict, JoinRequest, JoinerDirectory};
-use raftkv_cluster::Process;
+use raftkv_cluster::{MemberId, Process};
 use raftkv_node::formats::call::{Call, to_json};
 use raftkv_node::formats::logged_change::LoggedChange;
 
@@ -22,7 +22,7 @@ impl TestNode {
 
     /// Returns the response to a change that member 2 forwards.
     async fn forwarded_change(&self, counter: u64, change: ClusterChange) -> String {
-        let logged = LoggedChange { request: RequestId { node: 2, boot: 5, counter }, change };
+        let logged = LoggedChange { request: RequestId { node: MemberId(2), boot: 5, counter }, change };
         let (reply, response) = oneshot::channel();
         self.others.emit(PeerEvent::Call { body: to_json(&Call::Change(logged)), reply });
         let response = String::from_utf8(response.await.unwrap().into()).unwrap();
@@ -41,13 +41,13 @@ impl TestNode {
     /// Returns the members, and which of them vote.
     pub async fn members(&self) -> (Vec<u64>, Vec<u64>) {
         let members = self.status().await.members;
-        let voters = members.iter().filter(|member| member.votes).map(|member| member.id).collect();
-        (members.iter().map(|member| member.id).collect(), voters)
+        let voters = members.iter().filter(|member| member.votes).map(|member| member.id.0).collect();
+        (members.iter().map(|member| member.id.0).collect(), voters)
     }
 }
 
 fn moved(id: u64) -> Member {
-    Member { id, urls: vec![PeerUrl::parse(&format!("http://b:{id}")).unwrap()] }
+    Member { id: MemberId(id), urls: vec![PeerUrl::parse(&format!("http://b:{id}")).unwrap()] }
 }
 
 fn is_conflict(outcome: &Result<(), ChangeFailure>, why: &str) -> bool {
@@ -162,7 +162,7 @@ async fn unlisted_peer_reconnects_once_listed() {
     leader.members = vec![member(1), member(2), member(4)];
     let (reply, response) = oneshot::channel();
     node.others.emit(PeerEvent::CheckPeer {
-        peer: 4,
+        peer: MemberId(4),
         process: Process { directory_id: 4, ..Process::default() },
         log: None,
         reply,
@@ -177,11 +177,15 @@ async fn unlisted_peer_reconnects_once_listed() {
 #[tokio::test(start_paused = true)]
 async fn removed_member_does_not_come_back() {
     let node = TestNode::leader().await;
-    assert_eq!(node.change(ClusterChange::Remove(3)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(3))).await, Ok(()));
     assert_eq!(node.members().await, (vec![1, 2], vec![1, 2]));
     assert_eq!(node.others.state().dropped, BTreeSet::from([3]));
-    assert_eq!(node.change(ClusterChange::Remove(3)).await, Ok(()), "an operator who got no response asks again");
-    assert!(is_conflict(&node.change(ClusterChange::Remove(9)).await, "there is no member 9"));
+    assert_eq!(
+        node.change(ClusterChange::Remove(MemberId(3))).await,
+        Ok(()),
+        "an operator who got no response asks again"
+    );
+    assert!(is_conflict(&node.change(ClusterChange::Remove(MemberId(9))).await, "there is no member 9"));
     let node = node.restart(SnapshotPolicy::default()).await;
     assert!(is_conflict(&node.change(ClusterChange::Add(member(3))).await, "cannot be reused"));
 }
@@ -191,13 +195,13 @@ async fn removed_member_does_not_come_back() {
 async fn retried_change_is_applied_once() {
     let mut node = TestNode::leader().await;
     let (first, second) = tokio::join!(
-        node.forwarded_change(1, ClusterChange::Remove(3)),
-        node.forwarded_change(1, ClusterChange::Remove(3))
+        node.forwarded_change(1, ClusterChange::Remove(MemberId(3))),
+        node.forwarded_change(1, ClusterChange::Remove(MemberId(3)))
     );
     assert_eq!([first, second], ["\"Accepted\""; 2], "the change is in progress");
     for _ in 0..2 {
         let commit = node.status().await.commit;
-        assert_eq!(node.forwarded_change(1, ClusterChange::Remove(3)).await, r#"{"Applied":3}"#);
+        assert_eq!(node.forwarded_change(1, ClusterChange::Remove(MemberId(3))).await, r#"{"Applied":3}"#);
         assert_eq!(node.status().await.commit, commit, "the change is in the log once");
         assert!(node.forwarded_change(2, ClusterChange::Add(member(3))).await.contains("Rejected"), "another request");
         node = node.restart(SnapshotPolicy::default()).await;
@@ -224,7 +228,7 @@ async fn joining_directory_gets_one_id() {
         let urls = vec![PeerUrl::parse(url).unwrap()];
         let directory = Some(JoinerDirectory { directory_id, command_format: 1 });
         node.handle.reconfigure(ClusterChange::Join(JoinRequest {
-            id: 0,
+            id: MemberId(0),
             urls,
             stays_learner: false,
             directory,
@@ -232,11 +236,11 @@ async fn joining_directory_gets_one_id() {
         }))
     };
     let both = tokio::join!(join(44, "http://c:4"), join(55, "http://c:5"));
-    assert_eq!(both, (Ok(4), Ok(5)));
-    assert_eq!(join(44, "http://c:4").await, Ok(4));
-    assert_eq!(join(55, "http://d:5").await, Ok(5), "its address has changed");
-    assert_eq!(node.change(ClusterChange::Remove(4)).await, Ok(()));
-    assert_eq!(join(66, "http://c:4").await, Ok(6), "an ID is never used again");
+    assert_eq!(both, (Ok(MemberId(4)), Ok(MemberId(5))));
+    assert_eq!(join(44, "http://c:4").await, Ok(MemberId(4)));
+    assert_eq!(join(55, "http://d:5").await, Ok(MemberId(5)), "its address has changed");
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(4))).await, Ok(()));
+    assert_eq!(join(66, "http://c:4").await, Ok(MemberId(6)), "an ID is never used again");
     let taken = join(77, "http://c:4").await.map(drop);
     assert!(is_conflict(&taken, "http://c:4 is the address of member 6"), "{taken:?}");
 }
@@ -246,12 +250,16 @@ async fn joining_directory_gets_one_id() {
 async fn held_learner_votes_once_promoted() {
     let node = TestNode::leader().await;
     let urls = member(4).urls;
-    let join_request = JoinRequest { id: 0, urls, stays_learner: true, directory: None, replaces: None };
+    let join_request = JoinRequest { id: MemberId(0), urls, stays_learner: true, directory: None, replaces: None };
     node.others.state().behind.insert(4);
     for _ in 0..2 {
-        assert_eq!(node.handle.reconfigure(ClusterChange::Join(join_request.clone())).await, Ok(4), "the same request");
+        assert_eq!(
+            node.handle.reconfigure(ClusterChange::Join(join_request.clone())).await,
+            Ok(MemberId(4)),
+            "the same request"
+        );
     }
-    let rejected = node.change(ClusterChange::Promote(4)).await;
+    let rejected = node.change(ClusterChange::Promote(MemberId(4))).await;
     assert!(is_conflict(&rejected, "is behind the leader"), "{rejected:?}");
     node.others.state().behind.remove(&4);
     sleep(50 * TICK).await;
@@ -259,20 +267,20 @@ async fn held_learner_votes_once_promoted() {
     node.lead().await;
     sleep(50 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3]);
-    assert_eq!(node.change(ClusterChange::Promote(4)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Promote(MemberId(4))).await, Ok(()));
     assert_eq!(node.members().await.1, [1, 2, 3, 4]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn operator_chooses_the_next_leader() {
     let mut node = TestNode::leader().await;
-    assert_eq!(node.change(ClusterChange::Lead(1)).await, Ok(()), "it leads already");
-    assert!(is_conflict(&node.change(ClusterChange::Lead(9)).await, "there is no member 9"));
+    assert_eq!(node.change(ClusterChange::Lead(MemberId(1))).await, Ok(()), "it leads already");
+    assert!(is_conflict(&node.change(ClusterChange::Lead(MemberId(9))).await, "there is no member 9"));
     let handle = node.handle.clone();
-    let transfer = tokio::spawn(async move { handle.reconfigure(ClusterChange::Lead(3)).await });
+    let transfer = tokio::spawn(async move { handle.reconfigure(ClusterChange::Lead(MemberId(3))).await });
     node.respond_to_change(Ok(r#"{"Applied":3}"#)).await;
-    assert_eq!(transfer.await.unwrap(), Ok(3));
-    assert_eq!(node.handle.leadership().leader, 3);
+    assert_eq!(transfer.await.unwrap(), Ok(MemberId(3)));
+    assert_eq!(node.handle.leadership().leader, Some(MemberId(3)));
 }
 
 /// The leader must learn that an operator wants it to stay.
@@ -282,10 +290,10 @@ async fn transfer_is_forwarded_until_its_target_confirms() {
     let _leader = Leader::of(&node);
     node.leadership(|leader| leader == 2).await;
     let handle = node.handle.clone();
-    let transfer = tokio::spawn(async move { handle.reconfigure(ClusterChange::Lead(2)).await });
+    let transfer = tokio::spawn(async move { handle.reconfigure(ClusterChange::Lead(MemberId(2))).await });
     node.respond_to_change(Err(ForwardError::Unknown("the connection broke".to_owned()))).await;
     node.respond_to_change(Ok(r#"{"Applied":2}"#)).await;
-    assert_eq!(transfer.await.unwrap(), Ok(2));
+    assert_eq!(transfer.await.unwrap(), Ok(MemberId(2)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -293,16 +301,20 @@ async fn transfer_to_unreachable_member_is_rejected() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&3);
     sleep(20 * TICK).await;
-    assert_eq!(node.change(ClusterChange::Lead(3)).await, Err(ChangeFailure::Conflict(Conflict::DoesNotTakeOver(3))));
-    assert_eq!(node.handle.leadership().leader, 1);
+    assert_eq!(
+        node.change(ClusterChange::Lead(MemberId(3))).await,
+        Err(ChangeFailure::Conflict(Conflict::DoesNotTakeOver(MemberId(3))))
+    );
+    assert_eq!(node.handle.leadership().leader, Some(MemberId(1)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn replacement_at_two_members_urls_is_rejected() {
     let node = TestNode::leader().await;
     let urls = [member(2).urls, member(3).urls].concat();
-    let conflict = Conflict::AddressInUse { url: urls[0].clone(), id: 2 };
-    let join_request = JoinRequest { id: 0, urls, stays_learner: false, directory: None, replaces: Some(3) };
+    let conflict = Conflict::AddressInUse { url: urls[0].clone(), id: MemberId(2) };
+    let join_request =
+        JoinRequest { id: MemberId(0), urls, stays_learner: false, directory: None, replaces: Some(MemberId(3)) };
     assert_eq!(node.change(ClusterChange::Join(join_request)).await, Err(ChangeFailure::Conflict(conflict)));
 }
 
@@ -312,7 +324,7 @@ async fn late_leadership_transfer_has_unknown_outcome() {
     let node = TestNode::leader().await;
     node.others.state().behind.insert(3);
     assert_eq!(node.change(ClusterChange::Add(member(4))).await, Ok(()));
-    assert_eq!(node.change(ClusterChange::Lead(3)).await, Err(ChangeFailure::Unknown));
+    assert_eq!(node.change(ClusterChange::Lead(MemberId(3))).await, Err(ChangeFailure::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
@@ -345,7 +357,7 @@ async fn change_lost_with_its_leader_is_made_later() {
     node.leadership(|leader| leader == 2).await;
     node.others.state().up.extend([2, 3]);
     node.lead().await;
-    assert_eq!(lost.await.unwrap(), Ok(4));
+    assert_eq!(lost.await.unwrap(), Ok(MemberId(4)));
     assert_eq!(node.change(ClusterChange::Add(member(5))).await, Ok(()));
     assert_eq!(node.members().await.0, [1, 2, 3, 4, 5]);
 }
@@ -360,9 +372,9 @@ async fn new_leader_waits_before_it_rejects() {
     node.leadership(|leader| leader == 1).await;
     let start = Instant::now();
     node.others.state().up.insert(3);
-    assert_eq!(node.change(ClusterChange::Remove(2)).await, Ok(()), "members 1 and 3 are a quorum");
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(2))).await, Ok(()), "members 1 and 3 are a quorum");
     assert!(start.elapsed() < 10 * TICK, "{:?}", start.elapsed());
-    assert!(is_conflict(&node.change(ClusterChange::Remove(4)).await, "there is no member 4"));
+    assert!(is_conflict(&node.change(ClusterChange::Remove(MemberId(4))).await, "there is no member 4"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -372,7 +384,9 @@ async fn changes_beyond_limit_are_rejected() {
     let mut responses: Vec<_> = (0..65)
         .map(|_| {
             let (reply, response) = oneshot::channel();
-            node.propose_channel.try_send(Request::Reconfigure { change: ClusterChange::Remove(3), reply }).unwrap();
+            node.propose_channel
+                .try_send(Request::Reconfigure { change: ClusterChange::Remove(MemberId(3)), reply })
+                .unwrap();
             response
         })
         .collect();
@@ -390,7 +404,7 @@ async fn member_that_is_too_old_stops() {
     for id in 1..=3 {
         let process =
             Process { directory_id: id, boot: 1, profile: Profile { command_format: 2, ..Profile::default() } };
-        leader.append(Bytes::new(), Notice::Member { id, process }.to_bytes().into());
+        leader.append(Bytes::new(), Notice::Member { id: MemberId(id), process }.to_bytes().into());
     }
     leader.commit();
     assert!(matches!(node.node.await.unwrap(), Err(Stopped::TooOld { format: 2 })));
@@ -410,22 +424,22 @@ async fn learner_without_log_does_not_vote() {
 #[tokio::test(start_paused = true)]
 async fn leader_transfers_leadership_before_removal() {
     let mut node = TestNode::leader().await;
-    let (requests, change) = (node.handle.clone(), ClusterChange::Remove(1));
+    let (requests, change) = (node.handle.clone(), ClusterChange::Remove(MemberId(1)));
     let asked = tokio::spawn(async move { requests.reconfigure(change).await });
     let Some(Forwarded::Change(body, reply)) = node.forwarded.recv().await else { panic!("a forwarded change") };
-    assert_ne!(node.handle.leadership().leader, 1);
+    assert_ne!(node.handle.leadership().leader, Some(MemberId(1)));
     assert!(
-        matches!(serde_json::from_slice(&body), Ok(Call::Change(logged)) if logged.change == ClusterChange::Remove(1))
+        matches!(serde_json::from_slice(&body), Ok(Call::Change(logged)) if logged.change == ClusterChange::Remove(MemberId(1)))
     );
     reply.send(Ok(Bytes::from_static(br#"{"Applied":1}"#))).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(1));
+    assert_eq!(asked.await.unwrap(), Ok(MemberId(1)));
 }
 
 /// Checks the result that a follower returns for each leader response.
 #[tokio::test(start_paused = true)]
 async fn forwarded_change_gets_correct_response() {
     let rejected = br#"{"Rejected":{"Conflict":{"NoMember":9}}}"#;
-    let conflict = Err(Conflict::NoMember(9).into());
+    let conflict = Err(Conflict::NoMember(MemberId(9)).into());
     let unknown = || Err(ForwardError::Unknown(String::new()));
     let not_sent = || Err(ForwardError::NotSent(String::new()));
     let said = |body: &'static [u8]| -> Result<Bytes, ForwardError> { Ok(Bytes::from_static(body)) };
@@ -472,5 +486,5 @@ async fn change_is_retried_on_new_leader_immediately() {
     let Ok(Forwarded::Change(second, reply)) = node.forwarded.try_recv() else { panic!("a forwarded change") };
     assert_eq!(first, second, "the same request");
     reply.send(Ok(Bytes::from_static(br#"{"Applied":4}"#))).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(4));
+    assert_eq!(asked.await.unwrap(), Ok(MemberId(4)));
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use raftkv_cluster::MemberId;
 use raftkv_wal::disk::Disk;
 
 use super::*;
@@ -13,7 +14,7 @@ fn missing_log_is_noticed_after_interrupted_start() {
     for stop_at in 0.. {
         let disk = MemoryDisk::new();
         let data_dir = data_dir(&disk, SnapshotPolicy::default(), &Arc::default());
-        let create = || data_dir.create::<Counter>(7, 1, None, &[member(1)], 1);
+        let create = || data_dir.create::<Counter>(7, MemberId(1), None, &[member(1)], 1);
         disk.stop_at(stop_at);
         let is_complete = create().is_ok() && !disk.has_stopped();
         disk.crash(&mut || true);
@@ -36,7 +37,7 @@ fn power_cut_after_failed_start_loses_no_recorded_log() {
         let disk = MemoryDisk::new();
         let data_dir = data_dir(&disk, SnapshotPolicy::default(), &Arc::default());
         disk.fail_at(fail_at);
-        if data_dir.create::<Counter>(7, 1, None, &[member(1)], 1).is_ok() && disk.has_pending_fault() {
+        if data_dir.create::<Counter>(7, MemberId(1), None, &[member(1)], 1).is_ok() && disk.has_pending_fault() {
             return;
         }
         data_dir.identity().unwrap();

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::FindingKind;
 use raftkv_cluster::status::FindingKind::{File, Log, Memory, State};
 use raftkv_node::formats::call::{Call, to_json};
@@ -41,7 +42,7 @@ impl TestNode {
 
     /// Returns the member and the kind of each finding, and whether it is open.
     async fn findings(&self) -> Vec<(u64, FindingKind, bool)> {
-        self.status().await.findings.iter().map(|finding| (finding.member, finding.kind, finding.is_open)).collect()
+        self.status().await.findings.iter().map(|finding| (finding.member.0, finding.kind, finding.is_open)).collect()
     }
 
     fn verifications(&self) -> u64 {
@@ -55,10 +56,10 @@ fn reports(difference: Option<FindingKind>, served: u64) -> [IntegrityReport; 2]
     [(2, "3"), (3, "2")].map(|(member, other)| {
         let comparisons = json!({"1": {"index": 3, "difference": difference}, other: {"index": 3}});
         IntegrityReport {
-            member,
-            voters: vec![1, 2, 3],
+            member: MemberId(member),
+            voters: vec![MemberId(1), MemberId(2), MemberId(3)],
             comparisons: serde_json::from_value(comparisons).unwrap(),
-            served: [(1, served)].into(),
+            served: [(MemberId(1), served)].into(),
             ..IntegrityReport::default()
         }
     })
@@ -94,7 +95,7 @@ async fn member_stops_only_after_a_quorum_has_verified() {
         node.hear(&reports(difference, 0), 50).await;
         assert_eq!(node.findings().await, [(1, kind, true)]);
         assert_eq!(node.handle.check_stale_read().await.err(), difference.map(|_| Rejection::Diverged));
-        assert_ne!(node.status().await.leader, 1, "{kind:?}");
+        assert_ne!(node.status().await.leader, Some(MemberId(1)), "{kind:?}");
 
         let [two, three] = reports(difference, 1);
         node.hear(std::slice::from_ref(&two), 50).await;
@@ -111,8 +112,8 @@ async fn member_stops_only_after_a_quorum_has_verified() {
 async fn member_that_a_quorum_supports_has_no_finding() {
     let node = TestNode::leader().await;
     let ([mut two, _], [_, mut three]) = (reports(None, 0), reports(Some(Log), 0));
-    two.comparisons.remove(&3);
-    three.comparisons.remove(&2);
+    two.comparisons.remove(&MemberId(3));
+    three.comparisons.remove(&MemberId(2));
     node.hear(&[two, three], 50).await;
     assert_eq!(node.findings().await, []);
     assert_eq!(node.handle.write("x".into()).await.map(drop), Ok(()));
@@ -158,7 +159,8 @@ async fn snapshot_of_another_history_is_not_installed() {
     ] {
         let node = TestNode::start(&MemoryDisk::new(), 3, policy);
         let write = |leader: &mut Leader, counter| {
-            let (context, data) = Payload::one(RequestId { node: 2, boot: 1, counter }, "x".into()).into_entry();
+            let (context, data) =
+                Payload::one(RequestId { node: MemberId(2), boot: 1, counter }, "x".into()).into_entry();
             leader.append(context, data);
         };
         let (mut first, mut second) = (Leader::of(&node), Leader::of(&node));
@@ -209,7 +211,7 @@ async fn finding_of_peer_is_open_until_repair_or_removal() {
     node.hear(&reports(None, 0)[..1], 1).await;
     assert_eq!(node.findings().await, [(2, Memory, false), (3, Memory, true)]);
     assert_eq!(node.metrics.integrity_open_findings.get(), 1);
-    node.change(ClusterChange::Remove(3)).await.unwrap();
+    node.change(ClusterChange::Remove(MemberId(3))).await.unwrap();
     sleep(2 * TICK).await;
     assert_eq!(node.findings().await, [(2, Memory, false), (3, Memory, false)]);
 }
@@ -228,7 +230,10 @@ async fn verify_waits_for_members_that_may_finish() {
         let start = Instant::now();
         let verify = async { (node.handle.verify().await.unwrap(), start.elapsed()) };
         let ((result, elapsed), ()) = tokio::join!(verify, peers);
-        assert_eq!((result.verified, result.unreachable, result.findings.len()), (vec![1, 2], vec![3], 1));
+        assert_eq!(
+            (result.verified, result.unreachable, result.findings.len()),
+            (vec![MemberId(1), MemberId(2)], vec![MemberId(3)], 1)
+        );
         assert_eq!(elapsed.as_secs(), if is_hung { 5 } else { 8 });
     }
 }
@@ -236,16 +241,16 @@ async fn verify_waits_for_members_that_may_finish() {
 #[tokio::test(start_paused = true)]
 async fn request_is_served_once_by_a_later_verification() {
     let node = TestNode::leader().await;
-    let request = |number| IntegrityReport { member: 2, request: Some(number), ..IntegrityReport::default() };
+    let request = |number| IntegrityReport { member: MemberId(2), request: Some(number), ..IntegrityReport::default() };
     sleep(TICK / 2).await;
     // The second request arrives while the first verification runs.
     for (number, is_served) in [(1, false), (2, false), (2, false), (2, true), (2, true), (1, true)] {
-        assert_eq!(node.exchange(request(number)).await.has_served(2, number), is_served);
+        assert_eq!(node.exchange(request(number)).await.has_served(MemberId(2), number), is_served);
         sleep(TICK).await;
     }
     assert_eq!(node.verifications(), 2);
     node.handshake(2).await.unwrap();
-    assert!(!node.exchange(request(1)).await.has_served(2, 1), "a new process counts from 1 again");
+    assert!(!node.exchange(request(1)).await.has_served(MemberId(2), 1), "a new process counts from 1 again");
 }
 
 #[tokio::test(start_paused = true)]
@@ -271,7 +276,7 @@ async fn serialization_error_is_not_a_memory_fault() {
 #[test]
 fn received_snapshot_must_be_restorable() {
     let data_dir = data_dir(&MemoryDisk::new(), SnapshotPolicy::default(), &Arc::default());
-    let created = data_dir.create::<Counter>(7, 1, None, &[member(1)], 1).unwrap();
+    let created = data_dir.create::<Counter>(7, MemberId(1), None, &[member(1)], 1).unwrap();
     let recovered = data_dir.recover::<Counter>(created.identity, 1).unwrap();
     let disk = MemoryDisk::new();
     let sender = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();

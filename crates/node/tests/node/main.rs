@@ -29,7 +29,7 @@ use raftkv_channels::{
 use raftkv_cluster::health::Symptom;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::NodeStatus;
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, MemberId, PeerUrl, Profile};
 use raftkv_log::testing::{DataDir, WireOptions, Wired, wire};
 use raftkv_log::{Error, Handle, StateMachine, Timestamp, internal};
 use raftkv_node::formats::forward::Forward;
@@ -158,7 +158,7 @@ impl TestNode {
         let data_dir = data_dir(disk, policy, &metrics);
         let opened = match data_dir.identity().unwrap() {
             Some(identity) => data_dir.recover::<Counter>(identity, 1),
-            None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
+            None => data_dir.create(7, MemberId(1), None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
         };
         let opened = opened.unwrap();
         let profile = Profile { command_format: 1, ..Profile::default() };
@@ -171,8 +171,8 @@ impl TestNode {
         });
         let (Wired { handle, node, commit_channel, applier }, (others, forwarded)) = (wired.unwrap(), peers.unwrap());
         for peer in 2..=initial_members {
-            others.emit(PeerEvent::Accepted { peer, leader: 0 });
-            others.emit(PeerEvent::StreamOpened { peer });
+            others.emit(PeerEvent::Accepted { peer: MemberId(peer), leader: None });
+            others.emit(PeerEvent::StreamOpened { peer: MemberId(peer) });
         }
         let stop = CancellationToken::new();
         tokio::spawn(applier.run(commit_channel));
@@ -198,7 +198,7 @@ impl TestNode {
     /// Waits until the leader ID satisfies `is_expected`.
     async fn leadership(&self, is_expected: impl Fn(u64) -> bool) {
         let mut leadership = self.handle.watch_leadership();
-        let changed = leadership.wait_for(|leadership| is_expected(leadership.leader));
+        let changed = leadership.wait_for(|leadership| is_expected(MemberId::or_zero(leadership.leader)));
         timeout(Duration::from_secs(60), changed).await.expect("a change of leader in a minute").unwrap();
     }
 
@@ -220,7 +220,7 @@ impl TestNode {
 
     /// Lets member 2 forward writes, and returns the counters of the rejected ones, with the reason.
     async fn forward_writes(&self, writes: Vec<(RequestId, Bytes)>) -> Vec<(u64, Rejection)> {
-        self.others.deliver(Forward::Writes { batch: 1, writes }.into_message(2, 1));
+        self.others.deliver(Forward::Writes { batch: 1, writes }.into_message(MemberId(2), MemberId(1)));
         sleep(TICK / 100).await;
         let rejected = self.others.state().rejected.take().expect("the node responds");
         rejected.into_iter().map(|(request, rejection)| (request.counter, rejection)).collect()

@@ -1,5 +1,6 @@
 //! Tests of peer events that the node must reject, ignore or stop for.
 
+use raftkv_cluster::MemberId;
 use raftkv_node::snapshots::metadata;
 
 use super::*;
@@ -41,7 +42,7 @@ async fn new_directory_behind_heartbeat_stops_member() {
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     node.others.deliver(heartbeat);
     let reason = stop_reason(node).await;
-    assert!(matches!(reason, Stopped::OtherDirectory { peer: 2, is_new: true }), "{reason:?}");
+    assert!(matches!(reason, Stopped::OtherDirectory { peer: MemberId(2), is_new: true }), "{reason:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +80,8 @@ async fn call_from_newer_version_is_ignored() {
 #[tokio::test(start_paused = true)]
 async fn undecodable_forwarded_write_is_rejected_alone() {
     let node = TestNode::leader().await;
-    let write = |counter, command: &'static str| (RequestId { node: 2, boot: 1, counter }, Bytes::from(command));
+    let write =
+        |counter, command: &'static str| (RequestId { node: MemberId(2), boot: 1, counter }, Bytes::from(command));
     let rejected = node.forward_writes(vec![write(1, "malformed"), write(2, "x")]).await;
-    assert_eq!(rejected, [(1, Rejection::NotUnderstood { member: 1 })]);
+    assert_eq!(rejected, [(1, Rejection::NotUnderstood { member: MemberId(1) })]);
 }

@@ -1,8 +1,8 @@
 //! Tests of members that lose their data directory or swap their addresses.
 
 use raftkv_channels::{Conflict, JoinRequest, JoinerDirectory};
-use raftkv_cluster::Process;
 use raftkv_cluster::status::MemberHealth;
+use raftkv_cluster::{MemberId, Process};
 use raftkv_transport::{PeerCheck, PeerRejection};
 
 use super::*;
@@ -17,7 +17,7 @@ impl TestNode {
     pub async fn handshake_with(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
         let (reply, response) = oneshot::channel();
         let process = Process { directory_id: peer, boot: 1, ..Process::default() };
-        self.others.emit(PeerEvent::CheckPeer { peer, process, log, reply });
+        self.others.emit(PeerEvent::CheckPeer { peer: MemberId(peer), process, log, reply });
         response.await.unwrap()
     }
 
@@ -30,23 +30,23 @@ impl TestNode {
 
     /// Joins with a new data directory that prefers this ID.
     async fn join(&self, Member { id, urls }: Member) -> Result<u64, ChangeFailure> {
-        let request = JoinRequest { id, urls, replaces: None, ..replacement(id.max(1)) };
-        self.handle.reconfigure(ClusterChange::Join(request)).await
+        let request = JoinRequest { id, urls, replaces: None, ..replacement(id.0.max(1)) };
+        self.handle.reconfigure(ClusterChange::Join(request)).await.map(|id| id.0)
     }
 
     async fn replace(&self, old: u64) -> Result<u64, ChangeFailure> {
-        self.handle.reconfigure(ClusterChange::Join(replacement(old))).await
+        self.handle.reconfigure(ClusterChange::Join(replacement(old))).await.map(|id| id.0)
     }
 }
 
 /// Returns the request of a new data directory at the address of member `old`.
 fn replacement(old: u64) -> JoinRequest {
     let directory = Some(JoinerDirectory { directory_id: 70 + old, command_format: 1 });
-    JoinRequest { urls: member(old).urls, directory, replaces: Some(old), ..JoinRequest::default() }
+    JoinRequest { urls: member(old).urls, directory, replaces: Some(MemberId(old)), ..JoinRequest::default() }
 }
 
 fn in_use(id: u64) -> Result<u64, ChangeFailure> {
-    Err(Conflict::AddressInUse { url: member(id).urls.remove(0), id }.into())
+    Err(Conflict::AddressInUse { url: member(id).urls.remove(0), id: MemberId(id) }.into())
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,7 +69,7 @@ async fn member_is_replaced_only_if_unreachable() {
     sleep(25 * TICK).await;
     assert_eq!((node.replace(1).await, node.replace(3).await), (in_use(1), in_use(3)));
     node.others.state().up.remove(&3);
-    node.others.emit(PeerEvent::Unreachable { peer: 3 });
+    node.others.emit(PeerEvent::Unreachable { peer: MemberId(3) });
     sleep(5 * TICK).await;
     assert_eq!(node.replace(3).await, in_use(3), "a broken connection is not enough");
     sleep(10 * TICK).await;
@@ -81,7 +81,7 @@ async fn replacement_needs_quorum_of_remaining_voters() {
     let node = TestNode::leader().await;
     node.lose(3).await;
     node.others.state().up.remove(&2);
-    let unhealthy = vec![(2, MemberHealth::Unreachable)];
+    let unhealthy = vec![(MemberId(2), MemberHealth::Unreachable)];
     let no_quorum = Conflict::NoQuorum { change: Box::new(ClusterChange::Join(replacement(3))), unhealthy };
     assert_eq!(node.replace(3).await, Err(no_quorum.into()));
     node.others.state().up.insert(2);
@@ -103,7 +103,7 @@ async fn joiner_can_decline_its_listed_id() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&3);
     sleep(25 * TICK).await;
-    assert_eq!(node.join(Member { id: 0, ..member(3) }).await, in_use(3), "only a named member is replaced");
+    assert_eq!(node.join(Member { id: MemberId(0), ..member(3) }).await, in_use(3), "only a named member is replaced");
     assert_eq!(node.replace(3).await, Ok(4));
     assert_eq!(node.members().await.0, [1, 2, 4]);
 }
@@ -114,7 +114,7 @@ async fn one_of_two_members_at_an_address_is_replaced() {
     let node = TestNode::start(&MemoryDisk::new(), 5, SnapshotPolicy::default());
     node.lead().await;
     node.lose(4).await;
-    assert_eq!(node.change(ClusterChange::Move(Member { id: 5, ..member(4) })).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Move(Member { id: MemberId(5), ..member(4) })).await, Ok(()));
     node.lose(5).await;
     assert_eq!(node.replace(4).await, Ok(6));
     assert_eq!(node.members().await.0, [1, 2, 3, 5, 6]);
@@ -129,7 +129,7 @@ async fn stuck_learner_stops_delaying_replacements() {
     node.others.state().behind.insert(6);
     assert_eq!(node.replace(4).await, Ok(6));
     sleep(1000 * TICK).await;
-    assert_eq!(node.replace(5).await, Err(Conflict::ReplacementInProgress(6).into()));
+    assert_eq!(node.replace(5).await, Err(Conflict::ReplacementInProgress(MemberId(6)).into()));
     sleep(300 * TICK).await;
     assert_eq!(node.replace(5).await, Ok(7));
 }
@@ -142,7 +142,7 @@ async fn members_are_replaced_one_at_a_time() {
     node.lose(5).await;
     node.others.state().up.remove(&6);
     assert_eq!(node.replace(4).await, Ok(6));
-    assert_eq!(node.replace(5).await, Err(Conflict::ReplacementInProgress(6).into()));
+    assert_eq!(node.replace(5).await, Err(Conflict::ReplacementInProgress(MemberId(6)).into()));
     node.others.state().up.insert(6);
     sleep(5 * TICK).await;
     assert_eq!(node.replace(5).await, Ok(7));
@@ -158,7 +158,7 @@ async fn promotion_waits_if_quorum_needs_newcomer() {
         sleep(50 * TICK).await;
         assert_eq!(node.members().await.1.len(), expected_voters, "one of {voters} voters is dead");
 
-        assert_eq!(node.change(ClusterChange::Promote(voters + 1)).await, Ok(()), "the operator decides");
+        assert_eq!(node.change(ClusterChange::Promote(MemberId(voters + 1))).await, Ok(()), "the operator decides");
         assert!(node.members().await.1.contains(&(voters + 1)));
     }
 }
@@ -171,14 +171,14 @@ async fn stuck_voter_holds_up_removals_and_promotions() {
     node.others.state().full.insert(3, last);
     node.write_up_to(last + 1).await;
     sleep(55 * TICK).await;
-    let unhealthy = vec![(3, MemberHealth::Stuck)];
-    let no_quorum = Conflict::NoQuorum { change: Box::new(ClusterChange::Remove(2)), unhealthy };
-    assert_eq!(node.change(ClusterChange::Remove(2)).await, Err(no_quorum.into()));
+    let unhealthy = vec![(MemberId(3), MemberHealth::Stuck)];
+    let no_quorum = Conflict::NoQuorum { change: Box::new(ClusterChange::Remove(MemberId(2))), unhealthy };
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(2))).await, Err(no_quorum.into()));
 
     node.join(member(4)).await.unwrap();
     sleep(20 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3]);
-    assert_eq!(node.change(ClusterChange::Remove(3)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(3))).await, Ok(()));
     sleep(20 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 4]);
 }
@@ -208,7 +208,7 @@ async fn replacement_of_held_learner_stays_learner() {
 #[tokio::test(start_paused = true)]
 async fn members_can_swap_addresses() {
     let node = TestNode::leader().await;
-    let swapped = [Member { id: 2, ..member(3) }, Member { id: 3, ..member(2) }];
+    let swapped = [Member { id: MemberId(2), ..member(3) }, Member { id: MemberId(3), ..member(2) }];
     for moved in &swapped {
         node.others.emit(PeerEvent::Located { peer: moved.id, url: moved.urls[0].clone() });
     }
@@ -222,7 +222,7 @@ async fn members_can_swap_addresses() {
     let members = node.status().await.members;
     assert_eq!([&members[1].urls, &members[2].urls], [&swapped[0].urls, &swapped[1].urls]);
     assert_eq!(node.members().await.1, [1, 2, 3]);
-    assert_eq!(node.change(ClusterChange::Move(member(4))).await, Err(Conflict::NoMember(4).into()));
+    assert_eq!(node.change(ClusterChange::Move(member(4))).await, Err(Conflict::NoMember(MemberId(4)).into()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,6 +243,6 @@ async fn replaced_member_rejoins_only_with_matching_log() {
         assert_eq!(node.handshake_with(4, Some(log)).await, expected, "{log:?}");
     }
     assert_eq!(node.handshake_with(4, None).await, Err(PeerRejection::NotAMember));
-    assert_eq!(node.change(ClusterChange::Remove(4)).await, Ok(()));
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(4))).await, Ok(()));
     assert_eq!(node.handshake(4).await, Err(PeerRejection::Removed));
 }

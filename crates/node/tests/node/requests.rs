@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use proptest::prelude::*;
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::ProgressState;
 use raftkv_log::internal::Memory;
 use tokio::runtime;
@@ -34,14 +35,17 @@ async fn forwarded_write_gets_correct_response() {
     use Outcome::*;
     let failed = |rejection| Err(Failure::Rejected(rejection));
     for (responses, expected) in [
-        (vec![Rejected(Rejection::DiskFull { member: 1 })], failed(Rejection::DiskFull { member: 1 })),
+        (
+            vec![Rejected(Rejection::DiskFull { member: MemberId(1) })],
+            failed(Rejection::DiskFull { member: MemberId(1) }),
+        ),
         (vec![Rejected(Rejection::NoLeader), Rejected(Rejection::Behind)], failed(Rejection::Behind)),
         // The leader prepares its next log file.
         (vec![Rejected(Rejection::Busy), Rejected(Rejection::Busy), Appended], Err(Failure::Unknown)),
         // The leader is up, but the request times out.
         (vec![Rejected(Rejection::Stopping)], failed(Rejection::Busy)),
         // The first attempt may have reached a log.
-        (vec![Lost, Rejected(Rejection::DiskFull { member: 1 })], Err(Failure::Unknown)),
+        (vec![Lost, Rejected(Rejection::DiskFull { member: MemberId(1) })], Err(Failure::Unknown)),
         (vec![Appended], Err(Failure::Unknown)),
     ] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
@@ -119,8 +123,14 @@ impl Leader {
         }
         match choice {
             0..=5 => Outcome::Rejected(
-                [NoLeader, Stopping, Busy, DiskFull { member: 2 }, DiskHung, NotUnderstood { member: 3 }]
-                    [usize::from(choice)],
+                [
+                    NoLeader,
+                    Stopping,
+                    Busy,
+                    DiskFull { member: MemberId(2) },
+                    DiskHung,
+                    NotUnderstood { member: MemberId(3) },
+                ][usize::from(choice)],
             ),
             6 | 7 => Outcome::Lost,
             _ => Outcome::Appended,
@@ -218,7 +228,10 @@ async fn invalid_command_is_rejected() {
     node.lead().await;
     let (rejected, accepted) =
         tokio::join!(node.handle.write(Bytes::from_static(b"invalid")), node.handle.write(Bytes::from_static(b"x")));
-    assert_eq!((rejected, accepted.is_ok()), (Err(Failure::Rejected(Rejection::NotUnderstood { member: 1 })), true));
+    assert_eq!(
+        (rejected, accepted.is_ok()),
+        (Err(Failure::Rejected(Rejection::NotUnderstood { member: MemberId(1) })), true)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -229,18 +242,19 @@ async fn leader_responds_to_each_forwarded_write() {
     let request = |node, counter| RequestId { node, boot: 1, counter };
     let command = Bytes::from_static(b"x");
     let rejected = node.forward_writes(vec![
-        (request(2, 1), command.clone()),
-        (request(2, 2), Bytes::from_static(b"invalid")),
-        (request(2, 3), vec![7; 5000].into()),
-        (request(2, 4), command.clone()),
+        (request(MemberId(2), 1), command.clone()),
+        (request(MemberId(2), 2), Bytes::from_static(b"invalid")),
+        (request(MemberId(2), 3), vec![7; 5000].into()),
+        (request(MemberId(2), 4), command.clone()),
     ]);
-    let not_understood = Rejection::NotUnderstood { member: 1 };
+    let not_understood = Rejection::NotUnderstood { member: MemberId(1) };
     assert_eq!(rejected.await, [(2, not_understood)]);
-    let in_other_name = node.forward_writes(vec![(request(2, 5), command.clone()), (request(3, 1), command)]);
+    let in_other_name =
+        node.forward_writes(vec![(request(MemberId(2), 5), command.clone()), (request(MemberId(3), 1), command)]);
     assert_eq!(in_other_name.await, [(5, not_understood), (1, not_understood)]);
     sleep(TICK).await;
     assert_eq!((node.status().await.commit, node.handle.read_stale(|state| state.count)), (commit + 3, 3));
-    let too_large = node.forward_writes(vec![(request(2, 5), vec![7; 64 << 10].into())]);
+    let too_large = node.forward_writes(vec![(request(MemberId(2), 5), vec![7; 64 << 10].into())]);
     assert_eq!(too_large.await, [(5, Rejection::Busy)], "the log has no space for it now");
 }
 
@@ -255,7 +269,7 @@ async fn full_disk_transfers_leadership() {
         drop(write().await);
     }
     node.leadership(|leader| leader != 1).await;
-    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     node.disk.set_capacity(None);
     sleep(Duration::from_secs(3)).await;
     node.lead().await;
@@ -273,11 +287,11 @@ async fn waiting_writes_are_rejected_on_full_disk() {
     let write = || node.handle.write(Bytes::from(vec![7; 40 << 10]));
     let start = Instant::now();
     assert!(write().await.is_ok() && write().await.is_ok());
-    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     assert!(start.elapsed() < 10 * TICK, "{:?}", start.elapsed());
-    let request = RequestId { node: 2, boot: 1, counter: 1 };
+    let request = RequestId { node: MemberId(2), boot: 1, counter: 1 };
     let forwarded = node.forward_writes(vec![(request, Bytes::from_static(b"x"))]);
-    assert_eq!(forwarded.await, [(1, Rejection::DiskFull { member: 1 })]);
+    assert_eq!(forwarded.await, [(1, Rejection::DiskFull { member: MemberId(1) })]);
 }
 
 /// Another follower's exit says nothing about the leader.
@@ -287,8 +301,8 @@ async fn leader_stays_while_other_follower_restarts() {
     let leader = Leader::of(&node);
     node.leadership(|leader| leader != 0).await;
     let (leads, other) = (node.status().await.leader, 2 + leader.term % 2);
-    assert_eq!(leads, other);
-    node.others.emit(PeerEvent::ConnectionRefused { peer: 5 - leads });
+    assert_eq!(leads, Some(MemberId(other)));
+    node.others.emit(PeerEvent::ConnectionRefused { peer: MemberId(5 - other) });
     for _ in 0..5 {
         sleep(TICK).await;
         assert_eq!(node.status().await.leader, leads);
@@ -303,7 +317,7 @@ async fn unreachable_follower_is_probed() {
     for expected in [ProgressState::Replicate, ProgressState::Probe] {
         let members = node.status().await.members;
         assert_eq!(members[2].progress.as_ref().unwrap().state, expected);
-        node.others.emit(PeerEvent::Unreachable { peer: 3 });
+        node.others.emit(PeerEvent::Unreachable { peer: MemberId(3) });
         sleep(TICK / 10).await;
     }
 }
@@ -337,7 +351,7 @@ async fn leader_that_returns_behaves_like_a_new_one() {
     let in_flight = (0..300).map(|_| start_write(&node)).collect();
     sleep(TICK).await;
     Leader::of(&node).replace_log_of(&node, 500).await;
-    assert_ne!(node.handle.leadership().leader, 1);
+    assert_ne!(node.handle.leadership().leader, Some(MemberId(1)));
     node.others.state().up.extend(2..=9);
     let returned = measure(&node, in_flight).await;
     let node = node.restart(SnapshotPolicy::default()).await;

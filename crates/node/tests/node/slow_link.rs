@@ -1,5 +1,7 @@
 //! Tests of a member that receives one message for longer than the election timeout.
 
+use raftkv_cluster::MemberId;
+
 use super::*;
 
 /// Returns a follower and its leader's ID.
@@ -7,7 +9,7 @@ async fn follower() -> (TestNode, u64) {
     let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     Leader::of(&node).commit();
     sleep(TICK).await;
-    let leader = node.status().await.leader;
+    let leader = MemberId::or_zero(node.status().await.leader);
     assert!(leader > 1, "the node follows {leader}");
     (node, leader)
 }
@@ -15,7 +17,7 @@ async fn follower() -> (TestNode, u64) {
 /// Lets a part of a message arrive, and returns what the node sends in the next tick.
 async fn receive_part(node: &TestNode, peer: u64) -> Option<MessageType> {
     node.others.state().last_sent = None;
-    node.others.emit(PeerEvent::PartialMessage { peer });
+    node.others.emit(PeerEvent::PartialMessage { peer: MemberId(peer) });
     sleep(TICK).await;
     let sent = node.others.state().last_sent.take()?;
     assert!(sent.context.is_empty(), "a context would confirm a read");
@@ -29,7 +31,7 @@ async fn long_message_from_leader_counts_as_heartbeats() {
     for _ in 0..50 {
         assert_eq!(receive_part(&node, leader).await, Some(MessageType::MsgHeartbeatResponse));
     }
-    assert_eq!(node.status().await.leader, leader);
+    assert_eq!(node.status().await.leader, Some(MemberId(leader)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -39,7 +41,7 @@ async fn long_message_from_follower_delays_no_election() {
     for _ in 0..20 {
         assert_ne!(receive_part(&node, other).await, Some(MessageType::MsgHeartbeatResponse));
     }
-    assert_eq!(node.status().await.leader, 0);
+    assert_eq!(node.status().await.leader, None);
 }
 
 /// The follower's heartbeat responses wait behind its writes.
@@ -50,15 +52,19 @@ async fn leader_stays_while_forwarded_writes_arrive() {
         node.others.state().up.clear();
         for counter in 1..50 {
             if is_partial {
-                node.others.emit(PeerEvent::PartialMessage { peer: 2 });
+                node.others.emit(PeerEvent::PartialMessage { peer: MemberId(2) });
             } else {
-                node.forward_writes(vec![(RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"x"))]).await;
+                node.forward_writes(vec![(
+                    RequestId { node: MemberId(2), boot: 1, counter },
+                    Bytes::from_static(b"x"),
+                )])
+                .await;
             }
             sleep(TICK).await;
-            assert_eq!(node.status().await.leader, 1);
+            assert_eq!(node.status().await.leader, Some(MemberId(1)));
         }
         sleep(20 * TICK).await;
-        assert_eq!(node.status().await.leader, 0, "the link has stalled");
+        assert_eq!(node.status().await.leader, None, "the link has stalled");
     }
 }
 
@@ -92,5 +98,5 @@ async fn overloaded_leader_accepts_a_transfer() {
     assert_eq!(write().await, Err(Failure::Rejected(Rejection::Busy)));
 
     // The transfer begins, but a fake peer never campaigns.
-    assert_eq!(node.handle.reconfigure(ClusterChange::Lead(2)).await, Err(ChangeFailure::Unknown));
+    assert_eq!(node.handle.reconfigure(ClusterChange::Lead(MemberId(2))).await, Err(ChangeFailure::Unknown));
 }

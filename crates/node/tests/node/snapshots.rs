@@ -1,6 +1,7 @@
 //! Tests of snapshot timing and log retention, across restarts.
 
 use raftkv_channels::{Payload, RequestId};
+use raftkv_cluster::MemberId;
 use raftkv_node::core::memory_log;
 
 use super::*;
@@ -48,7 +49,8 @@ async fn changed_policy_counts_earlier_writes() {
 
 /// Takes a snapshot after ten writes. Memory holds six and a half entries.
 fn policy_for_six_entries_in_memory() -> SnapshotPolicy {
-    let (context, data) = Payload::one(RequestId { node: 1, boot: 1, counter: 1 }, vec![0].into()).into_entry();
+    let (context, data) =
+        Payload::one(RequestId { node: MemberId(1), boot: 1, counter: 1 }, vec![0].into()).into_entry();
     let entry = raft::eraftpb::Entry { context, data, ..Default::default() };
     let memory_bytes = memory_log::entry_memory_bytes(&entry) * 13 / 2;
     SnapshotPolicy { writes: 10, log_bytes: 8 * memory_bytes, ..SnapshotPolicy::default() }
@@ -143,7 +145,7 @@ async fn installed_snapshot_replaces_log_and_counts() {
     let mut leader = Leader::of(&node);
     let write = |leader: &mut Leader, index| {
         while leader.last() < index {
-            let request = RequestId { node: 2, boot: 1, counter: leader.last() };
+            let request = RequestId { node: MemberId(2), boot: 1, counter: leader.last() };
             leader.write(&[(request, Bytes::from_static(b"x"))]);
         }
     };
@@ -279,7 +281,7 @@ async fn follower_without_space_rejects_entries() {
     node.disk.set_capacity(Some(node.disk.used_bytes()));
     while node.status().await.commit == leader.last() {
         assert!(leader.last() < 1000, "the log has no space for a megabyte");
-        let request = RequestId { node: 2, boot: 1, counter: leader.last() };
+        let request = RequestId { node: MemberId(2), boot: 1, counter: leader.last() };
         leader.write(&[(request, vec![0; 1000].into())]);
         leader.commit();
         sleep(TICK / 10).await;
@@ -317,7 +319,7 @@ async fn member_behind_slow_link_gets_no_snapshot() {
     node.others.state().slow.insert(3, 0);
     node.write_up_to(20).await;
     // The connection broke, and the leader sends the entries again.
-    node.others.emit(PeerEvent::Unreachable { peer: 3 });
+    node.others.emit(PeerEvent::Unreachable { peer: MemberId(3) });
     sleep(400 * TICK).await;
     assert!(node.others.state().snapshots.is_empty(), "the entries still wait for the link");
 }
@@ -341,7 +343,7 @@ async fn deletion_frees_space_on_full_disk() {
     node.lead().await;
     let kept = node.handle.read_stale(|state| state.kept.len());
     assert!(kept > 2, "{kept} writes fit on the disk");
-    assert_eq!(node.handle.write(keep()).await, Err(Failure::Rejected(Rejection::DiskFull { member: 1 })));
+    assert_eq!(node.handle.write(keep()).await, Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     node.handle.write(Bytes::from_static(b"free")).await.unwrap();
     sleep(30 * TICK).await;
     let NodeStatus { wal, snapshot, commit, .. } = node.status().await;
@@ -400,7 +402,7 @@ async fn overtaken_snapshot_is_removed() {
     let node =
         TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { writes: 1, files: 1, ..SnapshotPolicy::default() });
     let mut leader = Leader::of(&node);
-    let write = |counter| [(RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"x"))];
+    let write = |counter| [(RequestId { node: MemberId(2), boot: 1, counter }, Bytes::from_static(b"x"))];
     blocking::in_place_with_delay(|| 3 * TICK);
     leader.write(&write(1));
     leader.commit();
@@ -418,7 +420,7 @@ async fn overtaken_snapshot_is_removed() {
 async fn requests_keep_their_deadline_during_a_load() {
     let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let mut leader = Leader::of(&node);
-    leader.write(&[(RequestId { node: 2, boot: 1, counter: 1 }, LARGE_STATE)]);
+    leader.write(&[(RequestId { node: MemberId(2), boot: 1, counter: 1 }, LARGE_STATE)]);
     leader.commit();
     sleep(TICK).await;
     leader.append(Bytes::new(), Bytes::new());

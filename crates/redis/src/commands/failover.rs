@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use raftkv_front_end::Api;
-use raftkv_store::Error;
+use raftkv_store::{Error, MemberId};
 
 use super::{CommandSpec, Flag, Operation, Run, Standalone, other};
 use crate::client::ClientState;
@@ -148,8 +148,8 @@ fn describe(name: Frame, endpoint: &Endpoint, flags: &str, numbers: &[(&str, u64
 }
 
 /// Returns a member ID as the 40 hexadecimal digits that clients expect.
-fn run_id(id: u64) -> Frame {
-    Frame::text(format!("{id:040x}"))
+fn run_id(id: MemberId) -> Frame {
+    Frame::text(format!("{:040x}", id.0))
 }
 
 fn no_such_master() -> Frame {

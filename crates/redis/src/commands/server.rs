@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftkv_front_end::Api;
-use raftkv_store::{Error, KeyCount};
+use raftkv_store::{Error, KeyCount, MemberId};
 
 use super::{failover, info};
 use crate::client::ClientState;
@@ -56,8 +56,8 @@ pub async fn info(api: &Api, client: &ClientState, wanted: &[Bytes]) -> Result<F
         (
             "Raft",
             vec![
-                ("raft_id", number(node.id)),
-                ("raft_leader", number(node.leader)),
+                ("raft_id", number(node.id.0)),
+                ("raft_leader", number(MemberId::or_zero(node.leader))),
                 ("raft_term", number(node.term)),
                 ("raft_revision", number(status.revision)),
             ],

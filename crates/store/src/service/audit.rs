@@ -395,7 +395,7 @@ fn describe_command(command: &Command<'_>, f: &mut fmt::Formatter<'_>) -> fmt::R
 mod tests {
     use futures_util::future::join_all;
     use raftkv_channels::Request;
-    use raftkv_log::{Failure, Rejection, Space};
+    use raftkv_log::{Failure, MemberId, Rejection, Space};
 
     use super::*;
     use crate::testing::{Member, caller};
@@ -472,7 +472,7 @@ mod tests {
             pipeline.push(vec![increment()]);
             let deleted = member.serve(pipeline.next(), |member, request| match request {
                 Request::Write { command, reply } if Envelope::decode(&command).unwrap().space() != accepted => {
-                    reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: 1 }))).unwrap();
+                    reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) }))).unwrap();
                 }
                 other => member.commit(other),
             });

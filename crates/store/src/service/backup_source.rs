@@ -7,7 +7,7 @@
 use std::io;
 
 use bytes::Bytes;
-use raftkv_log::{ClusterId, PeerUrl};
+use raftkv_log::{ClusterId, MemberId, PeerUrl};
 use tokio::sync::mpsc;
 
 use super::{Error, Service};
@@ -32,7 +32,7 @@ impl Service {
 
 impl BackupSource {
     /// Returns the ID of this member.
-    pub fn member(&self) -> u64 {
+    pub fn member(&self) -> MemberId {
         self.0.id()
     }
 
@@ -128,14 +128,14 @@ impl BackupSource {
 
     /// Whether this member believes that it leads.
     pub fn is_leader(&self) -> bool {
-        self.0.leadership().leader == self.member()
+        self.0.leadership().leader == Some(self.member())
     }
 
     /// Waits at a read barrier, and returns whether this member still leads in `term`.
     pub async fn leads(&self, term: u64) -> Result<bool, Error> {
         self.0.caught_up().await?;
         let leadership = self.0.leadership();
-        Ok(leadership.term == term && leadership.leader == self.member())
+        Ok(leadership.term == term && leadership.leader == Some(self.member()))
     }
 
     /// Replicates the record of scheduled backups, and a change of the journal. It has no effect

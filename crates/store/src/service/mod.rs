@@ -38,8 +38,8 @@ pub use raftkv_json_types::{Hashes, MemoryStatus, Status};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 pub use raftkv_log::{
-    ChangeFailure, ClusterChange, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
-    Timestamp, URLS_MAX,
+    ChangeFailure, ClusterChange, ClusterId, Conflict, JoinRequest, Leadership, Member, MemberId, PeerUrl, Profile,
+    Rejection, Timestamp, URLS_MAX,
 };
 use raftkv_memory_budget::FairSemaphore;
 use tokio::sync::{RwLock, Semaphore};
@@ -113,7 +113,7 @@ fn hashes_for(caller: &Caller, store: &Store) -> Option<Hashes> {
 /// Clones share the same member.
 #[derive(Clone)]
 pub struct Service {
-    id: u64,
+    id: MemberId,
     pub(crate) log: Handle<Store>,
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
@@ -148,7 +148,7 @@ impl fmt::Debug for Service {
 impl Service {
     /// Returns the service of member `id`. The caller must also spawn [`Service::run`]. Otherwise
     /// watches do not wake and leases do not expire.
-    pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
+    pub fn new(id: MemberId, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
         let large_writes = Arc::new(LargeWrites::new(log.clone()));
         Service {
@@ -224,7 +224,7 @@ impl Service {
     }
 
     /// Returns the ID of this member.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.id
     }
 
@@ -242,7 +242,7 @@ impl Service {
     ///
     /// An alarm that an operator has raised comes first. Otherwise, a full store names the voter
     /// whose memory caps the quota, or this member if there is no such voter.
-    pub fn alarm(&self) -> Option<u64> {
+    pub fn alarm(&self) -> Option<MemberId> {
         match quota::alarm_cause(&self.log)? {
             AlarmCause::Operator { member } => Some(member),
             AlarmCause::Quota => Some(self.quota_capped_by().unwrap_or(self.id)),
@@ -250,7 +250,7 @@ impl Service {
     }
 
     /// Returns the voter whose memory keeps the quota below another voter's value.
-    fn quota_capped_by(&self) -> Option<u64> {
+    fn quota_capped_by(&self) -> Option<MemberId> {
         self.log.read_settings(|settings| settings.capped_by(QUOTA_BYTES))
     }
 

@@ -105,7 +105,7 @@ impl<'a> Session<'a> {
         }
         // Without a leader, an anonymous client is denied immediately. A browser asks for its
         // password only after a denial, and must be able to log in at a member without a quorum.
-        if self.caller.login.is_some() || self.service.leadership().leader != 0 || self.must_wait_for_users() {
+        if self.caller.login.is_some() || self.service.leadership().leader.is_some() || self.must_wait_for_users() {
             self.wait_for(Consistency::Linearizable).await?;
         }
         self.check(requirement).map_err(|denial| self.reject(self.deny(denial, requirement)))

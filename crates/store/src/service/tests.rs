@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_channels::Request;
+use raftkv_log::MemberId;
 use raftkv_memory_budget::SMALL_BYTES_MAX;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -350,7 +351,7 @@ async fn rejected_auth_bootstrap_reports_its_reason() {
     let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
     let session = service.session(&caller);
     let written = member.serve(session.put(b"k", b"v"), Member::reject_for_full_disk);
-    assert_eq!(written.await.unwrap_err().value, Error::NotApplied(Rejection::DiskFull { member: 1 }));
+    assert_eq!(written.await.unwrap_err().value, Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }));
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ use std::mem;
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
-use raftkv_log::Timestamp;
+use raftkv_log::{MemberId, Timestamp};
 
 pub use self::auth::authorize::Requirement;
 pub use self::auth::role::{Permissions, Role};
@@ -139,7 +139,7 @@ pub struct State {
     log_time: Timestamp,
     time_term: u64,
     /// The member in whose name an operator has raised the `NOSPACE` alarm.
-    alarm: Option<u64>,
+    alarm: Option<MemberId>,
     /// The outcome of scheduled backups. The store does not interpret it.
     backup_record: Arc<str>,
     journal: Journal,
@@ -524,7 +524,7 @@ impl State {
     }
 
     /// Returns the member in whose name an operator has raised the `NOSPACE` alarm.
-    pub fn alarm(&self) -> Option<u64> {
+    pub fn alarm(&self) -> Option<MemberId> {
         self.alarm
     }
 

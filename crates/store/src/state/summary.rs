@@ -1,6 +1,6 @@
 //! The figures that describe a state, for headers, metrics and limits.
 
-use raftkv_log::Timestamp;
+use raftkv_log::{MemberId, Timestamp};
 
 use super::State;
 use super::commands::expiry::time_at;
@@ -21,7 +21,7 @@ pub struct Summary {
     pub history_memory_bytes: u64,
     pub stored_results_bytes: u64,
     pub journal: JournalExtent,
-    pub alarm: Option<u64>,
+    pub alarm: Option<MemberId>,
     pub content_hash: u64,
     pub log_hash: u64,
     pub is_new: bool,

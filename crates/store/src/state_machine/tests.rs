@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use raftkv_channels::{Applied, Commit, Payload, RequestId, commit_channel};
+use raftkv_log::MemberId;
 use raftkv_log::testing::Applier;
 use tokio::sync::oneshot;
 
@@ -14,7 +15,7 @@ fn written(revision: u64) -> Results {
 }
 
 fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<Results> {
-    let request = RequestId { node: 1, boot: 1, counter: index };
+    let request = RequestId { node: MemberId(1), boot: 1, counter: index };
     let payload = Payload::one(request, Command::Put { key, value }.encode().unwrap());
     Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![None] }
 }
@@ -27,7 +28,7 @@ async fn write_is_visible_before_its_response() {
     let task = tokio::spawn(store.run(receiver));
     let (reply, response) = oneshot::channel();
     let (read_reply, read) = oneshot::channel();
-    let request = RequestId { node: 1, boot: 1, counter: 1 };
+    let request = RequestId { node: MemberId(1), boot: 1, counter: 1 };
     let command = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
     sender
         .publish(vec![
@@ -67,7 +68,7 @@ async fn each_write_of_entry_gets_its_own_result() {
     let (mut replies, mut results) = (Vec::new(), Vec::new());
     let mut writes = Vec::new();
     for counter in 1..=5 {
-        let request = RequestId { node: 1, boot: 1, counter };
+        let request = RequestId { node: MemberId(1), boot: 1, counter };
         writes.push((request, Command::Put { key: b"k", value: b"v" }.encode().unwrap()));
         let (reply, result) = oneshot::channel();
         replies.push((counter != 3).then_some(reply));
@@ -134,7 +135,7 @@ async fn state_is_restored_from_snapshot_file() {
     original.run(receiver).await.unwrap();
     let disk = MemoryDisk::new();
     let snapshots = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();
-    let meta = Meta { index: 2, term: 1, voters: vec![1], ..Meta::default() };
+    let meta = Meta { index: 2, term: 1, voters: vec![MemberId(1)], ..Meta::default() };
     snapshots.write(&meta, snapshot.await.unwrap()).unwrap();
 
     for whole in [true, false] {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Commit, Payload, Request, RequestId, WriteReply};
 use raftkv_log::testing::Applier;
-use raftkv_log::{Handle, LogPosition, Timestamp};
+use raftkv_log::{Handle, LogPosition, MemberId, Timestamp};
 use raftkv_memory_budget::Budget;
 use tokio::sync::{mpsc, watch};
 
@@ -29,7 +29,7 @@ pub fn caller() -> Caller {
 
 /// Returns the writes of an entry with one envelope.
 pub fn payload(counter: u64, time: Timestamp, envelope: &Envelope<'_>) -> Payload {
-    let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().expect("the envelope is valid"));
+    let write = (RequestId { node: MemberId(1), boot: 1, counter }, envelope.encode().expect("the envelope is valid"));
     Payload::pack(Stamp { time, is_transferred: false }, &[write]).remove(0)
 }
 
@@ -49,7 +49,7 @@ impl Member {
         let applier = Applier::new(Store::from(State::bootstrapped(1)));
         let (sender, requests) = mpsc::channel(16);
         let (_, leadership) = watch::channel(Leadership::default());
-        let service = Service::new(1, Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
+        let service = Service::new(MemberId(1), Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
         Member { applier, service, caller: caller(), requests }
     }
 
@@ -97,11 +97,11 @@ impl Member {
     /// Rejects a write, as a member with a full disk does.
     pub fn reject_for_full_disk(&self, request: Request<Results>) {
         let Request::Write { reply, .. } = request else { panic!("unexpected request: {request:?}") };
-        drop(reply.send(Err(raftkv_log::Failure::Rejected(raftkv_log::Rejection::DiskFull { member: 1 }))));
+        drop(reply.send(Err(raftkv_log::Failure::Rejected(raftkv_log::Rejection::DiskFull { member: MemberId(1) }))));
     }
 
     fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<WriteReply<Results>>) {
-        let payload = Payload::one(RequestId { node: 1, boot: 1, counter: index }, command);
+        let payload = Payload::one(RequestId { node: MemberId(1), boot: 1, counter: index }, command);
         let commit = Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![reply] };
         self.applier.apply([commit]).expect("the command is valid");
     }

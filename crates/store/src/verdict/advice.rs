@@ -2,13 +2,14 @@
 
 use std::io::ErrorKind;
 
+use raftkv_log::MemberId;
 use raftkv_log::health::{ClusterProblem, DiskSpace, SnapshotFailure, Symptom};
 use raftkv_log::status::{Finding, FindingKind};
 
 use super::problem::ProblemKind;
 
 /// Describes a symptom that the node of member `id` has observed.
-pub(crate) fn advise(id: u64, symptom: Symptom) -> ClusterProblem {
+pub(crate) fn advise(id: MemberId, symptom: Symptom) -> ClusterProblem {
     match symptom {
         Symptom::CommitsOverdue { waiting_bytes } => ProblemKind::ReplicationSlow.problem(
             Some(id),

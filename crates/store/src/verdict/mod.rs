@@ -15,8 +15,8 @@ use raftkv_base::counted;
 pub use raftkv_json_types::{MemberVerdict, Verdict};
 pub use raftkv_log::health::{ClusterProblem, Severity};
 use raftkv_log::health::{HealthReport, HealthReports};
-use raftkv_log::quorum;
 use raftkv_log::status::{Lag, MemberHealth, MemberStatus};
+use raftkv_log::{MemberId, quorum};
 
 pub(crate) use self::advice::advise;
 pub use self::problem::ProblemKind;
@@ -26,7 +26,7 @@ pub use self::problem::ProblemKind;
 /// # Panics
 ///
 /// Panics if `reports` has no report from member `id`.
-pub fn judge(id: u64, members: &[MemberStatus], reports: &HealthReports) -> Verdict {
+pub fn judge(id: MemberId, members: &[MemberStatus], reports: &HealthReports) -> Verdict {
     let evidence = Evidence::new(id, reports);
     let members = evidence.members(members);
     let problems = evidence.problems(&members);
@@ -70,7 +70,7 @@ pub fn tolerated_failures(members: &[MemberVerdict]) -> usize {
 }
 
 /// Returns the tolerated failures if the `excluded` voters count as failed already.
-fn tolerated_without(members: &[MemberVerdict], excluded: &[u64]) -> usize {
+fn tolerated_without(members: &[MemberVerdict], excluded: &[MemberId]) -> usize {
     let is_available = |member: &MemberVerdict| member.votes && !member.is_impaired && !excluded.contains(&member.id);
     let spare = spare_voters(members, is_available).unwrap_or(0);
     if spare == 0 {
@@ -85,7 +85,7 @@ fn tolerated_without(members: &[MemberVerdict], excluded: &[u64]) -> usize {
 }
 
 /// Returns the IDs of a voter and of another voter that it cannot reach.
-fn find_broken_link(voters: &[&MemberVerdict]) -> Option<(u64, u64)> {
+fn find_broken_link(voters: &[&MemberVerdict]) -> Option<(MemberId, MemberId)> {
     for from in voters {
         for to in voters {
             if from.unreachable_followers.contains(&to.id) {
@@ -105,26 +105,26 @@ fn spare_voters(members: &[MemberVerdict], is_match: impl Fn(&MemberVerdict) -> 
 
 /// The reports from which member `id` computes its verdict.
 struct Evidence<'a> {
-    id: u64,
+    id: MemberId,
     reports: &'a HealthReports,
     /// The ID and the report of the leader, if it has responded.
-    leader: Option<(u64, &'a HealthReport)>,
+    leader: Option<(MemberId, &'a HealthReport)>,
 }
 
 impl<'a> Evidence<'a> {
-    fn new(id: u64, reports: &'a HealthReports) -> Self {
+    fn new(id: MemberId, reports: &'a HealthReports) -> Self {
         // Only a leader reports `lags`. A deposed leader may still do so, but with an older term.
         let newest_term = reports.values().map(|report| report.term).max();
         let leader = reports.iter().find(|(_, report)| report.lags.is_some() && Some(report.term) == newest_term);
         Evidence { id, reports, leader: leader.map(|(id, report)| (*id, report)) }
     }
 
-    fn leader_id(&self) -> Option<u64> {
+    fn leader_id(&self) -> Option<MemberId> {
         self.leader.map(|(id, _)| id)
     }
 
     /// Returns the leader's view of a member.
-    fn lag(&self, id: u64) -> Option<&Lag> {
+    fn lag(&self, id: MemberId) -> Option<&Lag> {
         let (_, leader_report) = self.leader?;
         leader_report.lags.as_ref()?.get(&id)
     }
@@ -140,7 +140,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// Combines a member's own report with the leader's view of it.
-    fn health(&self, id: u64) -> MemberHealth {
+    fn health(&self, id: MemberId) -> MemberHealth {
         let self_reported = self.reports.get(&id).map(|report| report.health);
         match (self_reported, self.lag(id)) {
             // A member with a hung disk ignores heartbeats, so only its own report has the cause.
@@ -151,7 +151,7 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    fn judge(&self, id: u64, name: String, votes: bool) -> MemberVerdict {
+    fn judge(&self, id: MemberId, name: String, votes: bool) -> MemberVerdict {
         let report = self.reports.get(&id);
         let health = self.health(id);
         let writes_fail = report.is_some_and(|report| report.writes_fail);
@@ -172,8 +172,9 @@ impl<'a> Evidence<'a> {
 
     /// Returns the healthy followers that member `id` cannot reach, if it is one itself.
     /// An unhealthy member is already reported as a problem, so its links are ignored.
-    fn unreachable_followers(&self, id: u64) -> Vec<u64> {
-        let is_healthy_follower = |id: &u64| Some(*id) != self.leader_id() && self.health(*id) == MemberHealth::Healthy;
+    fn unreachable_followers(&self, id: MemberId) -> Vec<MemberId> {
+        let is_healthy_follower =
+            |id: &MemberId| Some(*id) != self.leader_id() && self.health(*id) == MemberHealth::Healthy;
         match self.reports.get(&id) {
             Some(report) if self.leader.is_some() && is_healthy_follower(&id) => {
                 report.connection_errors.keys().copied().filter(is_healthy_follower).collect()
@@ -183,8 +184,8 @@ impl<'a> Evidence<'a> {
     }
 
     /// Whether a member reports no leader, or a leader other than the one in `self.leader`.
-    fn lacks_leader(&self, id: u64) -> bool {
-        self.reports.get(&id).is_some_and(|report| Some(report.leader) != self.leader_id())
+    fn lacks_leader(&self, id: MemberId) -> bool {
+        self.reports.get(&id).is_some_and(|report| report.leader.is_none() || report.leader != self.leader_id())
     }
 
     /// Returns each kind of problem once per member, the most urgent one first.
@@ -228,10 +229,10 @@ impl<'a> Evidence<'a> {
         healthy.filter(|member| self.lacks_leader(member.id)).map(|member| self.no_leader(member.id)).collect()
     }
 
-    fn no_leader(&self, id: u64) -> ClusterProblem {
+    fn no_leader(&self, id: MemberId) -> ClusterProblem {
         let cause = match self.reports[&id].leader {
-            0 => format!("member {id} has no leader, although a majority of the voters is running"),
-            leader => format!(
+            None => format!("member {id} has no leader, although a majority of the voters is running"),
+            Some(leader) => format!(
                 "member {id} follows member {leader}, but cannot confirm that member {leader} is still the leader"
             ),
         };
@@ -239,7 +240,7 @@ impl<'a> Evidence<'a> {
         ProblemKind::NoLeader.problem(Some(id), cause, action)
     }
 
-    fn link_problem(&self, id: u64, peer: u64) -> ClusterProblem {
+    fn link_problem(&self, id: MemberId, peer: MemberId) -> ClusterProblem {
         let error = &self.reports[&id].connection_errors[&peer];
         let cause = format!("member {peer} responds to the leader, but not to member {id}: {}", error.message);
         let remedy = if error.is_rejection {
@@ -286,7 +287,7 @@ impl<'a> Evidence<'a> {
 
     /// Returns the details of why a member is unreachable, and the action for the operator.
     /// `may_remove` says whether the cluster has the leader and the quorum to remove that member.
-    fn explain_unreachable(&self, id: u64, may_remove: bool) -> (String, String) {
+    fn explain_unreachable(&self, id: MemberId, may_remove: bool) -> (String, String) {
         let (observer, report) = self.leader.unwrap_or((self.id, &self.reports[&self.id]));
         let error = report.connection_errors.get(&id);
         let detail = match error {

@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use raftkv_log::MemberId;
 use raftkv_log::health::{ClusterProblem, Severity};
 
 /// The kinds of problem that this version reports.
@@ -102,7 +103,7 @@ impl ProblemKind {
     ];
 
     /// Describes a problem of this kind.
-    pub fn problem(self, member: Option<u64>, cause: impl Display, action: impl Display) -> ClusterProblem {
+    pub fn problem(self, member: Option<MemberId>, cause: impl Display, action: impl Display) -> ClusterProblem {
         let name = self.name();
         ClusterProblem {
             link: format!("docs/troubleshooting.md#{}", name.to_lowercase()),

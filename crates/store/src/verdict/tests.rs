@@ -19,7 +19,7 @@ fn members(voters: u64) -> Vec<MemberStatus> {
         progress: None,
         connection: None,
     };
-    (1..=voters).map(member).collect()
+    (1..=voters).map(MemberId).map(member).collect()
 }
 
 fn follower(leader: u64) -> HealthReport {
@@ -27,7 +27,7 @@ fn follower(leader: u64) -> HealthReport {
         version: "0.3.0".to_owned(),
         role: RaftRole::Follower,
         term: 5,
-        leader,
+        leader: MemberId::from_optional(leader),
         applied: 9,
         health: Healthy,
         writes_fail: false,
@@ -41,15 +41,15 @@ fn follower(leader: u64) -> HealthReport {
 fn reports(health: &[MemberHealth]) -> HealthReports {
     let all = (1..).zip(health.iter().copied());
     let lag = |health| Lag { entries: 0, health, votes: true, is_receiving_snapshot: false };
-    let lags = all.clone().map(|(id, health)| (id, lag(health))).collect();
+    let lags = all.clone().map(|(id, health)| (MemberId(id), lag(health))).collect();
     let responding = all.filter(|(_, health)| *health != Unreachable);
-    let mut reports = HealthReports::from_iter(responding.map(|(id, _)| (id, follower(1))));
-    reports.insert(1, HealthReport { role: RaftRole::Leader, lags: Some(lags), ..follower(1) });
+    let mut reports = HealthReports::from_iter(responding.map(|(id, _)| (MemberId(id), follower(1))));
+    reports.insert(MemberId(1), HealthReport { role: RaftRole::Leader, lags: Some(lags), ..follower(1) });
     reports
 }
 
 fn names(verdict: &Verdict) -> String {
-    let name = |problem: &ClusterProblem| format!("{} {}", problem.name, problem.member.unwrap_or(0));
+    let name = |problem: &ClusterProblem| format!("{} {}", problem.name, problem.member.unwrap_or(MemberId(0)));
     Vec::from_iter(verdict.problems.iter().map(name)).join(", ")
 }
 
@@ -65,7 +65,7 @@ fn only_healthy_voters_count() {
         (&[Healthy, Unreachable, Unreachable], false, 0, "NoQuorum 1, MemberUnreachable 2, MemberUnreachable 3"),
         (&[FullDisk, Healthy, Healthy, Healthy, Healthy], false, 0, "DiskFull 1"),
     ] {
-        let verdict = judge(1, &members(health.len() as u64), &reports(health));
+        let verdict = judge(MemberId(1), &members(health.len() as u64), &reports(health));
         let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
         assert_eq!(actual, (accepts_writes, tolerated, expected.to_owned()), "{health:?}");
     }
@@ -86,9 +86,9 @@ fn broken_links_between_followers_lower_tolerance() {
         let mut reports = reports(health);
         for (id, peer) in links {
             let error = ConnectionError { message: "the cause".to_owned(), is_rejection: false };
-            reports.get_mut(id).unwrap().connection_errors.insert(*peer, error);
+            reports.get_mut(&MemberId(*id)).unwrap().connection_errors.insert(MemberId(*peer), error);
         }
-        let verdict = judge(1, &members(health.len() as u64), &reports);
+        let verdict = judge(MemberId(1), &members(health.len() as u64), &reports);
         let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
         assert_eq!(actual, (true, tolerated, expected.to_owned()), "{links:?}");
     }
@@ -98,16 +98,16 @@ fn broken_links_between_followers_lower_tolerance() {
 fn learner_adds_no_tolerance() {
     let mut reports = reports(&[Healthy; 3]);
     // Member 2 has not yet learned that member 3 is a learner.
-    reports.get_mut(&1).unwrap().lags.as_mut().unwrap().get_mut(&3).unwrap().votes = false;
-    let summary = judge(2, &members(3), &reports).summary;
+    reports.get_mut(&MemberId(1)).unwrap().lags.as_mut().unwrap().get_mut(&MemberId(3)).unwrap().votes = false;
+    let summary = judge(MemberId(2), &members(3), &reports).summary;
     assert_eq!(summary, "The cluster is healthy. It accepts writes, but tolerates no failure.");
 }
 
 #[test]
 fn own_report_explains_an_unreachable_member() {
     let mut reports = reports(&[Healthy, Healthy, Unreachable]);
-    reports.insert(3, HealthReport { health: HungDisk, ..follower(1) });
-    let verdict = judge(3, &members(3), &reports);
+    reports.insert(MemberId(3), HealthReport { health: HungDisk, ..follower(1) });
+    let verdict = judge(MemberId(3), &members(3), &reports);
     assert_eq!(names(&verdict), "DiskHung 3");
     assert_eq!(
         verdict.summary,
@@ -121,9 +121,9 @@ fn removal_is_advised_only_for_a_dead_member() {
     {
         let mut reports = reports(&[Healthy, Healthy, Unreachable]);
         let error = ConnectionError { message: "the cause".to_owned(), is_rejection };
-        reports.get_mut(&1).unwrap().connection_errors.insert(3, error);
-        reports.extend(responds.then(|| (3, follower(0))));
-        let ClusterProblem { cause, action, .. } = judge(2, &members(3), &reports).problems.remove(0);
+        reports.get_mut(&MemberId(1)).unwrap().connection_errors.insert(MemberId(3), error);
+        reports.extend(responds.then(|| (MemberId(3), follower(0))));
+        let ClusterProblem { cause, action, .. } = judge(MemberId(2), &members(3), &reports).problems.remove(0);
         assert_eq!(cause, "member 3 (kv3) does not respond to member 1: the cause");
         assert_eq!(action.contains("`raftkv member remove 3`"), advises_removal, "{action}");
     }
@@ -136,8 +136,8 @@ fn member_without_a_leader_judges_what_it_reaches() {
         (&[2, 3], "NoLeader 2, MemberUnreachable 1"),
     ] {
         for leader in [0, 1] {
-            let reports = responding.iter().map(|id| (*id, follower(leader))).collect();
-            let verdict = judge(2, &members(3), &reports);
+            let reports = responding.iter().map(|id| (MemberId(*id), follower(leader))).collect();
+            let verdict = judge(MemberId(2), &members(3), &reports);
             assert_eq!((verdict.accepts_writes, names(&verdict)), (false, expected.to_owned()));
         }
     }
@@ -146,8 +146,8 @@ fn member_without_a_leader_judges_what_it_reaches() {
 #[test]
 fn member_that_does_not_hear_the_leader_is_named() {
     let mut reports = reports(&[Healthy; 3]);
-    reports.insert(3, follower(0));
-    let verdict = judge(2, &members(3), &reports);
+    reports.insert(MemberId(3), follower(0));
+    let verdict = judge(MemberId(2), &members(3), &reports);
     assert_eq!(
         (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict)),
         (true, 0, "NoLeader 3".to_owned())
@@ -157,8 +157,8 @@ fn member_that_does_not_hear_the_leader_is_named() {
 #[test]
 fn deposed_leader_is_not_believed() {
     let mut reports = reports(&[Healthy; 3]);
-    reports.insert(2, HealthReport { term: 6, ..follower(0) });
-    let verdict = judge(1, &members(3), &reports);
+    reports.insert(MemberId(2), HealthReport { term: 6, ..follower(0) });
+    let verdict = judge(MemberId(1), &members(3), &reports);
     assert_eq!((verdict.accepts_writes, names(&verdict)), (false, "NoLeader 1".to_owned()));
 }
 
@@ -166,10 +166,10 @@ fn deposed_leader_is_not_believed() {
 fn member_whose_writes_fail_is_not_counted_on() {
     for (id, accepts_writes) in [(1, false), (2, true)] {
         let mut reports = reports(&[Healthy; 3]);
-        reports.get_mut(&id).unwrap().writes_fail = true;
-        let verdict = judge(3, &members(3), &reports);
+        reports.get_mut(&MemberId(id)).unwrap().writes_fail = true;
+        let verdict = judge(MemberId(3), &members(3), &reports);
         assert_eq!((verdict.accepts_writes, verdict.tolerated_failures), (accepts_writes, 0));
-        assert!(!verdict.accepts_writes_at(id));
+        assert!(!verdict.accepts_writes_at(MemberId(id)));
     }
 }
 
@@ -177,12 +177,12 @@ fn member_whose_writes_fail_is_not_counted_on() {
 fn stuck_member_is_believed_only_about_itself() {
     let problem = |kind: ProblemKind, member| kind.problem(member, "cause", "action");
     let mut reports = reports(&[Healthy, Healthy, Stuck]);
-    reports.get_mut(&3).unwrap().problems =
-        vec![problem(ProblemKind::BackupDamaged, None), problem(ProblemKind::MemoryHigh, Some(3))];
+    reports.get_mut(&MemberId(3)).unwrap().problems =
+        vec![problem(ProblemKind::BackupDamaged, None), problem(ProblemKind::MemoryHigh, Some(MemberId(3)))];
     for id in [1, 2] {
-        reports.get_mut(&id).unwrap().problems = vec![problem(ProblemKind::StoreFull, None)];
+        reports.get_mut(&MemberId(id)).unwrap().problems = vec![problem(ProblemKind::StoreFull, None)];
     }
-    let verdict = judge(1, &members(3), &reports);
+    let verdict = judge(MemberId(1), &members(3), &reports);
     assert_eq!(names(&verdict), "StoreFull 0, MemberStuck 3, MemoryHigh 3");
     assert!(!verdict.accepts_writes);
 }
@@ -193,7 +193,7 @@ fn advice_for_a_failed_snapshot_fits_its_cause() {
         [(None, "`df`"), (Some(ErrorKind::ConnectionAborted), "more memory"), (Some(ErrorKind::InvalidData), "verify")]
     {
         let failure = SnapshotFailure { message: "the cause".to_owned(), state_error };
-        let action = advise(1, Symptom::SnapshotFailed(failure)).action;
+        let action = advise(MemberId(1), Symptom::SnapshotFailed(failure)).action;
         assert!(action.contains(expected), "{state_error:?}: {action}");
     }
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::Requirements;
-use crate::{ClusterId, LogPosition, Member, PeerUrl, ReplacedMember, quorum};
+use crate::{ClusterId, LogPosition, Member, MemberId, PeerUrl, ReplacedMember, quorum};
 
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct EmptyDirectory {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
     /// The ID of the reporting member.
-    pub id: u64,
+    pub id: MemberId,
     /// The boot number of its process.
     pub boot: u64,
     /// The peer URLs that it advertises.
@@ -57,8 +57,9 @@ pub struct ClusterView {
     pub is_moving: bool,
     /// `None` until the first leader has committed the ID, which precedes all writes.
     pub cluster_id: Option<ClusterId>,
-    /// The leader's ID, or 0 if no leader is known.
-    pub leader: u64,
+    /// The leader, if it is known. JSON has 0 for `None`.
+    #[serde(with = "crate::member_id::none_as_zero")]
+    pub leader: Option<MemberId>,
     /// Index of the last committed entry.
     pub commit: u64,
     /// The last entry of its log, committed or not.
@@ -71,9 +72,9 @@ pub struct ClusterView {
     /// The current members, as the log lists them.
     pub members: Vec<Member>,
     /// The IDs of the members that vote.
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     /// The directory ID of each member that is known to have started.
-    pub directories: BTreeMap<u64, u64>,
+    pub directories: BTreeMap<MemberId, u64>,
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedMember>,
@@ -121,7 +122,7 @@ impl ClusterView {
 
     /// Whether a majority of this cluster's voters is among the running members in `views`.
     pub fn has_majority_in<'a>(&self, views: impl Iterator<Item = &'a ClusterView> + Clone) -> bool {
-        let runs = |id: &&u64| views.clone().any(|view| view.id == **id && view.cluster_id == self.cluster_id);
+        let runs = |id: &&MemberId| views.clone().any(|view| view.id == **id && view.cluster_id == self.cluster_id);
         self.voters.iter().filter(runs).count() >= quorum(self.voters.len())
     }
 }

@@ -9,11 +9,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::PeerUrl;
 use crate::status::{Finding, Lags, MemberHealth, RaftRole};
+use crate::{MemberId, PeerUrl};
 
 /// The report of each member that has responded, by ID.
-pub type HealthReports = BTreeMap<u64, HealthReport>;
+pub type HealthReports = BTreeMap<MemberId, HealthReport>;
 
 /// What one member knows about its own health. The leader also reports the health of the other
 /// members.
@@ -25,8 +25,9 @@ pub struct HealthReport {
     pub role: RaftRole,
     /// Its current term.
     pub term: u64,
-    /// The ID of its leader, or 0 if it knows none.
-    pub leader: u64,
+    /// The leader, if it is known. JSON has 0 for `None`.
+    #[serde(with = "crate::member_id::none_as_zero")]
+    pub leader: Option<MemberId>,
     /// Index of the last entry that it has applied.
     pub applied: u64,
     /// Whether its disk works. Only the leader can tell that a member is unreachable or stuck.
@@ -36,7 +37,7 @@ pub struct HealthReport {
     /// The health of all members, if this one leads.
     pub lags: Option<Lags>,
     /// Why it receives no messages from a peer, by the peer's ID.
-    pub connection_errors: BTreeMap<u64, ConnectionError>,
+    pub connection_errors: BTreeMap<MemberId, ConnectionError>,
     /// The problems that it has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
 }
@@ -77,9 +78,9 @@ pub enum Symptom {
     /// member list.
     ForeignMember(PeerUrl),
     /// A learner's memory cannot hold the state.
-    LearnerTooSmall { learner: u64 },
+    LearnerTooSmall { learner: MemberId },
     /// A learner is not promoted, because `member` is unhealthy.
-    PromotionBlocked { learner: u64, member: u64, health: MemberHealth },
+    PromotionBlocked { learner: MemberId, member: MemberId, health: MemberHealth },
 }
 
 /// The space on the disk of a data directory.
@@ -109,7 +110,7 @@ pub struct ClusterProblem {
     /// How urgent it is.
     pub severity: Severity,
     /// The ID of the member at fault, or `None` if the problem is the whole cluster's.
-    pub member: Option<u64>,
+    pub member: Option<MemberId>,
     /// What was observed, as a sentence without its period.
     pub cause: String,
     /// What to do next, as a sentence without its period.

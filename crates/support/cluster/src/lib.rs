@@ -15,6 +15,7 @@ compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolcha
 pub mod advice;
 pub mod discovery;
 pub mod health;
+mod member_id;
 pub mod metrics;
 pub mod settings;
 pub mod status;
@@ -29,6 +30,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::member_id::MemberId;
 use crate::settings::MemberSettings;
 
 /// The maximum number of URLs per member. They are sent in an HTTP header, whose size peers limit.
@@ -64,7 +66,7 @@ pub const BOOTSTRAP: LogPosition = LogPosition { term: 1, index: 1 };
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// A unique ID, at least 1. It is never reused.
-    pub id: u64,
+    pub id: MemberId,
     /// The URLs of its peer port. Other members try them in turn.
     pub urls: Vec<PeerUrl>,
 }
@@ -500,8 +502,8 @@ mod tests {
         assert_eq!((&plain, plain.cmp(&secure), &*secure.to_string()), (&secure, Ordering::Equal, "https://a:1"));
         assert_eq!(serde_json::to_string(&secure).unwrap(), r#""http://a:1""#);
         assert_eq!(
-            bootstrap_hash(&[Member { id: 1, urls: vec![plain] }]),
-            bootstrap_hash(&[Member { id: 1, urls: vec![secure] }])
+            bootstrap_hash(&[Member { id: MemberId(1), urls: vec![plain] }]),
+            bootstrap_hash(&[Member { id: MemberId(1), urls: vec![secure] }])
         );
     }
 
@@ -571,7 +573,10 @@ mod tests {
     #[test]
     fn bootstrap_hash_depends_on_initial_members() {
         let list = |urls: &[&str]| -> Vec<Member> {
-            (1..).zip(urls).map(|(id, url)| Member { id, urls: vec![PeerUrl::parse(url).unwrap()] }).collect()
+            (1..)
+                .zip(urls)
+                .map(|(id, url)| Member { id: MemberId(id), urls: vec![PeerUrl::parse(url).unwrap()] })
+                .collect()
         };
         assert_eq!(bootstrap_hash(&list(&["http://a:1"])), bootstrap_hash(&list(&["http://A:1"])));
         assert_ne!(bootstrap_hash(&list(&["http://a:1"])), bootstrap_hash(&list(&["http://a:2"])));

@@ -14,6 +14,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
+use crate::MemberId;
+
 /// The label of a per-peer metric.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct PeerLabel {
@@ -72,7 +74,7 @@ pub struct Metrics {
     pub peer_dropped_messages: Family<PeerLabel, Counter>,
     pub peer_round_trip_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// The round trips of all probes, in seconds, for each current peer. It is not registered.
-    pub peer_round_trips: Mutex<BTreeMap<u64, Histogram>>,
+    pub peer_round_trips: Mutex<BTreeMap<MemberId, Histogram>>,
     pub peer_clock_drift_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// The membership changes that were requested at the peer port, by outcome. It is not
     /// registered.
@@ -138,7 +140,7 @@ impl Metrics {
     }
 
     /// Returns a peer's entry in `peer_round_trips`, and adds it if it is missing.
-    pub fn round_trips_to(&self, peer: u64) -> Histogram {
+    pub fn round_trips_to(&self, peer: MemberId) -> Histogram {
         // The buckets double from 100 µs to 3.3 s.
         let new = || Histogram::new(exponential_buckets(0.000_1, 2.0, 16));
         self.peer_round_trips.lock().entry(peer).or_insert_with(new).clone()

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::MemberId;
+
 /// The limit for `StateMachine::size_bytes`, which the service
 /// enforces. The log keeps a member from joining or voting if its cap is too low for the state.
 pub const QUOTA_BYTES: &str = "quota-bytes";
@@ -70,7 +72,7 @@ pub struct SharedSettings {
     /// The settings of each voter, by ID. They are empty for a voter that has never announced them.
     ///
     /// A learner that replaces a voter's lost disk counts as a voter here.
-    pub voters: BTreeMap<u64, MemberSettings>,
+    pub voters: BTreeMap<MemberId, MemberSettings>,
     /// This member's settings. They apply until the settings of any voter are known.
     pub own: MemberSettings,
 }
@@ -99,7 +101,7 @@ impl SharedSettings {
     }
 
     /// Returns the voter whose memory keeps a setting below the largest value.
-    pub fn capped_by(&self, name: &str) -> Option<u64> {
+    pub fn capped_by(&self, name: &str) -> Option<MemberId> {
         let cap = self.lowest_cap(name)?;
         if self.by_voter(name).all(|(_, setting)| setting.value <= cap) {
             return None;
@@ -108,7 +110,7 @@ impl SharedSettings {
     }
 
     /// Returns the ID and the setting of each voter that has announced it.
-    pub fn by_voter(&self, name: &str) -> impl Iterator<Item = (u64, Setting)> {
+    pub fn by_voter(&self, name: &str) -> impl Iterator<Item = (MemberId, Setting)> {
         self.voters.iter().filter_map(move |(id, settings)| Some((*id, *settings.get(name)?)))
     }
 
@@ -238,7 +240,7 @@ mod tests {
     }
 
     fn cluster(voters: [MemberSettings; 3]) -> SharedSettings {
-        SharedSettings { voters: (1..).zip(voters).collect(), own: quota(7, 5) }
+        SharedSettings { voters: (1..).map(MemberId).zip(voters).collect(), own: quota(7, 5) }
     }
 
     #[test]
@@ -251,7 +253,7 @@ mod tests {
         ] {
             let settings = cluster(voters.map(|(value, cap)| quota(value, cap)));
             assert_eq!(settings.agreed(QUOTA_BYTES), Some(value), "{voters:?}");
-            assert_eq!(settings.capped_by(QUOTA_BYTES), capped_by, "{voters:?}");
+            assert_eq!(settings.capped_by(QUOTA_BYTES), capped_by.map(MemberId), "{voters:?}");
         }
     }
 

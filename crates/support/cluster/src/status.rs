@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LogPosition, PeerUrl, Profile, quorum};
+use crate::{LogPosition, MemberId, PeerUrl, Profile, quorum};
 
 /// A larger difference between two system clocks is reported. Replication does not depend on them.
 pub const CLOCK_DRIFT_SECONDS_MAX: f64 = 1.0;
@@ -19,7 +19,7 @@ pub const CLOCK_DRIFT_SECONDS_MAX: f64 = 1.0;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// This member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The hash of the initial members as 16 hexadecimal digits.
     pub bootstrap_hash: String,
     /// The cluster ID as 16 hexadecimal digits, once this member knows it.
@@ -28,8 +28,13 @@ pub struct NodeStatus {
     pub role: RaftRole,
     /// The current raft term.
     pub term: u64,
-    /// The leader's ID, or 0 if no leader is known.
-    pub leader: u64,
+    /// The leader, if it is known. JSON has 0 for `None`.
+    #[serde(with = "crate::member_id::none_as_zero")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "u64", description = "The leader's ID, or 0 if no leader is known.")
+    )]
+    pub leader: Option<MemberId>,
     /// Index of the last committed entry.
     pub commit: u64,
     /// What this member reports when another one asks for its position.
@@ -38,7 +43,7 @@ pub struct NodeStatus {
     pub members: Vec<MemberStatus>,
     /// The members that are not known to run this version, while the cluster uses an older format.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub upgrade_waits_for: Vec<u64>,
+    pub upgrade_waits_for: Vec<MemberId>,
     /// The newest snapshot.
     pub snapshot: SnapshotStatus,
     /// The status of the write-ahead log.
@@ -68,7 +73,7 @@ impl NodeStatus {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct Finding {
     /// The ID of the member that has failed the check.
-    pub member: u64,
+    pub member: MemberId,
     /// What is wrong.
     pub kind: FindingKind,
     /// A description for operators, such as the name of a corrupt file.
@@ -114,9 +119,9 @@ impl FindingKind {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Verification {
     /// The members that have completed their checks, with or without a finding.
-    pub verified: Vec<u64>,
+    pub verified: Vec<MemberId>,
     /// The members that have not, because they do not respond or cannot read their files.
-    pub unreachable: Vec<u64>,
+    pub unreachable: Vec<MemberId>,
     /// The findings that were open at any time during the verification.
     pub findings: Vec<Finding>,
 }
@@ -152,7 +157,7 @@ pub enum RaftRole {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// The member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The URLs of its peer port.
     pub urls: Vec<PeerUrl>,
     /// The attributes that it advertises.
@@ -193,7 +198,7 @@ pub struct Progress {
 }
 
 /// How far each member is behind the leader, by ID.
-pub type Lags = BTreeMap<u64, Lag>;
+pub type Lags = BTreeMap<MemberId, Lag>;
 
 /// How far a member is behind the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -260,7 +265,7 @@ impl fmt::Display for MemberHealth {
 }
 
 /// The position of each member that has responded, by ID.
-pub type Positions = BTreeMap<u64, Position>;
+pub type Positions = BTreeMap<MemberId, Position>;
 
 /// A member's role and its position in the log, as it reports them itself.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -270,8 +275,13 @@ pub struct Position {
     pub role: RaftRole,
     /// Its current term.
     pub term: u64,
-    /// The ID of its leader, or 0 if it knows none.
-    pub leader: u64,
+    /// The leader, if it is known. JSON has 0 for `None`.
+    #[serde(with = "crate::member_id::none_as_zero")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "u64", description = "The ID of its leader, or 0 if it knows none.")
+    )]
+    pub leader: Option<MemberId>,
     /// Index of the last entry on its disk.
     pub stored: u64,
     /// Index of the last entry that it knows to be committed.
@@ -340,7 +350,7 @@ pub struct WalStatus {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// The peer's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// Its peer URLs.
     pub urls: Vec<PeerUrl>,
     /// Whether the stream of the peer's messages is open.

@@ -1,5 +1,6 @@
 //! The members of a cluster, and its health.
 
+use raftkv_cluster::MemberId;
 use raftkv_cluster::health::ClusterProblem;
 use raftkv_cluster::status::{MemberHealth, Positions, RaftRole};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ pub struct Member {
     pub health: Option<String>,
     /// Never 0, and never reused.
     #[cfg_attr(feature = "schema", schemars(range(min = 1)))]
-    pub id: u64,
+    pub id: MemberId,
     /// Whether this is the leader.
     pub leads: bool,
     /// A name that operators recognize. It need not be unique, and is empty until the first start.
@@ -52,7 +53,7 @@ pub struct MemberList {
 pub struct AddedMember {
     /// The ID that the cluster has chosen.
     #[cfg_attr(feature = "schema", schemars(range(min = 1)))]
-    pub id: u64,
+    pub id: MemberId,
 }
 
 /// The response to `GET /v1/positions`.
@@ -68,7 +69,7 @@ pub struct PositionList {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Verdict {
     /// The ID of the member that has computed it.
-    pub seen_by: u64,
+    pub seen_by: MemberId,
     /// The verdict in one or two sentences.
     pub summary: String,
     /// Whether writes succeed at the members that are not impaired.
@@ -83,7 +84,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// Whether writes succeed at member `id`.
-    pub fn accepts_writes_at(&self, id: u64) -> bool {
+    pub fn accepts_writes_at(&self, id: MemberId) -> bool {
         self.accepts_writes && self.members.iter().any(|member| member.id == id && !member.is_impaired)
     }
 }
@@ -93,7 +94,7 @@ impl Verdict {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct MemberVerdict {
     /// The member's ID.
-    pub id: u64,
+    pub id: MemberId,
     /// Its name, which is empty until its first start.
     pub name: String,
     /// False for a learner.
@@ -106,7 +107,7 @@ pub struct MemberVerdict {
     #[serde(default)]
     // Version 0.3 lacks this field, so generated clients must not require it.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "Vec::is_empty"))]
-    pub unreachable_followers: Vec<u64>,
+    pub unreachable_followers: Vec<MemberId>,
     /// Its role.
     pub role: Option<RaftRole>,
     /// Its current term.

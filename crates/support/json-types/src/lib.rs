@@ -25,6 +25,7 @@ mod tests;
 mod txn;
 mod watch;
 
+pub use raftkv_cluster::MemberId;
 pub use raftkv_cluster::health::{ClusterProblem, Severity};
 pub use raftkv_cluster::status::{Finding, FindingKind, MemberHealth, NodeStatus, Position, RaftRole, Verification};
 

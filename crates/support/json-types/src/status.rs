@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raftkv_cluster::MemberId;
 use raftkv_cluster::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
@@ -93,14 +94,14 @@ pub struct SettingStatus {
     pub value: String,
     /// The voter that has too little memory for a higher value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub capped_by: Option<u64>,
+    pub capped_by: Option<MemberId>,
     /// The value of each voter by ID, if they disagree.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub disagreement: BTreeMap<u64, String>,
+    pub disagreement: BTreeMap<MemberId, String>,
     /// The voters that have not announced their value. Until they have, the cluster postpones
     /// irreversible steps, such as deleting old backups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub waits_for: Vec<u64>,
+    pub waits_for: Vec<MemberId>,
 }
 
 impl SettingStatus {

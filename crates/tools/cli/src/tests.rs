@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftkv_config::LogFormat;
-use raftkv_log::{Options, PeerUrl, Startup};
+use raftkv_log::{MemberId, Options, PeerUrl, Startup};
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn defaults_start_one_node_on_port_9121() {
     let config = serve("").unwrap();
     assert_eq!((config.id, config.port, config.log_format), (None, 9121, LogFormat::Text));
     assert_eq!(config.cluster.len(), 1);
-    assert_eq!(config.cluster[0].id, 1);
+    assert_eq!(config.cluster[0].id, MemberId(1));
     assert_eq!(config.cluster[0].urls, [PeerUrl::parse("http://127.0.0.1:9021").unwrap()]);
     assert_eq!((&config.listen, &config.listen_peer), (&None, &None));
     assert_eq!(config.data_dir(), PathBuf::from("raftkv-default"));
@@ -76,9 +76,9 @@ fn every_flag_sets_its_value() {
                 --wal-segment-bytes 1GiB --log-format json";
     for line in [line.to_owned(), line.replace("--", "-"), line.replace("10s", "10000ms").replace("4MiB", "4194304")] {
         let config = serve(&line).unwrap();
-        assert_eq!((config.id, config.port, config.log_format), (Some(2), 0, LogFormat::Json));
+        assert_eq!((config.id, config.port, config.log_format), (Some(MemberId(2)), 0, LogFormat::Json));
         let urls: Vec<_> = config.cluster.iter().map(|member| (member.id, member.urls.len())).collect();
-        assert_eq!(urls, [(1, 1), (2, 2)]);
+        assert_eq!(urls, [(MemberId(1), 1), (MemberId(2), 2)]);
         let old: Vec<String> = config.moved_from.iter().flatten().map(ToString::to_string).collect();
         assert_eq!(old, ["http://d:1", "http://e:1", "http://f:1"]);
         assert_eq!(config.listen, Some(vec!["[::1]:80".to_owned()]));
@@ -101,7 +101,7 @@ fn every_flag_sets_its_value() {
 #[test]
 fn one_dash_flags_work_as_in_go() {
     assert_eq!(serve("-id 1 -port=12380").unwrap().port, 12380);
-    assert_eq!(serve("-id=3 --id=2").unwrap().id, Some(2), "the last value wins");
+    assert_eq!(serve("-id=3 --id=2").unwrap().id, Some(MemberId(2)), "the last value wins");
     assert_eq!(serve("-data-dir=x").unwrap().data_dir(), PathBuf::from("x"));
 }
 
@@ -312,5 +312,5 @@ fn procfile_and_script_start_same_members() {
         ids.extend(config.id);
         ports.push(config.port);
     }
-    assert_eq!((ids, ports), (vec![1, 2, 3], vec![12380, 22380, 32380]));
+    assert_eq!((ids, ports), ([1, 2, 3].map(MemberId).to_vec(), vec![12380, 22380, 32380]));
 }

@@ -1,7 +1,7 @@
 //! Lists and changes the members of the cluster, and reads their status.
 
 use hyper::Method;
-use raftkv_json_types::{AddedMember, Member, MemberList, Status, Verdict, Verification};
+use raftkv_json_types::{AddedMember, Member, MemberId, MemberList, Status, Verdict, Verification};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -40,7 +40,7 @@ impl Client {
     ///
     /// - [`Error::Rejected`] if a URL is invalid, or conflicts with the URLs of the other members.
     /// - The [common errors](Error#common-errors).
-    pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<u64, Error> {
+    pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<MemberId, Error> {
         let request = ClientRequest::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
         Ok(self.fetch::<AddedMember>(request.body(urls.to_owned().into())).await?.id)
     }
@@ -52,7 +52,7 @@ impl Client {
     /// - [`Error::NotFound`] if there is no such member.
     /// - [`Error::Rejected`] if a URL is invalid, in use or unreachable.
     /// - The [common errors](Error#common-errors).
-    pub async fn update_member(&self, id: u64, urls: &str) -> Result<(), Error> {
+    pub async fn update_member(&self, id: MemberId, urls: &str) -> Result<(), Error> {
         let request = ClientRequest::new(Method::PUT, &format!("/v1/members/{id}")).body(urls.to_owned().into());
         match self.send(request.when(Condition::Exists)).await {
             Err(Error::Condition(why)) => Err(Error::NotFound(why)),
@@ -67,7 +67,7 @@ impl Client {
     /// - [`Error::Rejected`] if the member is the last voter, or the other voters would have no
     ///   quorum.
     /// - The [common errors](Error#common-errors).
-    pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
+    pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
         self.send(ClientRequest::new(Method::DELETE, &format!("/v1/members/{id}"))).await.map(drop)
     }
 
@@ -78,7 +78,7 @@ impl Client {
     /// - [`Error::Rejected`] if the member does not exist, has not caught up, or is too small to
     ///   vote.
     /// - The [common errors](Error#common-errors).
-    pub async fn promote_member(&self, id: u64) -> Result<(), Error> {
+    pub async fn promote_member(&self, id: MemberId) -> Result<(), Error> {
         self.send(ClientRequest::new(Method::POST, &format!("/v1/members/{id}/promote"))).await.map(drop)
     }
 
@@ -88,7 +88,7 @@ impl Client {
     ///
     /// - [`Error::Rejected`] if the member is not a voter, or does not take over.
     /// - The [common errors](Error#common-errors).
-    pub async fn transfer_leadership(&self, id: u64) -> Result<(), Error> {
+    pub async fn transfer_leadership(&self, id: MemberId) -> Result<(), Error> {
         self.send(ClientRequest::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
     }
 

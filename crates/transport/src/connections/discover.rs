@@ -10,7 +10,7 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
-use raftkv_cluster::{Member, PeerUrl};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 use raftkv_net::{DialError, Tls, explain, is_other_protocol};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::timeout;
@@ -51,7 +51,7 @@ pub async fn join(
     tls: &Tls,
     url: &PeerUrl,
     request: &JoinRequest,
-) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+) -> Result<Result<MemberId, ChangeFailure>, DiscoveryError> {
     let body = serde_json::to_vec(request).expect("a join request is plain data");
     // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
     exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
@@ -93,7 +93,7 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
 ///
 /// The two differ if discovery has found the member elsewhere. Either may be stale, so the search
 /// for a duplicate tries both.
-pub fn possible_urls(id: u64, dialed: Vec<PeerUrl>, logged: &[Member]) -> Vec<PeerUrl> {
+pub fn possible_urls(id: MemberId, dialed: Vec<PeerUrl>, logged: &[Member]) -> Vec<PeerUrl> {
     let mut urls = dialed;
     if let Some(member) = logged.iter().find(|member| member.id == id) {
         for url in &member.urls {

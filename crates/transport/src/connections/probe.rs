@@ -10,8 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use raftkv_cluster::metrics;
 use raftkv_cluster::status::CLOCK_DRIFT_SECONDS_MAX;
+use raftkv_cluster::{MemberId, metrics};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -27,7 +27,7 @@ const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// The response to `GET /raft/probing`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Probe {
-    pub id: u64,
+    pub id: MemberId,
     /// 16 hex digits, as in the headers.
     pub bootstrap_hash: String,
     pub unix_micros: u64,
@@ -46,7 +46,7 @@ impl Probe {
 
 /// Probes a peer every [`PROBE_INTERVAL`] and when it connects, until the task is cancelled.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
-    let label = metrics::PeerLabel { peer: peer.id };
+    let label = metrics::PeerLabel { peer: peer.id.0 };
     let mut was_drifting = false;
     let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -83,12 +83,12 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         let is_drifting = drift.abs() > CLOCK_DRIFT_SECONDS_MAX;
         if is_drifting && !was_drifting {
             tracing::warn!(
-                peer = peer.id,
+                peer = peer.id.0,
                 drift_seconds = drift,
                 "the peer's clock differs from this member's; synchronize the clocks with NTP"
             );
         } else if was_drifting && !is_drifting {
-            tracing::info!(peer = peer.id, drift_seconds = drift, "the peer's clock agrees with this member's again");
+            tracing::info!(peer = peer.id.0, drift_seconds = drift, "the peer's clock agrees with this member's again");
         }
         was_drifting = is_drifting;
     }

@@ -38,7 +38,7 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infallible {
     loop {
         if let Err(error) = supply_one(shared, peer, address).await {
-            tracing::debug!(peer = peer.id, %error, "a reverse connection ended unused");
+            tracing::debug!(peer = peer.id.0, %error, "a reverse connection ended unused");
             sleep(RETRY_DELAY).await;
         }
     }
@@ -78,7 +78,7 @@ pub fn accept(shared: &Shared, peer: Arc<Peer>, request: Request<Incoming>) {
                 peer.reverse_slot.put(connection);
                 peer.connect_now.notify_one();
             }
-            Err(error) => tracing::debug!(peer = peer.id, %error, "cannot accept a reverse connection"),
+            Err(error) => tracing::debug!(peer = peer.id.0, %error, "cannot accept a reverse connection"),
         }
     });
 }

@@ -17,7 +17,8 @@ use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request};
 use parking_lot::Mutex;
 use raftkv_cluster::{
-    ClusterId, LogSummary, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids, parse_hex,
+    ClusterId, LogSummary, MemberId, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids,
+    parse_hex,
 };
 
 use super::rejection::{PeerRejection, RequestError};
@@ -59,7 +60,7 @@ const LOG: HeaderName = HeaderName::from_static("x-raft-log");
 
 /// This member, as it identifies itself to peers.
 pub struct LocalIdentity {
-    pub id: u64,
+    pub id: MemberId,
     pub bootstrap_hash: u64,
     /// Set once this member knows it.
     cluster_id: OnceLock<ClusterId>,
@@ -113,7 +114,7 @@ pub struct Incarnation {
 /// The sender of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requester {
-    pub id: u64,
+    pub id: MemberId,
     pub cluster_id: Option<ClusterId>,
     pub sender: Sender,
     pub urls: Vec<PeerUrl>,
@@ -124,12 +125,12 @@ pub struct Requester {
 pub struct Responder {
     pub cluster_id: Option<ClusterId>,
     pub sender: Sender,
-    /// The sender's current leader, or 0 for none.
-    pub leader: u64,
+    /// The sender's current leader, if it knows one.
+    pub leader: Option<MemberId>,
 }
 
 impl LocalIdentity {
-    pub fn new(id: u64, bootstrap_hash: u64, process: &Process, urls: &[PeerUrl]) -> Self {
+    pub fn new(id: MemberId, bootstrap_hash: u64, process: &Process, urls: &[PeerUrl]) -> Self {
         let cluster_id = OnceLock::new();
         let sender = Sender::new(process);
         let urls = format_urls(urls);
@@ -168,19 +169,19 @@ impl LocalIdentity {
     }
 
     /// Creates a request to member `to`, with all headers.
-    pub fn request(&self, method: Method, path: &'static str, to: u64, body: Bytes) -> Request<Full<Bytes>> {
+    pub fn request(&self, method: Method, path: &'static str, to: MemberId, body: Bytes) -> Request<Full<Bytes>> {
         self.request_with(method, path, to, Full::new(body))
     }
 
     /// Like [`LocalIdentity::request`], with any type of body.
-    pub fn request_with<B>(&self, method: Method, path: &'static str, to: u64, body: B) -> Request<B> {
+    pub fn request_with<B>(&self, method: Method, path: &'static str, to: MemberId, body: B) -> Request<B> {
         let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = hyper::Uri::from_static(path);
         let headers = request.headers_mut();
         headers.insert(HOST, PEER_HOST);
         self.insert_sender(headers);
-        headers.insert(TO, to.into());
+        headers.insert(TO, to.0.into());
         headers.insert(URLS, self.urls.clone());
         if path == STREAM
             && let Some(log) = *self.log.lock()
@@ -192,9 +193,9 @@ impl LocalIdentity {
     }
 
     /// Inserts the response headers, which identify this member and its current leader.
-    pub fn insert_response_headers(&self, headers: &mut HeaderMap, leader: u64) {
+    pub fn insert_response_headers(&self, headers: &mut HeaderMap, leader: Option<MemberId>) {
         self.insert_sender(headers);
-        headers.insert(LEADER, leader.into());
+        headers.insert(LEADER, MemberId::or_zero(leader).into());
         if !self.replaces.is_empty() {
             let ids = HeaderValue::try_from(format_cluster_ids(&self.replaces)).expect("numbers and commas are valid");
             headers.insert(REPLACES, ids);
@@ -202,7 +203,7 @@ impl LocalIdentity {
     }
 
     fn insert_sender(&self, headers: &mut HeaderMap) {
-        headers.insert(FROM, self.id.into());
+        headers.insert(FROM, self.id.0.into());
         headers.insert(BOOTSTRAP_HASH, format_hex(self.bootstrap_hash));
         if let Some(cluster_id) = self.cluster_id.get() {
             headers.insert(CLUSTER_ID, format_hex(cluster_id.get()));
@@ -218,8 +219,9 @@ impl LocalIdentity {
     /// The caller must still check the sender's directory ID with the node, and its boot number.
     pub fn check_request(&self, headers: &HeaderMap) -> Result<Requester, RequestError> {
         check_host_and_version(headers)?;
-        let id = decimal(headers, &FROM).filter(|id| *id != 0).ok_or(RequestError::Malformed("X-Raft-From"))?;
-        let to = decimal(headers, &TO).ok_or(RequestError::Malformed("X-Raft-To"))?;
+        let id = decimal(headers, &FROM).and_then(MemberId::from_optional);
+        let id = id.ok_or(RequestError::Malformed("X-Raft-From"))?;
+        let to = decimal(headers, &TO).map(MemberId).ok_or(RequestError::Malformed("X-Raft-To"))?;
         let bootstrap_hash = hex(headers, &BOOTSTRAP_HASH).ok_or(RequestError::Malformed("X-Raft-Bootstrap-Hash"))?;
         let directory_id = hex(headers, &DIRECTORY_ID).ok_or(RequestError::Malformed("X-Raft-Directory-ID"))?;
         let boot = decimal(headers, &BOOT).ok_or(RequestError::Malformed("X-Raft-Boot"))?;
@@ -252,7 +254,7 @@ impl LocalIdentity {
     /// Checks that a response comes from member `peer` of this cluster.
     ///
     /// The caller still has to check the sender's directory ID and boot number.
-    pub fn check_response(&self, headers: &HeaderMap, peer: u64) -> Result<Responder, PeerRejection> {
+    pub fn check_response(&self, headers: &HeaderMap, peer: MemberId) -> Result<Responder, PeerRejection> {
         if decimal(headers, &PROTOCOL).is_some_and(|version| !VERSIONS.contains(&version)) {
             return Err(PeerRejection::Version);
         }
@@ -264,10 +266,10 @@ impl LocalIdentity {
             return Err(PeerRejection::AnotherCluster);
         }
         match (decimal(headers, &FROM), hex(headers, &DIRECTORY_ID), decimal(headers, &BOOT)) {
-            (Some(from), Some(directory_id), Some(boot)) if from == peer => Ok(Responder {
+            (Some(from), Some(directory_id), Some(boot)) if MemberId(from) == peer => Ok(Responder {
                 cluster_id,
                 sender: Sender::from_headers(headers, Incarnation { directory_id, boot }),
-                leader: decimal(headers, &LEADER).unwrap_or(0),
+                leader: decimal(headers, &LEADER).and_then(MemberId::from_optional),
             }),
             _ => Err(PeerRejection::WrongReceiver),
         }
@@ -385,7 +387,7 @@ mod tests {
 
     fn identity(id: u64, bootstrap_hash: u64) -> LocalIdentity {
         LocalIdentity::new(
-            id,
+            MemberId(id),
             bootstrap_hash,
             &process(),
             &[PeerUrl::parse("http://a:1").unwrap(), PeerUrl::parse("http://b:2").unwrap()],
@@ -393,13 +395,13 @@ mod tests {
     }
 
     fn request(from: &LocalIdentity, to: u64) -> HeaderMap {
-        from.request(Method::GET, STREAM, to, Bytes::new()).headers().clone()
+        from.request(Method::GET, STREAM, MemberId(to), Bytes::new()).headers().clone()
     }
 
     #[test]
     fn request_names_its_sender() {
         let requester = identity(2, 9).check_request(&request(&identity(1, 9), 2)).unwrap();
-        assert_eq!((requester.id, requester.sender.process(), requester.urls.len()), (1, Ok(process()), 2));
+        assert_eq!((requester.id, requester.sender.process(), requester.urls.len()), (MemberId(1), Ok(process()), 2));
     }
 
     #[test]
@@ -414,7 +416,8 @@ mod tests {
     #[test]
     fn member_may_have_16_addresses() {
         let is_accepted = |count: usize| {
-            let requester = LocalIdentity::new(1, 9, &process(), &vec![PeerUrl::parse("http://a:1").unwrap(); count]);
+            let requester =
+                LocalIdentity::new(MemberId(1), 9, &process(), &vec![PeerUrl::parse("http://a:1").unwrap(); count]);
             identity(2, 9).check_request(&request(&requester, 2)).is_ok()
         };
         assert_eq!((URLS_MAX, is_accepted(URLS_MAX), is_accepted(URLS_MAX + 1)), (16, true, false));
@@ -458,18 +461,18 @@ mod tests {
     #[test]
     fn response_from_another_sender_is_rejected() {
         let mut headers = HeaderMap::new();
-        identity(2, 9).insert_response_headers(&mut headers, 3);
+        identity(2, 9).insert_response_headers(&mut headers, Some(MemberId(3)));
         let receiver = identity(1, 9);
         assert_eq!(
-            receiver.check_response(&headers, 2),
-            Ok(Responder { cluster_id: None, sender: Sender::new(&process()), leader: 3 })
+            receiver.check_response(&headers, MemberId(2)),
+            Ok(Responder { cluster_id: None, sender: Sender::new(&process()), leader: Some(MemberId(3)) })
         );
-        assert_eq!(receiver.check_response(&headers, 4), Err(PeerRejection::WrongReceiver));
-        assert_eq!(identity(1, 8).check_response(&headers, 2), Err(PeerRejection::BootstrapMismatch));
-        assert_eq!(receiver.check_response(&HeaderMap::new(), 2), Err(PeerRejection::BootstrapMismatch));
+        assert_eq!(receiver.check_response(&headers, MemberId(4)), Err(PeerRejection::WrongReceiver));
+        assert_eq!(identity(1, 8).check_response(&headers, MemberId(2)), Err(PeerRejection::BootstrapMismatch));
+        assert_eq!(receiver.check_response(&HeaderMap::new(), MemberId(2)), Err(PeerRejection::BootstrapMismatch));
         headers.remove(BOOT);
-        assert_eq!(receiver.check_response(&headers, 2), Err(PeerRejection::WrongReceiver));
+        assert_eq!(receiver.check_response(&headers, MemberId(2)), Err(PeerRejection::WrongReceiver));
         headers.insert(PROTOCOL, VERSION_OF_0_2.into());
-        assert_eq!(receiver.check_response(&headers, 2), Err(PeerRejection::Version));
+        assert_eq!(receiver.check_response(&headers, MemberId(2)), Err(PeerRejection::Version));
     }
 }

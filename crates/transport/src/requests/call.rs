@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use raftkv_cluster::MemberId;
 use tokio::time::timeout;
 
 use crate::IO_TIMEOUT;
@@ -16,7 +17,7 @@ use crate::supervisor::PeerSupervisor;
 pub const CALL_BYTES_MAX: usize = 64 << 10;
 
 /// Sends a call to member `to`. Returns its response.
-pub async fn call(supervisor: &PeerSupervisor, to: u64, body: Bytes) -> Result<Bytes, ForwardError> {
+pub async fn call(supervisor: &PeerSupervisor, to: MemberId, body: Bytes) -> Result<Bytes, ForwardError> {
     if body.len() > CALL_BYTES_MAX {
         let error = format!("the request has {} bytes, but the limit is {CALL_BYTES_MAX}", body.len());
         return Err(ForwardError::NotSent(error));

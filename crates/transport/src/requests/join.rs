@@ -6,13 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raftkv_channels::{ChangeFailure, ClusterChange};
+use raftkv_cluster::MemberId;
 use tokio::sync::oneshot;
 use tracing::info;
 
 use crate::events::PeerEvent;
 use crate::state::shared::Shared;
 
-type JoinOutcome = Option<Result<u64, ChangeFailure>>;
+type JoinOutcome = Option<Result<MemberId, ChangeFailure>>;
 
 /// Passes a verified change from the process at `address` to the node. Returns the member's ID, or
 /// `None` if the node does not respond in time.

@@ -49,7 +49,7 @@ pub async fn receive_snapshot(
     if let Err(error) = &received
         && peer.log_throttles.snapshot_rejected.is_due()
     {
-        tracing::warn!(peer = peer.id, "rejected a snapshot: {error}; the leader will retry");
+        tracing::warn!(peer = peer.id.0, "rejected a snapshot: {error}; the leader will retry");
     }
     received
 }

@@ -15,6 +15,7 @@ use hyper::{Method, StatusCode};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::blocking::WriteFn;
 use raftkv_channels::WriteSnapshot;
+use raftkv_cluster::MemberId;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::connections::dial::{connect, drive, handshake};
@@ -50,13 +51,13 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
             Err(error) => Err(error.to_owned()),
         };
 
-        let to = message.to;
+        let to = MemberId(message.to);
         let index = message.get_snapshot().get_metadata().index;
         match &result {
-            Ok(()) => tracing::info!(peer = to, index, "delivered a snapshot"),
+            Ok(()) => tracing::info!(peer = to.0, index, "delivered a snapshot"),
             Err(error) => {
                 if peer.is_none_or(|peer| peer.log_throttles.snapshot_not_delivered.is_due()) {
-                    tracing::warn!(peer = to, index, error, "cannot send a snapshot; the leader will retry");
+                    tracing::warn!(peer = to.0, index, error, "cannot send a snapshot; the leader will retry");
                 }
             }
         }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use raftkv_cluster::metrics;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::SnapshotProgress;
+use raftkv_cluster::{MemberId, metrics};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
@@ -17,7 +17,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The snapshots that this member and one peer exchange.
 pub struct Transfers {
-    peer: u64,
+    peer: MemberId,
     /// One permit: a peer gets one snapshot at a time.
     pub send_slot: Arc<Semaphore>,
     sent_bytes: Counter,
@@ -27,8 +27,8 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    pub fn new(peer: u64, metrics: &Metrics) -> Self {
-        let label = metrics::PeerLabel { peer };
+    pub fn new(peer: MemberId, metrics: &Metrics) -> Self {
+        let label = metrics::PeerLabel { peer: peer.0 };
         Transfers {
             peer,
             send_slot: Arc::new(Semaphore::new(1)),
@@ -68,7 +68,7 @@ impl Transfers {
 /// Counts the bytes of one transfer. The transfer owns its meter, and [`Transfers`] has only a weak
 /// reference, so a finished transfer disappears from the status.
 pub struct TransferMeter {
-    peer: u64,
+    peer: MemberId,
     action: &'static str,
     /// The estimated size of the snapshot.
     estimated_bytes: u64,
@@ -84,8 +84,8 @@ struct MeterState {
 }
 
 impl TransferMeter {
-    fn start(peer: u64, action: &'static str, estimated_bytes: u64, counter: Counter) -> Arc<TransferMeter> {
-        tracing::info!(peer, estimated_bytes, "{action}");
+    fn start(peer: MemberId, action: &'static str, estimated_bytes: u64, counter: Counter) -> Arc<TransferMeter> {
+        tracing::info!(peer = peer.0, estimated_bytes, "{action}");
         let now = Instant::now();
         let state = Mutex::new(MeterState { done_bytes: 0, is_complete: false, last_progress: now, last_logged: now });
         Arc::new(TransferMeter { peer, action, estimated_bytes, counter, state })
@@ -101,7 +101,7 @@ impl TransferMeter {
         if now - state.last_logged >= LOG_INTERVAL {
             state.last_logged = now;
             let TransferMeter { peer, action, estimated_bytes, .. } = self;
-            tracing::info!(peer, done_bytes = state.done_bytes, estimated_bytes, "still {action}");
+            tracing::info!(peer = peer.0, done_bytes = state.done_bytes, estimated_bytes, "still {action}");
         }
     }
 
@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_is_longer_after_the_last_byte() {
-        let meter = TransferMeter::start(2, "sending a snapshot", 100, Counter::default());
+        let meter = TransferMeter::start(MemberId(2), "sending a snapshot", 100, Counter::default());
         let start = Instant::now();
         meter.stalled().await;
         assert_eq!(start.elapsed().as_secs(), STALL_TIMEOUT.as_secs());

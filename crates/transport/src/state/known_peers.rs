@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use raftkv_cluster::MemberId;
 
 use crate::events::{EventSender, PeerEvent};
 use crate::protocol::handshake::{Incarnation, Sender};
@@ -22,7 +23,7 @@ pub struct KnownPeers {
 #[derive(Default)]
 struct Known {
     /// The accepted process of each peer, by member ID.
-    processes: BTreeMap<u64, Incarnation>,
+    processes: BTreeMap<MemberId, Incarnation>,
     /// Counts the calls to [`KnownPeers::forget`].
     forget_count: u64,
 }
@@ -31,7 +32,7 @@ impl KnownPeers {
     /// Checks that the node accepts this process of a peer.
     ///
     /// Asks the node unless it has accepted the process before.
-    pub async fn check(&self, events: &EventSender, peer: u64, sender: &Sender) -> Result<(), RequestError> {
+    pub async fn check(&self, events: &EventSender, peer: MemberId, sender: &Sender) -> Result<(), RequestError> {
         let incarnation = sender.incarnation;
         if self.contains(peer, incarnation) {
             return Ok(());
@@ -61,12 +62,12 @@ impl KnownPeers {
     }
 
     /// Returns whether the node has accepted this process of a peer.
-    pub fn contains(&self, peer: u64, incarnation: Incarnation) -> bool {
+    pub fn contains(&self, peer: MemberId, incarnation: Incarnation) -> bool {
         self.known.lock().processes.get(&peer) == Some(&incarnation)
     }
 
     /// Forgets a peer that was removed. The node is asked again at the peer's next attempt.
-    pub fn forget(&self, peer: u64) {
+    pub fn forget(&self, peer: MemberId) {
         let mut known = self.known.lock();
         known.processes.remove(&peer);
         known.forget_count += 1;

@@ -20,7 +20,7 @@ use raftkv_base::LogThrottle;
 use raftkv_base::window::{Seen, Window};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
-use raftkv_cluster::{ClusterId, PeerUrl, metrics};
+use raftkv_cluster::{ClusterId, MemberId, PeerUrl, metrics};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -44,7 +44,7 @@ const NO_INCARNATION: Incarnation = Incarnation { directory_id: 0, boot: 0 };
 
 /// One peer. The supervisor starts its tasks.
 pub struct Peer {
-    pub id: u64,
+    pub id: MemberId,
     pub outbox: Outbox,
     /// Wakes the task that opens the stream, which then connects immediately.
     pub connect_now: Notify,
@@ -146,8 +146,8 @@ pub enum StreamState {
 }
 
 impl Peer {
-    pub fn new(id: u64, urls: Vec<PeerUrl>, is_listed: bool, metrics: &Metrics, stop: CancellationToken) -> Self {
-        let label = metrics::PeerLabel { peer: id };
+    pub fn new(id: MemberId, urls: Vec<PeerUrl>, is_listed: bool, metrics: &Metrics, stop: CancellationToken) -> Self {
+        let label = metrics::PeerLabel { peer: id.0 };
         Peer {
             id,
             outbox: Outbox::default(),
@@ -331,7 +331,7 @@ impl Peer {
         let is_same_directory = received.incarnation.directory_id == incarnation.directory_id;
         if is_same_directory && incarnation.boot < received.incarnation.boot {
             if self.log_throttles.superseded.is_due() {
-                let peer = self.id;
+                let peer = self.id.0;
                 let boot = incarnation.boot;
                 let newest = received.incarnation.boot;
                 tracing::warn!(
@@ -407,7 +407,7 @@ impl Peer {
             return;
         }
         health.logged = Some(stream);
-        let peer = self.id;
+        let peer = self.id.0;
         let error = health.last_error.as_deref().unwrap_or_default();
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
@@ -464,7 +464,7 @@ mod tests {
 
     fn unlisted_peer() -> Peer {
         let urls = ["http://a:1", "http://b:2"].map(|url| PeerUrl::parse(url).unwrap());
-        Peer::new(2, urls.into(), false, &Metrics::default(), CancellationToken::new())
+        Peer::new(MemberId(2), urls.into(), false, &Metrics::default(), CancellationToken::new())
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_base::LogThrottle;
+use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_net::{Connection, Port, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
@@ -89,13 +90,13 @@ impl Shared {
         })
     }
 
-    /// Returns the leader that this member reports to its peers, 0 for none.
-    pub fn leader(&self) -> u64 {
-        self.leader.load(Ordering::Relaxed)
+    /// Returns the leader that this member reports to its peers.
+    pub fn leader(&self) -> Option<MemberId> {
+        MemberId::from_optional(self.leader.load(Ordering::Relaxed))
     }
 
-    pub fn set_leader(&self, leader: u64) {
-        self.leader.store(leader, Ordering::Relaxed);
+    pub fn set_leader(&self, leader: Option<MemberId>) {
+        self.leader.store(MemberId::or_zero(leader), Ordering::Relaxed);
     }
 
     /// Sends the message in a peer's frame to the node, unless it is a duplicate.
@@ -114,10 +115,10 @@ impl Shared {
     pub fn check_frame(&self, peer: &Peer, frame: PeerFrame) -> Result<Option<Packet>, FrameError> {
         let PeerFrame { boot, sequence, packet } = frame;
         let message = &packet.message;
-        if message.from != peer.id {
+        if MemberId(message.from) != peer.id {
             return Err(FrameError::WrongSender(message.from));
         }
-        if message.to != self.identity.id {
+        if MemberId(message.to) != self.identity.id {
             return Err(FrameError::WrongReceiver(message.to));
         }
         let is_new = peer.check_sequence(boot, sequence)?;

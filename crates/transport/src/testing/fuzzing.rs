@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use raft::eraftpb::Message;
-use raftkv_cluster::Process;
+use raftkv_cluster::{MemberId, Process};
 
 use super::{FRAME_OVERHEAD_BYTES, decode_one};
 use crate::protocol::frame;
@@ -82,7 +82,7 @@ fn frame_with(message: &[u8]) -> Vec<u8> {
 /// Each line is `name: value`.
 pub fn handshake(bytes: &[u8]) {
     let lines = bytes.split(|byte| *byte == b'\n');
-    let identity = LocalIdentity::new(1, 0xc1, &process(), &[]);
+    let identity = LocalIdentity::new(MemberId(1), 0xc1, &process(), &[]);
     let mut headers = HeaderMap::new();
     for line in lines.take(100) {
         let mut parts = line.splitn(2, |byte| *byte == b':');
@@ -96,20 +96,20 @@ pub fn handshake(bytes: &[u8]) {
         if let Ok(process) = sender.process() {
             let again = LocalIdentity::new(*id, 0xc1, &process, urls);
             cluster_id.iter().for_each(|cluster_id| again.set_cluster_id(*cluster_id));
-            let again = again.request(Method::POST, CALL, 1, Bytes::new());
+            let again = again.request(Method::POST, CALL, MemberId(1), Bytes::new());
             let again = identity.check_request(again.headers()).expect("the headers of a member are valid");
             assert_eq!((again.id, again.cluster_id, &again.urls), (*id, *cluster_id, urls));
             assert_eq!(again.sender.process(), Ok(process));
         }
     }
-    if let Ok(responder) = identity.check_response(&headers, 2)
+    if let Ok(responder) = identity.check_response(&headers, MemberId(2))
         && let Ok(process) = responder.sender.process()
     {
         let mut response = HeaderMap::new();
-        let peer = LocalIdentity::new(2, 0xc1, &process, &[]);
+        let peer = LocalIdentity::new(MemberId(2), 0xc1, &process, &[]);
         responder.cluster_id.iter().for_each(|cluster_id| peer.set_cluster_id(*cluster_id));
         peer.insert_response_headers(&mut response, responder.leader);
-        let again = identity.check_response(&response, 2).expect("the headers of a member are valid");
+        let again = identity.check_response(&response, MemberId(2)).expect("the headers of a member are valid");
         assert_eq!(
             (again.cluster_id, again.leader, again.sender.process()),
             (responder.cluster_id, responder.leader, Ok(process))
@@ -138,9 +138,10 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
 
     let urls =
         [PeerUrl::parse("http://a:1").expect("plain data"), PeerUrl::parse("http://[::1]:2").expect("plain data")];
-    let request = LocalIdentity::new(2, 0xc1, &process(), &urls).request(Method::POST, CALL, 1, Bytes::new());
+    let request =
+        LocalIdentity::new(MemberId(2), 0xc1, &process(), &urls).request(Method::POST, CALL, MemberId(1), Bytes::new());
     let mut response = HeaderMap::new();
-    LocalIdentity::new(2, 0xc1, &process(), &[]).insert_response_headers(&mut response, 1);
+    LocalIdentity::new(MemberId(2), 0xc1, &process(), &[]).insert_response_headers(&mut response, Some(MemberId(1)));
     response.insert(REJECTION, HeaderValue::from_static("removed"));
     let text = |headers: &HeaderMap| {
         let lines = headers.iter().map(|(name, value)| format!("\n{name}: {}", value.to_str().expect("plain data")));

@@ -9,7 +9,7 @@ async fn call_from_a_rejected_member_is_not_sent() {
     let two = Node::alone(2);
     two.peer_checks.lock().unwrap().insert(1, Err(PeerRejection::NotAMember));
     one.set_peers(vec![member(2, &two.url)]);
-    let outcome = one.transport.call(2, Bytes::new()).await;
+    let outcome = one.transport.call(MemberId(2), Bytes::new()).await;
     assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "{outcome:?}");
 }
 
@@ -17,7 +17,7 @@ async fn call_from_a_rejected_member_is_not_sent() {
 #[tokio::test]
 async fn call_without_a_response_is_unknown() {
     let (one, mut two) = pair().await;
-    let asked = tokio::spawn(one.transport.call(2, Bytes::new()));
+    let asked = tokio::spawn(one.transport.call(MemberId(2), Bytes::new()));
     let wanted = |event| if let PeerEvent::Call { reply, .. } = event { Some(reply) } else { None };
     let _reply = two.event("a call", wanted).await;
     two.transport.close().await;
@@ -28,7 +28,7 @@ async fn call_without_a_response_is_unknown() {
 async fn membership_change_returns_the_leaders_response() {
     let (one, mut two) = pair().await;
     let change = Bytes::from_static(b"{\"remove\":3}");
-    let asked = tokio::spawn(one.transport.call(2, change.clone()));
+    let asked = tokio::spawn(one.transport.call(MemberId(2), change.clone()));
     let wanted = |event| match event {
         PeerEvent::Call { body, reply } => Some((body, reply)),
         _ => None,
@@ -40,7 +40,7 @@ async fn membership_change_returns_the_leaders_response() {
     assert_eq!(asked.await.unwrap(), Ok(response));
     // The leader accepts the change and drops the reply, or sends a response that is too large.
     for response in [None, Some(vec![0; CALL_BYTES_MAX + 1])] {
-        let asked = tokio::spawn(one.transport.call(2, change.clone()));
+        let asked = tokio::spawn(one.transport.call(MemberId(2), change.clone()));
         let (_, reply) = two.event("a membership change", wanted).await;
         if let Some(response) = response {
             reply.send(response.into()).unwrap();
@@ -56,7 +56,7 @@ async fn membership_change_too_large_or_undeliverable_fails() {
     let (one, two) = pair().await;
     one.set_peers(vec![member(2, &two.url), member(3, &dead_url())]);
     for (leader, bytes) in [(2, CALL_BYTES_MAX + 1), (3, 1), (4, 1)] {
-        let outcome = one.transport.call(leader, vec![0; bytes].into()).await;
+        let outcome = one.transport.call(MemberId(leader), vec![0; bytes].into()).await;
         assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
     }
 }
@@ -65,16 +65,16 @@ async fn membership_change_too_large_or_undeliverable_fails() {
 async fn call_behind_too_many_others_is_not_sent() {
     let one = Node::alone(1);
     one.set_peers(vec![member(2, &dead_url())]);
-    let peer = one.transport.supervisor.peer(2).unwrap();
+    let peer = one.transport.supervisor.peer(MemberId(2)).unwrap();
     let _others = peer.calling.try_acquire_many(peer.calling.available_permits() as u32).unwrap();
-    let outcome = one.transport.call(2, Bytes::new()).await;
+    let outcome = one.transport.call(MemberId(2), Bytes::new()).await;
     assert!(matches!(&outcome, Err(ForwardError::NotSent(why)) if why.contains("too many")), "{outcome:?}");
 }
 
 #[tokio::test]
 async fn restart_of_the_peer_ends_call_and_stream() {
     let (mut one, mut two) = pair().await;
-    let asked = tokio::spawn(one.transport.call(2, Bytes::new()));
+    let asked = tokio::spawn(one.transport.call(MemberId(2), Bytes::new()));
     let wanted = |event| if let PeerEvent::Call { reply, .. } = event { Some(reply) } else { None };
     let _reply = two.event("a call", wanted).await;
     announce_restart(2, &one);

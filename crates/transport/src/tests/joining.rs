@@ -42,7 +42,7 @@ async fn port_reports_each_stage_of_startup() {
     port.set_report(empty(7));
     assert_eq!(discover(&PLAIN, &url).await, Ok(empty(7)));
     let mut one = Node::start(1, 1, port.into_listeners().remove(0), &url, Vec::new());
-    let view = ClusterView { id: 1, directories: [(1, u64::MAX)].into(), ..ClusterView::default() };
+    let view = ClusterView { id: MemberId(1), directories: [(MemberId(1), u64::MAX)].into(), ..ClusterView::default() };
     let (report, ()) = tokio::join!(discover(&PLAIN, &url), one.describe(Some(view.clone())));
     assert_eq!(report, Ok(Report::Member(view)));
     assert!(one.transport.status().is_empty(), "the sender does not become a peer");
@@ -55,7 +55,7 @@ async fn only_failed_connection_counts_as_unreachable() {
     assert!(matches!(discover(&PLAIN, &dead_url()).await, Err(DiscoveryError::Unreachable(_))));
     let mut one = Node::alone(1);
     let url = one.url.clone();
-    let oversized = ClusterView { voters: vec![u64::MAX; 1 << 16], ..ClusterView::default() };
+    let oversized = ClusterView { voters: vec![MemberId(u64::MAX); 1 << 16], ..ClusterView::default() };
     for view in [None, Some(oversized)] {
         let error = tokio::join!(discover(&PLAIN, &url), one.describe(view)).0.unwrap_err();
         assert!(matches!(&error, DiscoveryError::Unusable(text) if text.contains(&url.to_string())), "{error:?}");
@@ -76,7 +76,7 @@ async fn startup_port_records_peers_with_a_cluster() {
     let inbound_peers = InboundPeers::default();
     let (_port, url) = startup_port(empty(7), inbound_peers.clone());
     let peer = identity(2, &dead_url());
-    let connect = || call(&url, peer.request(Method::GET, STREAM, 1, Bytes::new()));
+    let connect = || call(&url, peer.request(Method::GET, STREAM, MemberId(1), Bytes::new()));
     assert_eq!(connect().await.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(inbound_peers.take().is_empty(), "the peer is still bootstrapping");
     peer.set_cluster_id(ClusterId::new(9).unwrap());
@@ -100,9 +100,9 @@ async fn joiner_that_responds_gets_an_id() {
             PeerEvent::Join { change: ClusterChange::Join(found), reply } if found == request => Some(reply),
             _ => None,
         };
-        one.event("the join request", wanted).await.send(Ok(4)).unwrap();
+        one.event("the join request", wanted).await.send(Ok(MemberId(4))).unwrap();
     });
-    assert_eq!(response, Ok(Ok(4)));
+    assert_eq!(response, Ok(Ok(MemberId(4))));
 }
 
 /// Otherwise a mistyped URL could remove a member that is only down.

@@ -14,7 +14,10 @@ async fn members_exchange_messages_in_both_directions() {
     assert_eq!(received, [append(1, 2, 5, 100_000), heartbeat(1, 2, 6)]);
     assert_eq!(one.message().await.index, 7);
     let status = one.transport.status();
-    assert!(status.len() == 1 && status[0].id == 2 && status[0].stream_in && status[0].stream_out, "{status:?}");
+    assert!(
+        status.len() == 1 && status[0].id == MemberId(2) && status[0].stream_in && status[0].stream_out,
+        "{status:?}"
+    );
     assert!(serde_json::to_string(&status).unwrap().contains("\"urls\":[\"http://127.0.0.1:"));
     assert_eq!(*one.checked_peers.lock().unwrap(), [(2, process(2, 1))], "the node is asked once for all connections");
     one.close().await;
@@ -40,8 +43,8 @@ async fn appends_arrive_in_order_and_once() {
 async fn heartbeat_overtakes_appends_on_the_stream() {
     let mut one = Node::alone(1);
     let two = identity(2, &dead_url());
-    let mut body = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await.into_body();
-    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: 2 }).then_some(())).await;
+    let mut body = call(&one.url, two.request(Method::GET, STREAM, MemberId(1), Bytes::new())).await.into_body();
+    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: MemberId(2) }).then_some(())).await;
     one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.send(vec![heartbeat(1, 2, 0)]);
     let (mut decoder, mut types) = (FrameDecoder::default(), Vec::new());
@@ -62,12 +65,12 @@ async fn former_leader_drops_its_queued_appends() {
     let (one, mut two) = pair().await;
     for (index, leader) in [(1, 0), (2, 2), (3, 1)] {
         one.send(vec![append(1, 2, index, 100), heartbeat(1, 2, index)]);
-        one.transport.set_leader(leader);
+        one.transport.set_leader(MemberId::from_optional(leader));
     }
     for expected in [heartbeat(1, 2, 1), heartbeat(1, 2, 2), heartbeat(1, 2, 3), append(1, 2, 3, 100)] {
         assert_eq!(two.message().await, expected);
     }
-    assert_eq!(one.transport.supervisor.peer(2).unwrap().outbox.queued(), (0, 0));
+    assert_eq!(one.transport.supervisor.peer(MemberId(2)).unwrap().outbox.queued(), (0, 0));
 }
 
 #[tokio::test]
@@ -87,8 +90,8 @@ async fn duplicate_frame_reaches_the_node_once() {
 async fn full_outbox_reports_the_peer_as_unreachable() {
     let mut one = Node::alone(1);
     let two = identity(2, &dead_url());
-    let _stalled = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await;
-    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: 2 }).then_some(())).await;
+    let _stalled = call(&one.url, two.request(Method::GET, STREAM, MemberId(1), Bytes::new())).await;
+    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: MemberId(2) }).then_some(())).await;
     one.send((0..80).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.unreachable(2).await;
     let dropped =
@@ -102,7 +105,7 @@ async fn full_outbox_reports_the_peer_as_unreachable() {
 async fn second_stream_ends_the_first() {
     let mut one = Node::alone(1);
     let two = identity(2, &dead_url());
-    let get = || two.request(Method::GET, STREAM, 1, Bytes::new());
+    let get = || two.request(Method::GET, STREAM, MemberId(1), Bytes::new());
     let mut first = call(&one.url, get()).await.into_body();
     let mut second = call(&one.url, get()).await.into_body();
     let ended = timeout(DEADLINE, async { while let Some(Ok(_)) = first.frame().await {} });
@@ -168,7 +171,7 @@ fn stream_of(id: u64, peer: &Arc<peer::Peer>) -> stream::send::MessageStream {
 }
 
 fn quiet_peer(id: u64) -> Arc<peer::Peer> {
-    Arc::new(peer::Peer::new(id, vec![], true, &Metrics::default(), CancellationToken::new()))
+    Arc::new(peer::Peer::new(MemberId(id), vec![], true, &Metrics::default(), CancellationToken::new()))
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,7 +226,7 @@ async fn slowly_arriving_message_is_reported() {
     tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
     assert_eq!(
-        reports.filter(|event| matches!(event, PeerEvent::PartialMessage { peer: 1 })).count(),
+        reports.filter(|event| matches!(event, PeerEvent::PartialMessage { peer: MemberId(1) })).count(),
         10,
         "one per 50 ms"
     );

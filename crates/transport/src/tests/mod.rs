@@ -90,7 +90,7 @@ fn dead_url() -> PeerUrl {
 }
 
 fn member(id: u64, url: &PeerUrl) -> Member {
-    Member { id, urls: vec![url.clone()] }
+    Member { id: MemberId(id), urls: vec![url.clone()] }
 }
 
 impl Node {
@@ -116,8 +116,8 @@ impl Node {
         let event_loop = tokio::spawn(async move {
             while let Some(event) = receiver.recv().await {
                 if let PeerEvent::CheckPeer { peer, process, reply, .. } = event {
-                    checked.lock().unwrap().push((peer, process));
-                    reply.send(checks.lock().unwrap().get(&peer).copied().unwrap_or(Ok(()))).ok();
+                    checked.lock().unwrap().push((peer.0, process));
+                    reply.send(checks.lock().unwrap().get(&peer.0).copied().unwrap_or(Ok(()))).ok();
                 } else if passed.send(event).is_err() {
                     return;
                 }
@@ -172,21 +172,22 @@ impl Node {
     async fn connected(&mut self, with: u64) {
         let (mut accepted, mut attached) = (false, false);
         self.event(&format!("the streams from and to {with}"), |event| {
-            accepted |= matches!(event, PeerEvent::Accepted { peer, .. } if peer == with);
-            attached |= matches!(event, PeerEvent::StreamOpened { peer } if peer == with);
+            accepted |= matches!(event, PeerEvent::Accepted { peer, .. } if peer == MemberId(with));
+            attached |= matches!(event, PeerEvent::StreamOpened { peer } if peer == MemberId(with));
             (accepted && attached).then_some(())
         })
         .await
     }
 
     async fn unreachable(&mut self, peer: u64) {
-        let wanted = |event| matches!(event, PeerEvent::Unreachable { peer: found } if found == peer).then_some(());
+        let wanted =
+            |event| matches!(event, PeerEvent::Unreachable { peer: found } if found == MemberId(peer)).then_some(());
         self.event("an unreachable peer", wanted).await
     }
 
     async fn rejected(&mut self) -> (u64, PeerRejection) {
         let wanted =
-            |event| if let PeerEvent::Rejected { peer, rejection } = event { Some((peer, rejection)) } else { None };
+            |event| if let PeerEvent::Rejected { peer, rejection } = event { Some((peer.0, rejection)) } else { None };
         self.event("a rejection", wanted).await
     }
 
@@ -252,7 +253,7 @@ fn identity(id: u64, url: &PeerUrl) -> LocalIdentity {
 
 /// Returns the identity of member `id` at this boot.
 fn identity_at(id: u64, boot: u64, url: &PeerUrl) -> LocalIdentity {
-    LocalIdentity::new(id, BOOTSTRAP_HASH, &process(id, boot), std::slice::from_ref(url))
+    LocalIdentity::new(MemberId(id), BOOTSTRAP_HASH, &process(id, boot), std::slice::from_ref(url))
 }
 
 /// Returns the headers of a member's response, without the status line.
@@ -306,7 +307,7 @@ fn fake_peer(id: u64, status: &'static str, body: Bytes) -> (PeerUrl, JoinHandle
 /// The settings of a member with one URL and metrics of its own.
 fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>) -> Settings {
     Settings {
-        id,
+        id: MemberId(id),
         bootstrap_hash: BOOTSTRAP_HASH,
         process: process(id, boot),
         cluster_id: None,
@@ -322,6 +323,6 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
 /// Tells `node` of the next process of member `id`, as a handshake does. The connections of the
 /// previous process stay open, as they seem to after a reboot.
 fn announce_restart(id: u64, node: &Node) {
-    let peer = node.transport.supervisor.peer(id).unwrap();
+    let peer = node.transport.supervisor.peer(MemberId(id)).unwrap();
     peer.check_incarnation(Incarnation { directory_id: directory_id(id), boot: 2 }).unwrap();
 }

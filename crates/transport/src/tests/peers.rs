@@ -36,7 +36,8 @@ async fn inbound_connection_skips_the_backoff() {
     for _ in 0..8 {
         drop(timeout(DEADLINE, absent.accept()).await.unwrap().unwrap());
     }
-    let _stream = call(&one.url, identity(2, &absent_url).request(Method::GET, STREAM, 1, Bytes::new())).await;
+    let _stream =
+        call(&one.url, identity(2, &absent_url).request(Method::GET, STREAM, MemberId(1), Bytes::new())).await;
     timeout(Duration::from_millis(400), absent.accept()).await.expect("the peer is dialed immediately").unwrap();
 }
 
@@ -45,7 +46,7 @@ async fn peer_with_dead_first_url_is_reached_at_second() {
     let two = Node::alone(2);
     let (listener, url) = listen();
     let urls = vec![dead_url(), two.url.clone()];
-    let mut one = Node::start(1, 1, listener, &url, vec![Member { id: 2, urls }]);
+    let mut one = Node::start(1, 1, listener, &url, vec![Member { id: MemberId(2), urls }]);
     one.connected(2).await;
 }
 
@@ -54,7 +55,7 @@ async fn peer_with_dead_first_url_is_reached_at_second() {
 async fn dead_urls_are_tried_last() {
     let (dead, (_listener, alive)) = (dead_url(), listen());
     let urls = vec![dead.clone(), dead_url(), alive.clone()];
-    let peer = Peer::new(2, urls, true, &Metrics::default(), CancellationToken::new());
+    let peer = Peer::new(MemberId(2), urls, true, &Metrics::default(), CancellationToken::new());
     for _ in 0..3 {
         assert!(dial(&Default::default(), &peer).await.is_ok());
         assert_eq!(peer.urls()[0], (2, alive.clone()));
@@ -85,7 +86,7 @@ async fn restarted_peer_reconnects() {
     // The message is lost, which is reported again.
     one.send(vec![heartbeat(1, 2, 1)]);
     one.unreachable(2).await;
-    let peer = one.transport.supervisor.peer(2).unwrap();
+    let peer = one.transport.supervisor.peer(MemberId(2)).unwrap();
     one.until("the dropped message", |_| peer.dropped_messages.get() == 1).await;
     hanging_up.abort();
     let mut two = Node::start(2, 2, reopen(), &url, vec![member(1, &one_url)]);
@@ -100,11 +101,12 @@ async fn restarted_peer_reconnects() {
 #[tokio::test]
 async fn accepted_peer_learns_the_leader() {
     let two = Node::alone(2);
-    two.transport.set_leader(7);
+    two.transport.set_leader(Some(MemberId(7)));
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &two.url)]);
-    let wanted = |event| if let PeerEvent::Accepted { peer: 2, leader } = event { Some(leader) } else { None };
-    assert_eq!(one.event("acceptance", wanted).await, 7);
+    let wanted =
+        |event| if let PeerEvent::Accepted { peer: MemberId(2), leader } = event { Some(leader) } else { None };
+    assert_eq!(one.event("acceptance", wanted).await, Some(MemberId(7)));
 }
 
 /// A member that was offline during a join learns the new member's URLs from its requests.
@@ -170,7 +172,7 @@ async fn removed_peer_is_disconnected_and_rejected() {
     two.unreachable(1).await;
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
-    let change = two.transport.call(1, Bytes::new()).await;
+    let change = two.transport.call(MemberId(1), Bytes::new()).await;
     assert!(matches!(&change, Err(ForwardError::NotSent(text)) if text.contains("410")), "{change:?}");
     assert!(one.transport.status().is_empty());
     while let Ok(event) = one.events.try_recv() {
@@ -187,7 +189,7 @@ async fn removed_unlisted_peer_is_disconnected_and_rejected() {
     one.connected(2).await;
     two.connected(1).await;
     one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::Removed));
-    one.transport.drop_peer(2);
+    one.transport.drop_peer(MemberId(2));
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
     assert!(one.transport.status().is_empty());
@@ -200,12 +202,12 @@ async fn peer_check_from_before_a_removal_is_ignored() {
     let (sender, mut events) = mpsc::channel(2);
     let settings = settings(1, 1, &url, Arc::new(NoSnapshots));
     let one = Transport::start(settings, vec![listener], vec![], sender, CancellationToken::new());
-    let request = identity(2, &dead_url()).request(Method::GET, STREAM, 1, Bytes::new());
+    let request = identity(2, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
     let called = tokio::spawn(async move { call(&url, request).await.status() });
     let Some(PeerEvent::CheckPeer { reply, .. }) = events.recv().await else {
         panic!("the transport does not ask for the peer")
     };
-    one.drop_peer(2);
+    one.drop_peer(MemberId(2));
     reply.send(Ok(())).unwrap();
     assert_eq!(called.await.unwrap(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(one.status().is_empty());
@@ -226,7 +228,8 @@ async fn connections_to_a_peers_old_url_are_closed() {
         stream.write_all(head.as_bytes()).await.unwrap();
         connections.push(stream);
     }
-    one.event("the old stream", |event| matches!(event, PeerEvent::Accepted { peer: 2, .. }).then_some(())).await;
+    one.event("the old stream", |event| matches!(event, PeerEvent::Accepted { peer: MemberId(2), .. }).then_some(()))
+        .await;
     let two = Node::alone(2);
     one.set_peers(vec![member(2, &two.url)]);
     for mut stream in connections {
@@ -235,7 +238,8 @@ async fn connections_to_a_peers_old_url_are_closed() {
         // An error means that the connection was reset, which ends it too.
         drop(ended.expect("the old connection ends"));
     }
-    one.event("the new stream", |event| matches!(event, PeerEvent::Accepted { peer: 2, .. }).then_some(())).await;
+    one.event("the new stream", |event| matches!(event, PeerEvent::Accepted { peer: MemberId(2), .. }).then_some(()))
+        .await;
     two.send(vec![heartbeat(2, 1, 1)]);
     assert_eq!(one.message().await.index, 1);
 }
@@ -259,7 +263,7 @@ async fn new_url_skips_the_backoff() {
 async fn peer_is_down_only_if_no_address_listens() {
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url())]);
-    let wanted = |event| matches!(event, PeerEvent::ConnectionRefused { peer: 2 }).then_some(());
+    let wanted = |event| matches!(event, PeerEvent::ConnectionRefused { peer: MemberId(2) }).then_some(());
     one.event("a refused connection", wanted).await;
 
     // TCP cannot connect to a multicast address. The attempt fails locally, with a different error.
@@ -270,7 +274,7 @@ async fn peer_is_down_only_if_no_address_listens() {
         (vec![dead.clone(), unroutable.clone()], false),
         (vec![unroutable, dead], false),
     ] {
-        let peer = Peer::new(2, urls, true, &Metrics::default(), CancellationToken::new());
+        let peer = Peer::new(MemberId(2), urls, true, &Metrics::default(), CancellationToken::new());
         let Err(error) = dial(&Default::default(), &peer).await else { panic!("a process listens") };
         assert_eq!(is_connection_refused(&error), is_down, "{error}");
     }

@@ -50,22 +50,23 @@ fn frame_with_full_header() -> Bytes {
 fn headers_and_frames_match_recorded_bytes() {
     let urls = ["http://kv1:9021", "http://kv1:9022"].map(|url| PeerUrl::parse(url).unwrap());
     let [cluster_id, replaced @ ..] = [0xa7, 0xa6, 0xa5].map(|id| ClusterId::new(id).unwrap());
-    let identity = LocalIdentity::new(1, BOOTSTRAP_HASH, &process(1, 21), &urls).replacing(replaced.to_vec());
+    let identity = LocalIdentity::new(MemberId(1), BOOTSTRAP_HASH, &process(1, 21), &urls).replacing(replaced.to_vec());
     identity.set_cluster_id(cluster_id);
     let log = LogSummary { applied: 7, applied_hash: 70, applied_term_hash: 71, last: 8, last_term: 2, last_hash: 80 };
     *identity.log.lock() = Some(log);
     let mut response = HeaderMap::new();
-    identity.insert_response_headers(&mut response, 3);
+    identity.insert_response_headers(&mut response, Some(MemberId(3)));
     let mut upgrade = HeaderMap::new();
     insert_upgrade_headers(&mut upgrade);
 
-    let probe = Probe { id: 1, bootstrap_hash: "2".to_owned(), unix_micros: 3, secrets: vec!["a".to_owned()] };
+    let probe =
+        Probe { id: MemberId(1), bootstrap_hash: "2".to_owned(), unix_micros: 3, secrets: vec!["a".to_owned()] };
     let report = VersionedReport::from(Report::Loading { directory_id: 9, boot: 5 });
     let rejections = PeerRejection::VARIANTS.iter().copied().map(RequestError::Rejected);
     let errors = rejections.chain([RequestError::SnapshotCorrupt, RequestError::Busy, RequestError::Timeout]);
     let needs_tls = std::str::from_utf8(NEEDS_TLS_RESPONSE).unwrap();
     let text = [
-        request_head(&identity.request(Method::GET, STREAM, 2, Bytes::new())),
+        request_head(&identity.request(Method::GET, STREAM, MemberId(2), Bytes::new())),
         request_head(&invitation(&urls[0], cluster_id, &urls)),
         request_head(&join_request(Bytes::new())),
         head("response", &response),

@@ -15,14 +15,14 @@ async fn rejected_request_gets_status_and_token() {
         checks.insert(5, Err(PeerRejection::Removed));
     }
     let url = dead_url();
-    let get = |id: u64, to: u64| identity(id, &url).request(Method::GET, STREAM, to, Bytes::new());
+    let get = |id: u64, to: u64| identity(id, &url).request(Method::GET, STREAM, MemberId(to), Bytes::new());
     let with = |name: &'static str, value: &'static str| {
         let mut request = get(2, 1);
         request.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
         request
     };
-    let post = |path, bytes| identity(2, &url).request(Method::POST, path, 1, bytes);
-    let get_at = |path| identity(2, &url).request(Method::GET, path, 1, Bytes::new());
+    let post = |path, bytes| identity(2, &url).request(Method::POST, path, MemberId(1), bytes);
+    let get_at = |path| identity(2, &url).request(Method::GET, path, MemberId(1), Bytes::new());
     for (request, status, code) in [
         (with("x-raft-bootstrap-hash", "00000000000000ff"), 412, "bootstrap-mismatch"),
         (get(2, 9), 412, "wrong-receiver"),
@@ -53,7 +53,7 @@ async fn rejected_request_gets_status_and_token() {
         }
     }
     let peers = one.transport.status();
-    assert!(peers.iter().all(|peer| peer.id == 2), "a rejected sender does not become a peer: {peers:?}");
+    assert!(peers.iter().all(|peer| peer.id == MemberId(2)), "a rejected sender does not become a peer: {peers:?}");
     assert!(one.has_no_event(), "the node receives no event");
 }
 
@@ -201,7 +201,7 @@ async fn response_of_an_older_boot_is_not_used() {
     let (listener, url) = listen();
     let _early = Node::start(2, 5, listener, &url, vec![]);
     let mut one = Node::alone(1);
-    let late = identity_at(2, 6, &dead_url()).request(Method::GET, STREAM, 1, Bytes::new());
+    let late = identity_at(2, 6, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
     let _stream = call(&one.url, late).await;
     one.set_peers(vec![member(2, &url)]);
     one.until_rejected("superseded").await;
@@ -257,7 +257,7 @@ async fn members_of_different_clusters_reject_each_other() {
 #[tokio::test]
 async fn chunked_body_too_large_or_broken_is_rejected() {
     let mut one = Node::alone(1);
-    let request = identity(2, &dead_url()).request(Method::POST, CALL, 1, Bytes::new());
+    let request = identity(2, &dead_url()).request(Method::POST, CALL, MemberId(1), Bytes::new());
     let headers = request.headers().iter();
     let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
     let oversized = format!("{:x}\r\n{}", CALL_BYTES_MAX + 1, "a".repeat(CALL_BYTES_MAX + 1));
@@ -275,7 +275,8 @@ async fn unlisted_peers_are_limited_and_expire() {
     let one = Node::alone(1);
     one.set_peers(vec![member(2, &dead_url())]);
     // The transport accepts the sender before it finds the body too large.
-    let request = |id| identity(id, &dead_url()).request(Method::POST, CALL, 1, vec![0; CALL_BYTES_MAX + 1].into());
+    let request =
+        |id| identity(id, &dead_url()).request(Method::POST, CALL, MemberId(1), vec![0; CALL_BYTES_MAX + 1].into());
     for id in 100..164 {
         assert_eq!(rejection(call(&one.url, request(id)).await.headers()), "too-large");
     }
@@ -285,6 +286,6 @@ async fn unlisted_peers_are_limited_and_expire() {
     tokio::time::advance(Duration::from_secs(31)).await;
     tokio::time::resume();
     one.until("the removal of the unlisted peers", |one| one.transport.status().len() == 1).await;
-    assert_eq!(one.transport.status()[0].id, 2);
+    assert_eq!(one.transport.status()[0].id, MemberId(2));
     assert_eq!(rejection(call(&one.url, request(164)).await.headers()), "too-large");
 }

@@ -232,7 +232,7 @@ fn snapshot(from: u64, to: u64) -> Message {
 
 async fn sent(node: &mut Node) -> (u64, bool) {
     let wanted = |event| match event {
-        PeerEvent::SnapshotSent { peer, delivered } => Some((peer, delivered)),
+        PeerEvent::SnapshotSent { peer, delivered } => Some((peer.0, delivered)),
         _ => None,
     };
     node.event("the end of a snapshot transfer", wanted).await
@@ -337,7 +337,7 @@ async fn peer_that_cannot_be_dialed_gets_everything() {
     assert_eq!((received(&mut two).await, sent(&mut one).await), (snapshot(1, 2), (2, true)));
 
     // Each concurrent request needs a connection of its own.
-    let forwards = [(); 4].map(|()| tokio::spawn(one.transport.call(2, Bytes::new())));
+    let forwards = [(); 4].map(|()| tokio::spawn(one.transport.call(MemberId(2), Bytes::new())));
     let mut replies = Vec::new();
     while replies.len() < forwards.len() {
         let wanted = |event| if let PeerEvent::Call { reply, .. } = event { Some(reply) } else { None };
@@ -511,7 +511,8 @@ async fn invalid_snapshot_request_is_rejected() {
     let mut one = Node::start_with(1, 1, listener, &url, vec![], Arc::new(SharedFiles(files.clone())));
     one.peer_checks.lock().unwrap().insert(3, Err(PeerRejection::Removed));
     let dead = dead_url();
-    let other_cluster = LocalIdentity::new(2, BOOTSTRAP_HASH + 1, &process(2, 1), std::slice::from_ref(&dead));
+    let other_cluster =
+        LocalIdentity::new(MemberId(2), BOOTSTRAP_HASH + 1, &process(2, 1), std::slice::from_ref(&dead));
     let file = bytes_at(0, 100);
     let body = |message: &Message| -> Bytes { [&frame(1, 1, message)[..], &file].concat().into() };
     let mut with_data = snapshot(2, 1);
@@ -530,11 +531,11 @@ async fn invalid_snapshot_request_is_rejected() {
         (&identity(4, &dead), 1, body(&Message { from: 4, ..with_data }), 400, "malformed"),
         (&identity(2, &dead), 1, Bytes::from([long, vec![0; 200_000]].concat()), 413, "too-large"),
     ] {
-        let response = call(&one.url, sender.request(Method::POST, SNAPSHOT, to, body)).await;
+        let response = call(&one.url, sender.request(Method::POST, SNAPSHOT, MemberId(to), body)).await;
         assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, code));
     }
     assert!(one.has_no_event() && files.has_no_received_file());
-    let good = identity(5, &dead).request(Method::POST, SNAPSHOT, 1, body(&snapshot(5, 1)));
+    let good = identity(5, &dead).request(Method::POST, SNAPSHOT, MemberId(1), body(&snapshot(5, 1)));
     assert_eq!(call(&one.url, good).await.status(), StatusCode::NO_CONTENT);
     assert_eq!(received(&mut one).await, snapshot(5, 1));
 }
@@ -543,7 +544,7 @@ async fn invalid_snapshot_request_is_rejected() {
 async fn third_incoming_snapshot_is_rejected() {
     let one = Node::alone(1);
     let begin = async |length: &str| {
-        let request = identity(2, &dead_url()).request(Method::POST, SNAPSHOT, 1, Bytes::new());
+        let request = identity(2, &dead_url()).request(Method::POST, SNAPSHOT, MemberId(1), Bytes::new());
         let headers = request.headers().iter();
         let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
         let mut stream = TcpStream::connect(one.url.authority()).await.unwrap();

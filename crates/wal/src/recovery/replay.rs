@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::HardState;
-use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, MemberId};
 
 use super::terms::Terms;
 use crate::record::Record;
@@ -19,7 +19,7 @@ pub struct RecordReplay {
     pub initial_members: Option<Vec<Member>>,
     pub boot: u64,
     pub hard_state: HardState,
-    pub directory_ids: BTreeMap<u64, u64>,
+    pub directory_ids: BTreeMap<MemberId, u64>,
     pub entries: Terms,
     /// The entry before the first one in the log. It is `BOOTSTRAP`, the position of the initial
     /// state, if the log was never compacted.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raftkv_cluster::{ClusterId, Member};
+use raftkv_cluster::{ClusterId, Member, MemberId};
 use serde::Deserialize;
 
 /// The fields of [`Meta`](super::Meta) that carry over from a backup to the new cluster.
@@ -22,7 +22,7 @@ pub struct BackupMeta {
     /// The members of that cluster.
     pub members: Vec<Member>,
     /// The IDs of removed members. They are never used again.
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<MemberId>,
     /// Whether version 0.2 wrote the file. This follows from the file's format version.
     #[serde(skip)]
     pub is_from_0_2: bool,

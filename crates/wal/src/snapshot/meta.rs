@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LearnerReason, LogPosition, Member, Process, ReplacedMember};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LearnerReason, LogPosition, Member, MemberId, Process, ReplacedMember};
 use serde::{Deserialize, Serialize};
 
 use super::term_hashes::TermHashes;
@@ -23,13 +23,13 @@ pub struct Meta {
     /// `None` only before the first leader's first entry.
     pub cluster_id: Option<ClusterId>,
     /// The voter IDs.
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     /// The old voters during a joint configuration, otherwise empty.
-    pub voters_outgoing: Vec<u64>,
+    pub voters_outgoing: Vec<MemberId>,
     /// The learner IDs.
-    pub learners: Vec<u64>,
+    pub learners: Vec<MemberId>,
     /// Voters that become learners at the end of the joint configuration.
-    pub learners_next: Vec<u64>,
+    pub learners_next: Vec<MemberId>,
     /// Whether raft leaves the joint configuration automatically.
     pub auto_leave: bool,
     /// The members and their URLs.
@@ -38,13 +38,13 @@ pub struct Meta {
     pub initial_members: Vec<Member>,
     /// The process that each member has announced in the log, by member ID. It identifies the
     /// member's data directory, and one start on that directory.
-    pub processes: BTreeMap<u64, Process>,
+    pub processes: BTreeMap<MemberId, Process>,
     /// The newest command format in the log.
     pub command_format: u32,
     /// The learners that are not ordinary new members, by ID.
-    pub learner_reasons: BTreeMap<u64, LearnerReason>,
+    pub learner_reasons: BTreeMap<MemberId, LearnerReason>,
     /// The IDs of removed members. They are never used again.
-    pub removed: BTreeSet<u64>,
+    pub removed: BTreeSet<MemberId>,
     /// The removed members that may rejoin, oldest first.
     pub replaced: Vec<ReplacedMember>,
     /// The members from before a restore or a recovery. Their machines may join without being
@@ -86,7 +86,7 @@ impl Meta {
         }
         let roles = [&self.voters, &self.voters_outgoing, &self.learners, &self.learners_next];
         let mut members = self.members.iter().chain(&self.initial_members);
-        if roles.iter().any(|ids| ids.contains(&0)) || members.any(|member| member.id == 0) {
+        if roles.iter().any(|ids| ids.contains(&MemberId(0))) || members.any(|member| member.id == MemberId(0)) {
             return Err("a member of the snapshot has the ID 0");
         }
         if self.learners.iter().any(|id| self.voters.contains(id) || self.voters_outgoing.contains(id)) {

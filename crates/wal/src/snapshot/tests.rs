@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_cluster::{LogPosition, Member, PeerUrl, Process};
+use raftkv_cluster::{LogPosition, Member, MemberId, PeerUrl, Process};
 
 use super::format::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
@@ -34,13 +34,13 @@ fn meta(index: u64, term: u64) -> Meta {
     Meta {
         index,
         term,
-        voters: vec![1, 2],
-        learners: vec![4],
-        members: vec![member(1), member(2), member(4)],
-        initial_members: vec![member(1)],
-        processes: [(1, process(77)), (2, process(u64::MAX))].into(),
+        voters: vec![MemberId(1), MemberId(2)],
+        learners: vec![MemberId(4)],
+        members: vec![member(MemberId(1)), member(MemberId(2)), member(MemberId(4))],
+        initial_members: vec![member(MemberId(1))],
+        processes: [(MemberId(1), process(77)), (MemberId(2), process(u64::MAX))].into(),
         command_format: 3,
-        removed: [3].into(),
+        removed: [MemberId(3)].into(),
         ..Meta::default()
     }
 }
@@ -96,8 +96,11 @@ fn file_of(index: u64, term: u64) -> Vec<u8> {
 fn snapshot_encoding_matches_golden_bytes() {
     let disk = MemoryDisk::new();
     let mut out = SyncedAppender::new(disk.create(Path::new("/file")).unwrap());
-    let meta =
-        Meta { voters: vec![1], processes: [(1, process(7))].into(), ..Meta { index: 3, term: 2, ..Meta::default() } };
+    let meta = Meta {
+        voters: vec![MemberId(1)],
+        processes: [(MemberId(1), process(7))].into(),
+        ..Meta { index: 3, term: 2, ..Meta::default() }
+    };
     let mut writer = SnapshotWriter::begin(&mut out, &meta, 0x5a17).unwrap();
     let result = writer.write_all(b"image");
     writer.end(result).unwrap();
@@ -197,7 +200,7 @@ fn metadata_is_written_up_to_4_mib() {
     let name_bytes_max = (4 << 20) - serde_json::to_vec(&meta(5, 1)).unwrap().len();
     let send = |name_bytes: usize| {
         let mut large = meta(5, 1);
-        large.processes.get_mut(&1).unwrap().profile.name = "n".repeat(name_bytes);
+        large.processes.get_mut(&MemberId(1)).unwrap().profile.name = "n".repeat(name_bytes);
         super::send(&large, 7, &mut std::io::sink(), |_| Ok(()))
     };
     send(name_bytes_max).unwrap();
@@ -301,11 +304,11 @@ fn other_format_and_invalid_meta_are_rejected() {
     for wrong in [
         Meta { index: 0, ..meta(5, 1) },
         Meta { term: 0, ..meta(5, 1) },
-        Meta { voters_outgoing: vec![4], ..meta(5, 1) },
+        Meta { voters_outgoing: vec![MemberId(4)], ..meta(5, 1) },
         Meta { voters: vec![], ..meta(5, 1) },
-        Meta { voters: vec![0], ..meta(5, 1) },
-        Meta { learners: vec![2], ..meta(5, 1) },
-        Meta { learners_next: vec![9], ..meta(5, 1) },
+        Meta { voters: vec![MemberId(0)], ..meta(5, 1) },
+        Meta { learners: vec![MemberId(2)], ..meta(5, 1) },
+        Meta { learners_next: vec![MemberId(9)], ..meta(5, 1) },
     ] {
         let error = snapshots.write(&wrong, |_| Ok(())).unwrap_err().to_string();
         assert!(error.contains("snapshot"), "{error}");

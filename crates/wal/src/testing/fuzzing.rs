@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use arbitrary::{Result, Unstructured};
 use raft::eraftpb::{Entry, HardState};
-use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, MemberId, PeerUrl};
 
 use crate::disk::Disk;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, Malformed, Record, WalFrame, read_frame};
@@ -154,7 +154,7 @@ fn open(disk: &MemoryDisk) -> std::result::Result<(Wal, Recovered), Error> {
 }
 
 fn initial_members() -> Vec<Member> {
-    vec![Member { id: 1, urls: vec![PeerUrl::parse("http://a:1").expect("the URL is valid")] }]
+    vec![Member { id: MemberId(1), urls: vec![PeerUrl::parse("http://a:1").expect("the URL is valid")] }]
 }
 
 /// The content of a log, excluding fields that change on each restart.
@@ -163,7 +163,7 @@ struct Content {
     initial_members: Vec<Member>,
     hard_state: HardState,
     entries: Vec<Entry>,
-    directory_ids: BTreeMap<u64, u64>,
+    directory_ids: BTreeMap<MemberId, u64>,
     compacted: Option<LogPosition>,
 }
 
@@ -213,7 +213,7 @@ fn write_history(u: &mut Unstructured<'_>, disk: &MemoryDisk, mut wal: Wal) -> R
             last = index;
         }
         if append.entries.is_empty() && append.snapshot.is_none() {
-            append.directory_ids.insert(u64::from(what), u64::from(count));
+            append.directory_ids.insert(MemberId(u64::from(what)), u64::from(count));
         }
         commit = if what & 0x80 == 0 { commit } else { last };
         append.hard_state = Some(HardState { term, vote: 1, commit, ..HardState::default() });
@@ -392,7 +392,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         Record::Boot(7),
         Record::Entry(entry),
         Record::HardState(state),
-        Record::DirectoryId { member: 2, directory_id: 9 },
+        Record::DirectoryId { member: MemberId(2), directory_id: 9 },
         Record::Compacted { base: LogPosition { index: 2, term: 2 }, last: 2 },
     ];
     let payloads = records.map(|record| {

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raftkv_cluster::MemberId;
+
 use super::*;
 use crate::identity::DirectoryIdentity;
 use crate::snapshot::{Meta, Snapshots};
@@ -98,7 +100,7 @@ fn snapshot_path(LogPosition { index, term }: LogPosition) -> PathBuf {
 }
 
 fn meta(LogPosition { index, term }: LogPosition) -> Meta {
-    Meta { index, term, removed: [9].into(), ..Meta::bootstrap(&initial_members()) }
+    Meta { index, term, removed: [MemberId(9)].into(), ..Meta::bootstrap(&initial_members()) }
 }
 
 fn data(LogPosition { index, term }: LogPosition) -> Vec<u8> {
@@ -113,7 +115,7 @@ fn snapshots(disk: &MemoryDisk) -> Result<Snapshots, Error> {
 /// in the same and in an earlier segment, a restart, and a compaction that keeps all segments.
 fn directory() -> Directory {
     let disk = MemoryDisk::new();
-    let identity = DirectoryIdentity::create(&disk, Path::new(DATA), 0xc1, 1, None).unwrap();
+    let identity = DirectoryIdentity::create(&disk, Path::new(DATA), 0xc1, MemberId(1), None).unwrap();
     let mut replacements =
         vec![Replacement::new(identity_path(), "before the log was created", &disk, &identity_path())];
     let mut wal = create(&disk).unwrap();

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 
 use raft::eraftpb::{Entry, HardState};
 use raftkv_cluster::metrics::Metrics;
-use raftkv_cluster::{LogPosition, Member};
+use raftkv_cluster::{LogPosition, Member, MemberId};
 
 use crate::disk::{Disk, RealDisk};
 use crate::record::FRAME_BYTES_MAX;
@@ -40,7 +40,7 @@ pub(crate) const fn position(index: u64, term: u64) -> LogPosition {
 }
 
 fn initial_members() -> Vec<Member> {
-    vec![Member { id: 1, urls: vec![raftkv_cluster::PeerUrl::parse("http://a:1").unwrap()] }]
+    vec![Member { id: MemberId(1), urls: vec![raftkv_cluster::PeerUrl::parse("http://a:1").unwrap()] }]
 }
 
 fn create(disk: &MemoryDisk) -> Result<Wal, Error> {
@@ -75,7 +75,7 @@ fn append(term: u64, indexes: Range<u64>) -> Append {
         snapshot: None,
         entries: entries.collect(),
         hard_state: Some(state),
-        directory_ids: [(2, indexes.end)].into(),
+        directory_ids: [(MemberId(2), indexes.end)].into(),
     }
 }
 
@@ -90,7 +90,7 @@ fn entry(term: u64, index: u64, data: Vec<u8>) -> Entry {
 struct Model {
     entries: BTreeMap<u64, Entry>,
     hard_state: HardState,
-    directory_ids: BTreeMap<u64, u64>,
+    directory_ids: BTreeMap<MemberId, u64>,
 }
 
 impl Model {
@@ -206,7 +206,7 @@ fn log_on_real_disk_is_recovered_after_compaction() {
     assert_eq!(read(&recovered).iter().map(|entry| entry.index).collect::<Vec<_>>(), [9, 10, 11]);
     // The initial members and the directory IDs were in the first segment, which was removed.
     assert_eq!((recovered.segments, recovered.initial_members), (2, initial_members()));
-    assert_eq!(recovered.directory_ids, BTreeMap::from([(2, 5)]));
+    assert_eq!(recovered.directory_ids, BTreeMap::from([(MemberId(2), 5)]));
     assert_eq!((recovered.hard_state.term, recovered.hard_state.commit), (1, 8), "compacted entries are committed");
 }
 
@@ -278,13 +278,17 @@ fn frame_is_filled_exactly_to_its_limit() {
 
 #[test]
 fn append_size_is_the_size_of_its_records() {
-    let append = Append { snapshot: Some(position(5, 1)), directory_ids: [(2, 7), (3, 7)].into(), ..append(1, 6..7) };
+    let append = Append {
+        snapshot: Some(position(5, 1)),
+        directory_ids: [(MemberId(2), 7), (MemberId(3), 7)].into(),
+        ..append(1, 6..7)
+    };
     let mut records = Vec::new();
     record::put_compacted(&mut records, position(5, 1), 5);
     record::put_entry(&mut records, &append.entries[0]);
     record::put_hard_state(&mut records, &HardState::new());
-    record::put_directory_id(&mut records, 2, 7);
-    record::put_directory_id(&mut records, 3, 7);
+    record::put_directory_id(&mut records, MemberId(2), 7);
+    record::put_directory_id(&mut records, MemberId(3), 7);
     assert_eq!(append.size_bytes(), records.len() as u64);
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raftkv_cluster::BOOTSTRAP;
+use raftkv_cluster::{BOOTSTRAP, MemberId};
 
 use super::*;
 use crate::identity::DirectoryIdentity;
@@ -24,7 +24,7 @@ struct Running {
 
 fn running() -> Running {
     let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
-    let identity = DirectoryIdentity::create(&disk, data_dir, 7, 1, None).unwrap();
+    let identity = DirectoryIdentity::create(&disk, data_dir, 7, MemberId(1), None).unwrap();
     let mut wal = create(&disk).unwrap();
     identity.save(&disk, &options().dir).unwrap();
     let (mut model, mut index) = (Model::default(), 2);

@@ -94,7 +94,7 @@ impl Writer {
 
     /// Queues a compaction after the appends so far, see [`Wal::compact`]. This never blocks.
     ///
-    /// A snapshot at `index` or a higher one must already be durable.
+    /// A snapshot at `position` or a later one must already be durable.
     pub fn compact(&self, position: LogPosition) {
         self.send(Work::Compact(position));
     }

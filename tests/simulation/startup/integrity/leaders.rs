@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftkv_cluster::MemberId;
 use raftkv_log::{ChangeFailure, ClusterChange, Conflict, LeaderPriority};
 use tokio::time::sleep;
 
@@ -212,14 +213,14 @@ impl Scenario {
     }
 
     /// Requests a transfer through a random member that knows the leader.
-    async fn request_transfer(&mut self, host: u64) -> Result<u64, ChangeFailure> {
+    async fn request_transfer(&mut self, host: u64) -> Result<MemberId, ChangeFailure> {
         let leader = self.leader().await;
         let mut connected = self.hosts.clone();
         connected.retain(|other| lock(&self.world).net.reaches(*other, leader));
         let through = pick(&mut self.rng, &connected);
         let handle = lock(&self.world).process_mut(through).handle.clone();
         let member = lock(&self.world).process_mut(host).member;
-        handle.reconfigure(ClusterChange::Lead(member)).await
+        handle.reconfigure(ClusterChange::Lead(MemberId(member))).await
     }
 
     /// Restarts all hosts as last resorts. Returns the leader and the followers.

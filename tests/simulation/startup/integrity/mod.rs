@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_cluster::MemberId;
 use raftkv_log::status::FindingKind;
 use tokio::time::sleep;
 
@@ -277,7 +278,7 @@ impl World {
         let leaders = self.hosts.values().filter_map(|host| {
             let process = host.process.as_ref()?;
             let leadership = process.handle.leadership();
-            (leadership.leader == process.member).then_some((leadership.term, host.id))
+            (leadership.leader == Some(MemberId(process.member))).then_some((leadership.term, host.id))
         });
         leaders.max().map(|(_, host)| host)
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use raftkv_log::status::MemberStatus;
-use raftkv_log::{Member, PeerUrl};
+use raftkv_log::{Member, MemberId, PeerUrl};
 use serde::{Deserialize, Serialize};
 
 use super::EtcdSnapshot;
@@ -32,7 +32,7 @@ impl EtcdSnapshot {
     /// Returns the members, without the URLs that raftkv does not support, such as Unix sockets.
     pub(super) fn members(&self) -> io::Result<Vec<Member>> {
         let convert = |EtcdMember { id, peer_urls, .. }| Member {
-            id,
+            id: MemberId(id),
             urls: peer_urls.iter().filter_map(|url| PeerUrl::parse(url).ok()).collect(),
         };
         Ok(self.stored_members()?.into_iter().map(convert).collect())
@@ -50,11 +50,11 @@ impl EtcdSnapshot {
 
 /// Writes the `members` bucket, sorted by key. The key is the member ID in hexadecimal.
 pub(super) fn write_members(members: &[MemberStatus], out: &mut BoltWriter<'_>) -> io::Result<()> {
-    let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.id), member)));
+    let mut by_key = Vec::from_iter(members.iter().map(|member| (format!("{:x}", member.id.0), member)));
     by_key.sort_by(|(key, _), (other, _)| key.cmp(other));
     for (key, MemberStatus { id, urls, profile, .. }) in by_key {
         let peer_urls = urls.iter().map(ToString::to_string).collect();
-        out.put(key, serde_json::to_vec(&EtcdMember { id: *id, name: profile.name.clone(), peer_urls })?)?;
+        out.put(key, serde_json::to_vec(&EtcdMember { id: id.0, name: profile.name.clone(), peer_urls })?)?;
     }
     out.end_bucket(MEMBERS)
 }

@@ -235,7 +235,7 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
         let Err(error) = attempt().await else { return Ok(()) };
         debug!(%error, "cannot back up the last writes before shutdown; retrying");
         // Members that write the same object can make each other fail, so their delays differ.
-        sleep(Duration::from_millis(100 * (1 + scheduler.source.member() % 7))).await;
+        sleep(Duration::from_millis(100 * (1 + scheduler.source.member().0 % 7))).await;
     }
     attempt().await
 }

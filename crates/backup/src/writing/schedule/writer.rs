@@ -198,7 +198,7 @@ impl<'a> TimelineWriter<'a> {
     /// simulation can repeat a run.
     fn nonce(&self) -> u32 {
         let source = &self.leader.scheduler.source;
-        let seed = [source.now().0, source.clock_millis(), source.member(), source.journal().end.log_hash];
+        let seed = [source.now().0, source.clock_millis(), source.member().0, source.journal().end.log_hash];
         xxh3_64(seed.map(u64::to_le_bytes).as_flattened()) as u32
     }
 

@@ -7,7 +7,8 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_json_types::{self as json, AddedMember, MemberList, PositionList};
 use raftkv_store::{
-    ChangeFailure, ClusterChange, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
+    ChangeFailure, ClusterChange, Conflict, JoinRequest, ListedMember, Member, MemberId, PeerUrl, Profile, Revisioned,
+    URLS_MAX,
 };
 
 use super::{ApiRequest, HandlerResult, Success};
@@ -98,7 +99,7 @@ pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
     Ok(Success::done(changed.header))
 }
 
-async fn get(mut request: ApiRequest<'_>, id: u64) -> HandlerResult {
+async fn get(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
     let Some(member) = members.iter().find(|member| member.status.id == id) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header));
@@ -107,7 +108,7 @@ async fn get(mut request: ApiRequest<'_>, id: u64) -> HandlerResult {
 }
 
 /// Adds a member or changes its URLs. With `If-Match: *`, the member must exist.
-async fn put(mut request: ApiRequest<'_>, id: u64) -> HandlerResult {
+async fn put(mut request: ApiRequest<'_>, id: MemberId) -> HandlerResult {
     let must_exist = request.headers.must_exist();
     request.reject_unused()?;
     let member = Member { id, urls: read_urls(request.client, request.body).await? };
@@ -155,7 +156,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
 
 /// Parses a member ID. Only the canonical form is accepted, because a client that sends `/03`
 /// probably means a key.
-pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
+pub fn member_id(id: &[u8], usage: &'static str) -> Result<MemberId, ApiError> {
     let number = std::str::from_utf8(id).ok().and_then(|id| id.parse::<u64>().ok());
     let Some(number) = number else { return Err(ApiError::bad_request(usage)) };
     let is_canonical = number.to_string().as_bytes() == id;
@@ -165,7 +166,7 @@ pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
     if number == 0 {
         return Err(ApiError::bad_request("not applied: ID 0 is reserved; IDs start at 1"));
     }
-    Ok(number)
+    Ok(MemberId(number))
 }
 
 /// Reads a body with the peer URLs of a member.

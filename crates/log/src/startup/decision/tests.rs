@@ -39,7 +39,7 @@ fn urls(hosts: &str) -> Vec<PeerUrl> {
 }
 
 fn member(id: u64, host: &str) -> Member {
-    Member { id, urls: urls(host) }
+    Member { id: MemberId(id), urls: urls(host) }
 }
 
 fn members(hosts: &str) -> Vec<Member> {
@@ -56,7 +56,7 @@ fn join(hosts: &str) -> Startup {
 
 impl Startup {
     fn id(self, id: u64) -> Self {
-        Startup { id: Some(id), ..self }
+        Startup { id: Some(MemberId(id)), ..self }
     }
 
     fn advertise(self, host: &str) -> Self {
@@ -123,7 +123,7 @@ fn member_without_list_finds_its_url() {
 
 /// Returns the data of member 1.
 fn data(hosts: &str) -> StoredMember {
-    StoredMember { id: 1, is_restored: false, initial_members: members(hosts), members: members(hosts) }
+    StoredMember { id: MemberId(1), is_restored: false, initial_members: members(hosts), members: members(hosts) }
 }
 
 #[test]
@@ -158,10 +158,13 @@ fn flags_must_refer_to_the_directory() {
     check(list("kv3 kv1").id(2).urls_on_resume(&data(NAMES), &at("")), Is(urls("kv1")));
     check(list("db1 db2").urls_on_resume(&data(NAMES), &named("db1")), Fails("another cluster"));
     // All initial members have been replaced, and the list is out of date.
-    let successor = StoredMember { id: 4, members: vec![member(4, "db1")], ..data(NAMES) };
+    let successor = StoredMember { id: MemberId(4), members: vec![member(4, "db1")], ..data(NAMES) };
     check(list(NAMES).id(1).urls_on_resume(&successor, &at("")), Is(urls("db1")));
     // A new member crashed before it received the entry that adds it.
-    check(list("db1 db2").urls_on_resume(&StoredMember { id: 5, ..data(NAMES) }, &named("db2")), Is(urls("db2")));
+    check(
+        list("db1 db2").urls_on_resume(&StoredMember { id: MemberId(5), ..data(NAMES) }, &named("db2")),
+        Is(urls("db2")),
+    );
 }
 
 #[test]
@@ -256,18 +259,18 @@ fn empty() -> EmptyDirectory {
 /// Returns the view of a member that knows member 1 by an earlier data directory.
 fn view(id: u64, leader: u64) -> ClusterView {
     ClusterView {
-        id,
+        id: MemberId(id),
         boot: 1,
         urls: urls(&format!("kv{id}")),
         is_moving: false,
         cluster_id: ClusterId::new(7),
-        leader,
+        leader: MemberId::from_optional(leader),
         commit: 10,
         command_format: 1,
         initial_members: members(NAMES),
         members: members(NAMES),
-        voters: vec![1, 2, 3],
-        directories: [(1, 11), (2, 22), (3, 33)].into(),
+        voters: vec![MemberId(1), MemberId(2), MemberId(3)],
+        directories: [(MemberId(1), 11), (MemberId(2), 22), (MemberId(3), 33)].into(),
         replaced: Vec::new(),
         former_members: Vec::new(),
         is_temporary: false,
@@ -278,16 +281,21 @@ fn view(id: u64, leader: u64) -> ClusterView {
 
 /// Returns the view of a member that has never connected to member 1.
 fn unaware(id: u64, leader: u64) -> ClusterView {
-    ClusterView { directories: [(2, 22), (3, 33)].into(), ..view(id, leader) }
+    ClusterView { directories: [(MemberId(2), 22), (MemberId(3), 33)].into(), ..view(id, leader) }
 }
 
 fn bootstraps(hosts: &str) -> Expected<StartupStep> {
-    Is(StartupStep::Create { id: 1, cluster_id: None, initial_members: members(hosts), members: members(hosts) })
+    Is(StartupStep::Create {
+        id: MemberId(1),
+        cluster_id: None,
+        initial_members: members(hosts),
+        members: members(hosts),
+    })
 }
 
 fn starts_as(id: u64, view: ClusterView) -> Expected<StartupStep> {
     Is(StartupStep::Create {
-        id,
+        id: MemberId(id),
         cluster_id: view.cluster_id,
         initial_members: view.initial_members,
         members: view.members,
@@ -304,7 +312,7 @@ fn joins_as(host: &str, member: Member) -> Expected<StartupStep> {
 
 /// Expects that the machine replaces member 1, which the log lists at `logged`.
 fn replaces(host: &str, logged: &str) -> Expected<StartupStep> {
-    Is(StartupStep::Join { url: url(host), member: member(0, logged), replaces: Some(1) })
+    Is(StartupStep::Join { url: url(host), member: member(0, logged), replaces: Some(MemberId(1)) })
 }
 
 #[test]
@@ -346,7 +354,7 @@ fn bootstrap_needs_consistent_flags() {
 fn interrupted_bootstrap_completes() {
     let peer = |view| without_id().running(ClusterView { cluster_id: None, ..view }).empty("kv3").decide();
     check(peer(unaware(2, 0)), bootstraps(NAMES));
-    check(peer(ClusterView { directories: [(1, OWN_DIRECTORY)].into(), ..view(2, 0) }), bootstraps(NAMES));
+    check(peer(ClusterView { directories: [(MemberId(1), OWN_DIRECTORY)].into(), ..view(2, 0) }), bootstraps(NAMES));
     check(peer(view(2, 0)), Waits("used a different data directory"));
     check(peer(ClusterView { initial_members: members("kv1 kv2"), ..unaware(2, 0) }), Waits("the same list"));
 }
@@ -368,7 +376,7 @@ fn member_keeps_its_id_only_if_it_never_started() {
         check(facts().running(unaware(2, 0)).running(unaware(3, 0)).decide(), starts_as(1, view(2, 0)));
         check(facts().running(unaware(2, 3)).decide(), joins("kv2", 1));
         check(facts().running(unaware(2, 2)).running(view(3, 2)).decide(), replaces("kv2", "kv1"));
-        let has_met = ClusterView { directories: [(1, OWN_DIRECTORY)].into(), ..view(3, 2) };
+        let has_met = ClusterView { directories: [(MemberId(1), OWN_DIRECTORY)].into(), ..view(3, 2) };
         check(facts().running(unaware(2, 2)).running(has_met).decide(), starts_as(1, view(2, 2)));
         check(facts().running(view(2, 0)).running(unaware(3, 0)).decide(), Waits("no leader"));
         // Members 1 and 3 may have committed writes that member 2 lacks.
@@ -382,8 +390,8 @@ fn wiped_member_joins_under_a_new_id() {
     // Member 2 does not know yet that it has lost leadership.
     let newer = ClusterView { commit: 11, ..view(3, 3) };
     check(with_id().running(view(2, 2)).running(newer.clone()).decide(), replaces("kv3", "kv1"));
-    let mut added = ClusterView { directories: [(4, OWN_DIRECTORY)].into(), ..newer };
-    added.members[0].id = 4;
+    let mut added = ClusterView { directories: [(MemberId(4), OWN_DIRECTORY)].into(), ..newer };
+    added.members[0].id = MemberId(4);
     check(with_id().running(view(2, 3)).running(added.clone()).decide(), starts_as(4, added));
 }
 
@@ -441,7 +449,7 @@ fn list_must_name_a_majority_of_the_cluster() {
     check(decide(Startup { join: Some(Vec::new()), ..list(NAMES) }), joins("kv2", 1));
     // The log lists member 3 under another name.
     check(
-        without_id().running(production.clone()).running(ClusterView { id: 3, ..production }).decide(),
+        without_id().running(production.clone()).running(ClusterView { id: MemberId(3), ..production }).decide(),
         joins("kv2", 1),
     );
 }
@@ -454,7 +462,7 @@ fn manual_rejoin_waits_for_the_removal() {
 }
 
 fn without_member_1(id: u64) -> ClusterView {
-    ClusterView { members: members(NAMES).split_off(1), voters: vec![2, 3], ..unaware(id, 2) }
+    ClusterView { members: members(NAMES).split_off(1), voters: vec![MemberId(2), MemberId(3)], ..unaware(id, 2) }
 }
 
 #[test]

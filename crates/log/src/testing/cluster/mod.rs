@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory};
 use raftkv_cluster::status::PeerStatus;
-use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl, Profile, bootstrap_hash};
 use raftkv_node::SnapshotPolicy;
 use raftkv_transport::{ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
@@ -54,9 +54,9 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// ID, and outside of a Tokio runtime.
 pub struct TestCluster<S: StateMachine> {
     initial_members: Vec<Member>,
-    machines: BTreeMap<u64, Machine>,
+    machines: BTreeMap<MemberId, Machine>,
     checker: Arc<Mutex<Checker<S>>>,
-    running: BTreeMap<u64, (Handle<S>, JoinSet<()>)>,
+    running: BTreeMap<MemberId, (Handle<S>, JoinSet<()>)>,
     network: Arc<Mutex<Network>>,
 }
 
@@ -110,20 +110,23 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     fn bootstrap(size: u64, difference: Difference<S>) -> Self {
-        let machines: BTreeMap<_, _> = (1..=size).map(|id| (id, Machine::new(id))).collect();
+        let machines: BTreeMap<_, _> = (1..=size).map(|id| (MemberId(id), Machine::new(id))).collect();
         let mut cluster = TestCluster {
-            initial_members: (1..=size).map(|id| Member { id, urls: vec![machines[&id].url.clone()] }).collect(),
+            initial_members: (1..=size)
+                .map(MemberId)
+                .map(|id| Member { id, urls: vec![machines[&id].url.clone()] })
+                .collect(),
             machines,
             checker: Arc::new(Mutex::new(Checker::new(difference))),
             running: BTreeMap::new(),
             network: Arc::default(),
         };
-        (1..=size).for_each(|id| cluster.create(id, None));
+        (1..=size).map(MemberId).for_each(|id| cluster.create(id, None));
         cluster
     }
 
     /// Returns the handle of a running member.
-    pub fn handle(&self, id: u64) -> Handle<S> {
+    pub fn handle(&self, id: MemberId) -> Handle<S> {
         self.running[&id].0.clone()
     }
 
@@ -132,19 +135,19 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     ///
     /// Panics if they elect none within a few request timeouts.
-    pub async fn leader(&mut self) -> u64 {
+    pub async fn leader(&mut self) -> MemberId {
         for handle in self.connected().iter().cycle().take(10) {
             let is_caught_up = handle.barrier().await.is_ok();
             self.report_failures();
-            if is_caught_up && handle.leadership().leader != 0 {
-                return handle.leadership().leader;
+            if is_caught_up && let Some(leader) = handle.leadership().leader {
+                return leader;
             }
         }
         panic!("the cluster has no quorum")
     }
 
     /// Cuts a member's power. It loses everything that it has not synced.
-    pub async fn crash(&mut self, id: u64) {
+    pub async fn crash(&mut self, id: MemberId) {
         self.report_failures();
         self.network.lock().ports.remove(&id);
         let (_, mut tasks) = self.running.remove(&id).expect("the member is running");
@@ -156,7 +159,7 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Starts a crashed member from its disk, and ends its isolation.
-    pub fn restart(&mut self, id: u64) {
+    pub fn restart(&mut self, id: MemberId) {
         assert!(!self.running.contains_key(&id), "member {id} is running");
         self.report_failures();
         let data_dir = self.machines[&id].data_dir();
@@ -170,7 +173,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     ///
     /// Panics if the cluster has no quorum.
-    pub async fn add(&mut self) -> u64 {
+    pub async fn add(&mut self) -> MemberId {
         self.join(self.next_machine(), None).await
     }
 
@@ -182,7 +185,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     ///
     /// Panics if the other members are not a quorum.
-    pub async fn wipe(&mut self, id: u64) -> u64 {
+    pub async fn wipe(&mut self, id: MemberId) -> MemberId {
         if self.running.contains_key(&id) {
             self.crash(id).await;
         }
@@ -192,10 +195,10 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     fn next_machine(&self) -> Machine {
-        Machine::new(self.machines.keys().last().expect("the cluster has a member") + 1)
+        Machine::new(self.machines.keys().last().expect("the cluster has a member").0 + 1)
     }
 
-    async fn join(&mut self, machine: Machine, replaces: Option<u64>) -> u64 {
+    async fn join(&mut self, machine: Machine, replaces: Option<MemberId>) -> MemberId {
         let identity = machine.data_dir().provisional_identity(None).expect("the disk has no faults");
         let directory =
             Some(JoinerDirectory { directory_id: identity.directory_id, command_format: S::newest_format() });
@@ -225,7 +228,7 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Starts a member for the first time. A joining member knows the `cluster_id`.
-    fn create(&mut self, id: u64, cluster_id: Option<ClusterId>) {
+    fn create(&mut self, id: MemberId, cluster_id: Option<ClusterId>) {
         let data_dir = self.machines[&id].data_dir();
         let opened = data_dir.create(bootstrap_hash(&self.initial_members), id, cluster_id, &self.initial_members, 1);
         self.run(opened.expect("the disk has no faults"), data_dir);
@@ -234,7 +237,8 @@ impl<S: StateMachine> TestCluster<S> {
     fn run(&mut self, opened: Opened<S>, data_dir: DataDir) {
         let id = opened.identity.member;
         let profile = Profile { command_format: S::newest_format(), ..Profile::default() };
-        let (options, snapshots) = (WireOptions::new(&opened, profile, id, data_dir.metrics), opened.snapshots.clone());
+        let (options, snapshots) =
+            (WireOptions::new(&opened, profile, id.0, data_dir.metrics), opened.snapshots.clone());
         let mut log = None;
         let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {
             self.network.lock().ports.insert(id, Port { events, snapshots });
@@ -254,12 +258,12 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Drops all messages from and to a member, until [`TestCluster::reconnect`].
-    pub fn isolate(&self, id: u64) {
+    pub fn isolate(&self, id: MemberId) {
         self.network.lock().isolated.insert(id);
     }
 
     /// Ends the isolation of a member.
-    pub fn reconnect(&self, id: u64) {
+    pub fn reconnect(&self, id: MemberId) {
         let mut network = self.network.lock();
         network.isolated.remove(&id);
         for &other in self.running.keys().filter(|other| **other != id) {
@@ -318,8 +322,8 @@ impl<S: StateMachine> Drop for TestCluster<S> {
 
 #[derive(Default)]
 struct Network {
-    ports: BTreeMap<u64, Port>,
-    isolated: BTreeSet<u64>,
+    ports: BTreeMap<MemberId, Port>,
+    isolated: BTreeSet<MemberId>,
 }
 
 /// Where a running member receives messages and snapshots.
@@ -329,19 +333,19 @@ struct Port {
 }
 
 impl Network {
-    fn port(&self, from: u64, to: u64) -> Option<&Port> {
+    fn port(&self, from: MemberId, to: MemberId) -> Option<&Port> {
         self.ports.get(&to).filter(|_| from == to || !self.isolated.contains(&from) && !self.isolated.contains(&to))
     }
 
     /// Returns whether the event has arrived. A full queue drops it, and raft retransmits.
-    fn deliver(&self, from: u64, to: u64, event: PeerEvent) -> bool {
+    fn deliver(&self, from: MemberId, to: MemberId, event: PeerEvent) -> bool {
         self.port(from, to).is_some_and(|port| port.events.try_send(event).is_ok())
     }
 }
 
 /// The transport of member `id`.
 struct MemoryPeers {
-    id: u64,
+    id: MemberId,
     network: Arc<Mutex<Network>>,
 }
 
@@ -349,12 +353,12 @@ impl Peers for MemoryPeers {
     fn send(&self, packets: Vec<Packet>) {
         let network = self.network.lock();
         for packet in packets {
-            network.deliver(self.id, packet.message.to, PeerEvent::Message(packet));
+            network.deliver(self.id, MemberId(packet.message.to), PeerEvent::Message(packet));
         }
     }
 
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
-        let (network, peer, mut bytes) = (self.network.lock(), message.to, Vec::new());
+        let (network, peer, mut bytes) = (self.network.lock(), MemberId(message.to), Vec::new());
         (snapshot.write)(&mut bytes).expect("the state machine writes its snapshot");
         let delivered = network.port(self.id, peer).is_some_and(|port| {
             let mut file = port.snapshots.receive().expect("the disk has no faults");
@@ -364,11 +368,11 @@ impl Peers for MemoryPeers {
         network.deliver(self.id, self.id, PeerEvent::SnapshotSent { peer, delivered });
     }
 
-    fn has_room(&self, peer: u64) -> bool {
+    fn has_room(&self, peer: MemberId) -> bool {
         self.network.lock().port(self.id, peer).is_some()
     }
 
-    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, peer: MemberId, body: Bytes) -> ForwardFuture<Bytes> {
         let (reply, response) = oneshot::channel();
         let is_sent = self.network.lock().deliver(self.id, peer, PeerEvent::Call { body, reply });
         Box::pin(async move {
@@ -377,7 +381,7 @@ impl Peers for MemoryPeers {
         })
     }
 
-    fn set_leader(&self, _: u64) {}
+    fn set_leader(&self, _: Option<MemberId>) {}
 
     fn set_log_summary(&self, _: Option<LogSummary>) {}
 
@@ -386,7 +390,7 @@ impl Peers for MemoryPeers {
     fn set_peers(&self, _: Vec<Member>, _: Vec<Member>) {}
 
     /// Stops a removed peer at once, because this network has no handshakes that could reject it.
-    fn drop_peer(&self, id: u64) {
+    fn drop_peer(&self, id: MemberId) {
         let rejected = PeerEvent::Rejected { peer: self.id, rejection: PeerRejection::Removed };
         self.network.lock().deliver(self.id, id, rejected);
     }
@@ -455,7 +459,7 @@ mod tests {
             }
         };
         let first = cluster.leader().await;
-        write(cluster.handle(first % 3 + 1)).await;
+        write(cluster.handle(MemberId(first.0 % 3 + 1))).await;
         cluster.crash(first).await;
         let second = cluster.leader().await;
         write(cluster.handle(second)).await;

@@ -100,7 +100,7 @@ fn queued_entries_are_not_resent() {
     for _ in 0..2 {
         // The connection breaks.
         slow.link.clear();
-        slow.cluster.node(1).core.report_unreachable(3);
+        slow.cluster.node(1).core.report_unreachable(MemberId(3));
         (0..30).for_each(|_| slow.tick());
         assert_eq!(slow.waiting_bytes(), 1 << 20);
     }

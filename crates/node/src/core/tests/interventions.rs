@@ -35,10 +35,10 @@ fn learner_forgets_unreachable_leader() {
     for _ in 0..2 {
         responses(&mut core, message(MsgHeartbeat, 2, 2));
         (0..9).for_each(|_| core.tick());
-        assert_eq!(core.status().leader, 2);
+        assert_eq!(core.status().leader, Some(MemberId(2)));
 
         (0..11).for_each(|_| core.tick());
-        assert_eq!(core.status().leader, 0);
+        assert_eq!(core.status().leader, None);
         assert_eq!(core.status().term, 2);
     }
 }
@@ -53,7 +53,7 @@ fn removed_follower_forgets_leader_and_votes() {
     core.step(Message { index: 1, log_term: 1, commit: 2, entries: vec![entry].into(), ..message(MsgAppend, 2, 2) });
     settle(&mut core, &[]);
     (0..9).for_each(|_| core.tick());
-    assert_eq!(core.status().leader, 2);
+    assert_eq!(core.status().leader, Some(MemberId(2)));
 
     for tick in 10..50 {
         core.tick();
@@ -74,8 +74,8 @@ fn replication_resumes_after_the_sent_snapshot() {
     assert_eq!(placeholder.get_snapshot().get_metadata().index, 2);
 
     assert!(core.begin_snapshot_transfer(&placeholder, 3));
-    core.report_snapshot(3, true);
-    assert_eq!(core.progress(3).unwrap().next, 4);
+    core.report_snapshot(MemberId(3), true);
+    assert_eq!(core.progress(MemberId(3)).unwrap().next, 4);
 }
 
 /// In particular, member 3 must not be told to commit entries that it lacks.
@@ -121,6 +121,6 @@ fn replacement_enters_no_joint_consensus() {
     let index = core.last_index();
     settle(&mut core, &[2]);
 
-    assert!(core.is_member(4) && !core.is_member(3));
+    assert!(core.is_member(MemberId(4)) && !core.is_member(MemberId(3)));
     assert_eq!(core.last_index(), index, "leaving joint consensus would take another entry");
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use raftkv_cluster::{Member, PeerUrl};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 
 #[derive(Debug, Default)]
 pub struct AddressBook {
@@ -16,7 +16,7 @@ pub struct AddressBook {
     /// not undo a later change by an operator.
     is_moving: bool,
     /// The peers that discovery found at a URL that the log does not list for them.
-    located: BTreeMap<u64, PeerUrl>,
+    located: BTreeMap<MemberId, PeerUrl>,
 }
 
 impl AddressBook {
@@ -40,21 +40,21 @@ impl AddressBook {
     }
 
     /// Records where discovery found a peer. Returns whether its address has changed.
-    pub fn locate(&mut self, peer: u64, url: PeerUrl, listed: &BTreeMap<u64, Member>) -> bool {
+    pub fn locate(&mut self, peer: MemberId, url: PeerUrl, listed: &BTreeMap<MemberId, Member>) -> bool {
         let before = self.located.insert(peer, url);
         self.forget_listed(listed);
         self.located.get(&peer) != before.as_ref()
     }
 
     /// Forgets the addresses that the log has caught up with.
-    pub fn on_members_changed(&mut self, own_id: u64, listed: &BTreeMap<u64, Member>) {
+    pub fn on_members_changed(&mut self, own_id: MemberId, listed: &BTreeMap<MemberId, Member>) {
         if listed.get(&own_id).is_some_and(|own| own.urls == self.advertised) {
             self.is_moving = false;
         }
         self.forget_listed(listed);
     }
 
-    fn forget_listed(&mut self, listed: &BTreeMap<u64, Member>) {
+    fn forget_listed(&mut self, listed: &BTreeMap<MemberId, Member>) {
         self.located.retain(|id, url| listed.get(id).is_some_and(|member| !member.urls.contains(url)));
     }
 }

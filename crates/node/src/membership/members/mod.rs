@@ -21,17 +21,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 
-use raft::eraftpb::{ConfState, Message};
+use raft::eraftpb::Message;
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{ClusterChange, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
-use raftkv_cluster::{ClusterId, LearnerReason, LogPosition, Member, PeerUrl, Process, Profile, ReplacedMember};
+use raftkv_cluster::{
+    ClusterId, LearnerReason, LogPosition, Member, MemberId, PeerUrl, Process, Profile, ReplacedMember,
+};
 use raftkv_wal::snapshot::Meta;
 use tokio::sync::watch;
 
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
+use crate::core::Configuration;
 
 /// Maximum number of replaced members that are remembered. Older ones cannot rejoin, as if an
 /// operator had removed them.
@@ -40,27 +43,27 @@ const REPLACED_MAX: usize = 64;
 /// The membership as this node knows it.
 #[derive(Debug, Default)]
 pub struct Members {
-    id: u64,
+    id: MemberId,
     /// The first cluster ID in the log wins.
     cluster_id: Option<ClusterId>,
     initial_members: Vec<Member>,
-    members: BTreeMap<u64, Member>,
+    members: BTreeMap<MemberId, Member>,
     address_book: AddressBook,
-    voters: BTreeSet<u64>,
+    voters: BTreeSet<MemberId>,
     /// The learners that wait for an operator to promote them, or that replace a voter.
-    learner_reasons: BTreeMap<u64, LearnerReason>,
-    removed: BTreeSet<u64>,
+    learner_reasons: BTreeMap<MemberId, LearnerReason>,
+    removed: BTreeSet<MemberId>,
     /// The removed members that may rejoin, oldest first.
     replaced: Vec<ReplacedMember>,
     /// The members from before a restore or a recovery. An entry is dropped when the member that
     /// now uses its URLs moves or is removed.
     pub former_members: Vec<Member>,
     /// Each member's process, from a handshake or else from the log. The first directory ID wins.
-    processes: BTreeMap<u64, Process>,
+    processes: BTreeMap<MemberId, Process>,
     /// Each member's process according to the replicated log.
-    logged: BTreeMap<u64, Process>,
+    logged: BTreeMap<MemberId, Process>,
     /// Directory IDs from handshakes that are not persisted yet.
-    unwritten_directory_ids: BTreeMap<u64, u64>,
+    unwritten_directory_ids: BTreeMap<MemberId, u64>,
     /// The newest command format that the log may contain. It is 0 before the bootstrap.
     command_format: u32,
     /// The settings of the current voters, published through [`Members::watch_settings`].
@@ -68,9 +71,9 @@ pub struct Members {
     /// The size of the state, which the applier keeps current.
     pub usage: Arc<Usage>,
     /// The last rejected directory ID of each member.
-    rejected: BTreeMap<u64, u64>,
+    rejected: BTreeMap<MemberId, u64>,
     /// Peers that this node accepts although its log does not list them yet.
-    unlisted_peers: BTreeSet<u64>,
+    unlisted_peers: BTreeSet<MemberId>,
     pub vote_guard: VoteGuard,
 }
 
@@ -93,7 +96,7 @@ impl Members {
     /// Builds the membership from a snapshot and the locally persisted `directory_ids`.
     ///
     /// `fresh` says that the data directory has never participated in the cluster.
-    pub fn new(id: u64, meta: &Meta, directory_ids: BTreeMap<u64, u64>, fresh: bool) -> Self {
+    pub fn new(id: MemberId, meta: &Meta, directory_ids: BTreeMap<MemberId, u64>, fresh: bool) -> Self {
         let process = |directory_id| Process { directory_id, ..Process::default() };
         let mut members = Members {
             id,
@@ -131,17 +134,17 @@ impl Members {
     }
 
     /// Returns the metadata for a snapshot at this position.
-    pub fn meta(&self, position: LogPosition, log_hash: u64, conf_state: &ConfState) -> Meta {
+    pub fn meta(&self, position: LogPosition, log_hash: u64, configuration: &Configuration) -> Meta {
         Meta {
             index: position.index,
             term: position.term,
             log_hash,
             cluster_id: self.cluster_id,
-            voters: conf_state.voters.clone(),
-            voters_outgoing: conf_state.voters_outgoing.clone(),
-            learners: conf_state.learners.clone(),
-            learners_next: conf_state.learners_next.clone(),
-            auto_leave: conf_state.auto_leave,
+            voters: configuration.voters.clone(),
+            voters_outgoing: configuration.voters_outgoing.clone(),
+            learners: configuration.learners.clone(),
+            learners_next: configuration.learners_next.clone(),
+            auto_leave: configuration.auto_leave,
             members: self.list(),
             initial_members: self.initial_members.clone(),
             processes: self.logged.clone(),
@@ -170,11 +173,11 @@ impl Members {
         is_first
     }
 
-    pub fn own_id(&self) -> u64 {
+    pub fn own_id(&self) -> MemberId {
         self.id
     }
 
-    pub fn get(&self, id: u64) -> Option<&Member> {
+    pub fn get(&self, id: MemberId) -> Option<&Member> {
         self.members.get(&id)
     }
 
@@ -185,21 +188,21 @@ impl Members {
 
     /// Returns an ID that no member has ever had: `preferred` if possible, or else the lowest. A
     /// `preferred` of 0 means no preference.
-    pub fn unused_id(&self, preferred: u64) -> u64 {
-        let is_used = |id: u64| self.members.contains_key(&id) || self.removed.contains(&id);
-        if preferred != 0 && !is_used(preferred) {
+    pub fn unused_id(&self, preferred: MemberId) -> MemberId {
+        let is_used = |id: MemberId| self.members.contains_key(&id) || self.removed.contains(&id);
+        if preferred != MemberId(0) && !is_used(preferred) {
             return preferred;
         }
-        (1..).find(|id| !is_used(*id)).expect("there are few members")
+        (1..).map(MemberId).find(|id| !is_used(*id)).expect("there are few members")
     }
 
     /// Returns the member that has this directory ID in the log.
-    pub fn id_of_directory(&self, directory_id: u64) -> Option<u64> {
+    pub fn id_of_directory(&self, directory_id: u64) -> Option<MemberId> {
         self.logged.iter().find(|(_, process)| process.directory_id == directory_id).map(|(id, _)| *id)
     }
 
     /// Whether the data directory of this member is known.
-    pub fn has_started(&self, id: u64) -> bool {
+    pub fn has_started(&self, id: MemberId) -> bool {
         self.processes.contains_key(&id)
     }
 
@@ -218,7 +221,7 @@ impl Members {
     }
 
     /// Records where discovery found a peer. Returns whether its address has changed.
-    pub fn locate(&mut self, peer: u64, url: PeerUrl) -> bool {
+    pub fn locate(&mut self, peer: MemberId, url: PeerUrl) -> bool {
         self.address_book.locate(peer, url, &self.members)
     }
 
@@ -242,30 +245,30 @@ impl Members {
     }
 
     /// Whether this learner waits until an operator promotes it.
-    pub fn awaits_operator(&self, id: u64) -> bool {
+    pub fn awaits_operator(&self, id: MemberId) -> bool {
         self.learner_reasons.get(&id) == Some(&LearnerReason::AwaitsOperator)
     }
 
     /// Whether this member votes, or replaces one that did. Only such members' settings count.
-    fn counts_as_voter(&self, id: u64) -> bool {
+    fn counts_as_voter(&self, id: MemberId) -> bool {
         self.voters.contains(&id) || self.learner_reasons.get(&id) == Some(&LearnerReason::ReplacesVoter)
     }
 
-    pub fn is_removed(&self, id: u64) -> bool {
+    pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
 
     /// Returns a removed member if its machine may rejoin.
-    pub fn replaced(&self, id: u64) -> Option<&Member> {
+    pub fn replaced(&self, id: MemberId) -> Option<&Member> {
         self.replaced.iter().map(|replaced| &replaced.member).find(|member| member.id == id)
     }
 
-    pub fn removed(&self) -> impl Iterator<Item = u64> {
+    pub fn removed(&self) -> impl Iterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
     /// Returns this member's view of the cluster, for discovery.
-    pub fn view(&self, leader: u64, commit: u64, last: LogPosition, is_temporary: bool) -> ClusterView {
+    pub fn view(&self, leader: Option<MemberId>, commit: u64, last: LogPosition, is_temporary: bool) -> ClusterView {
         ClusterView {
             id: self.id,
             boot: self.processes.get(&self.id).map_or(0, |own| own.boot),
@@ -290,7 +293,7 @@ impl Members {
     /// Checks the directory ID in a peer's handshake, and records the peer's process.
     ///
     /// The first directory ID is trusted.
-    pub fn check_process(&mut self, peer: u64, process: Process) -> DirectoryCheck {
+    pub fn check_process(&mut self, peer: MemberId, process: Process) -> DirectoryCheck {
         if self.removed.contains(&peer) {
             return DirectoryCheck::Removed;
         }
@@ -320,7 +323,7 @@ impl Members {
     ///
     /// The directory ID of a peer that may belong to an older cluster stays in memory. On disk, it
     /// would permanently lock out the new member with the same member ID.
-    pub fn take_directory_ids_to_write(&mut self) -> BTreeMap<u64, u64> {
+    pub fn take_directory_ids_to_write(&mut self) -> BTreeMap<MemberId, u64> {
         let mut unwritten = mem::take(&mut self.unwritten_directory_ids);
         let due = unwritten.extract_if(.., |peer, _| !self.may_be_of_older_cluster(*peer)).collect();
         self.unwritten_directory_ids = unwritten;
@@ -340,23 +343,23 @@ impl Members {
     }
 
     /// Records a connection from a peer that the log does not list yet.
-    pub fn note_unlisted(&mut self, peer: u64) {
+    pub fn note_unlisted(&mut self, peer: MemberId) {
         self.unlisted_peers.insert(peer);
     }
 
     /// Returns the unlisted peers that have since appeared in the log. They must redo their
     /// handshake, because their directory IDs and names were not recorded.
-    pub fn take_newly_listed(&mut self) -> Vec<u64> {
+    pub fn take_newly_listed(&mut self) -> Vec<MemberId> {
         self.unlisted_peers.extract_if(.., |id| self.members.contains_key(id)).collect()
     }
 
     /// Records a rejected directory ID. Returns whether it differs from the peer's previous one.
-    pub fn is_new_rejection(&mut self, peer: u64, directory_id: u64) -> bool {
+    pub fn is_new_rejection(&mut self, peer: MemberId, directory_id: u64) -> bool {
         self.rejected.insert(peer, directory_id) != Some(directory_id)
     }
 
     /// Records a member's process from the log. Ignores earlier boots and other data directories.
-    pub fn learn(&mut self, id: u64, process: Process) {
+    pub fn learn(&mut self, id: MemberId, process: Process) {
         if !self.members.contains_key(&id) {
             return;
         }
@@ -377,7 +380,7 @@ impl Members {
     /// For example, member 2 restarts with a new name. It announces the name to all members, and
     /// the leader replicates it. A later leader may still remember the old name, but does not
     /// restore it, because the log has a later boot.
-    pub fn pending_update(&self) -> Option<(u64, Process)> {
+    pub fn pending_update(&self) -> Option<(MemberId, Process)> {
         for &id in self.members.keys() {
             if let Some(announced) = self.processes.get(&id)
                 && self.log_lacks(id, announced)
@@ -389,7 +392,7 @@ impl Members {
     }
 
     /// Whether the log has no process of member `id`, or an earlier process with another profile.
-    fn log_lacks(&self, id: u64, process: &Process) -> bool {
+    fn log_lacks(&self, id: MemberId, process: &Process) -> bool {
         match self.logged.get(&id) {
             Some(logged) => process.supersedes(logged) && process.profile != logged.profile,
             None => true,
@@ -397,7 +400,7 @@ impl Members {
     }
 
     /// Returns a member's latest profile, without its settings.
-    pub fn profile(&self, id: u64) -> Profile {
+    pub fn profile(&self, id: MemberId) -> Profile {
         Profile { settings: MemberSettings::new(), ..self.latest_profile(id).cloned().unwrap_or_default() }
     }
 
@@ -410,7 +413,7 @@ impl Members {
         self.settings.subscribe()
     }
 
-    fn settings_of(&self, id: u64) -> MemberSettings {
+    fn settings_of(&self, id: MemberId) -> MemberSettings {
         self.latest_profile(id).map(|profile| profile.settings.clone()).unwrap_or_default()
     }
 
@@ -419,7 +422,7 @@ impl Members {
     /// A handshake counts before it is in the log. Otherwise a new cluster would list its members
     /// without client URLs for a moment, and a cluster that restarts with a longer retention would
     /// apply the old one.
-    fn latest_profile(&self, id: u64) -> Option<&Profile> {
+    fn latest_profile(&self, id: MemberId) -> Option<&Profile> {
         let latest = match (self.processes.get(&id), self.logged.get(&id)) {
             (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => announced,
             (_, Some(logged)) => logged,
@@ -429,7 +432,7 @@ impl Members {
     }
 
     /// Checks that a member's memory can hold the state.
-    pub fn check_memory(&self, id: u64) -> Result<(), TooSmall> {
+    pub fn check_memory(&self, id: MemberId) -> Result<(), TooSmall> {
         self.requirements().check(&self.settings_of(id))
     }
 
@@ -457,8 +460,9 @@ impl Members {
     }
 
     /// Returns the members that are not known to support a command format.
-    pub fn too_old_for(&self, format: u32) -> impl Iterator<Item = u64> {
-        let is_too_old = move |id: &u64| self.logged.get(id).is_none_or(|known| known.profile.command_format < format);
+    pub fn too_old_for(&self, format: u32) -> impl Iterator<Item = MemberId> {
+        let is_too_old =
+            move |id: &MemberId| self.logged.get(id).is_none_or(|known| known.profile.command_format < format);
         self.members.keys().copied().filter(is_too_old)
     }
 
@@ -470,8 +474,8 @@ impl Members {
         self.command_format = self.command_format.max(common);
     }
 
-    /// Applies a committed membership change. `conf_state` is raft's configuration after it.
-    pub fn apply(&mut self, change: &ClusterChange, conf_state: &ConfState) {
+    /// Applies a committed membership change. `configuration` is raft's configuration after it.
+    pub fn apply(&mut self, change: &ClusterChange, configuration: &Configuration) {
         let before = self.list();
         match change {
             ClusterChange::Add(member) | ClusterChange::Move(member) => {
@@ -493,7 +497,7 @@ impl Members {
         }
         self.prune_former_members(&before);
         self.address_book.on_members_changed(self.id, &self.members);
-        self.voters = conf_state.voters.iter().copied().collect();
+        self.voters = configuration.voters.iter().copied().collect();
         self.publish_settings();
     }
 
@@ -510,13 +514,13 @@ impl Members {
 
     /// Forgets all replaced members at the URLs of member `id`, which an operator is removing.
     /// Otherwise its machine could rejoin with the data directory of one of them.
-    fn forbid_rejoin(&mut self, id: u64) {
+    fn forbid_rejoin(&mut self, id: MemberId) {
         let Some(removed) = self.get(id).or(self.replaced(id)).cloned() else { return };
         self.replaced.retain(|replaced| !replaced.member.is_at(&removed.urls));
     }
 
     /// Records that the machine of member `id`, which is being removed, may rejoin under a new ID.
-    fn allow_rejoin(&mut self, id: u64) {
+    fn allow_rejoin(&mut self, id: MemberId) {
         let Some(member) = self.get(id).cloned() else { return };
         let directory_id = self.logged.get(&id).map(|process| process.directory_id);
         self.replaced.push(ReplacedMember { member, directory_id });
@@ -524,7 +528,7 @@ impl Members {
         self.replaced.drain(..surplus);
     }
 
-    fn remove(&mut self, id: u64) {
+    fn remove(&mut self, id: MemberId) {
         self.members.remove(&id);
         self.learner_reasons.remove(&id);
         self.processes.remove(&id);
@@ -565,7 +569,7 @@ impl Members {
     ///
     /// An initial member with an empty log would follow any leader, so it waits until the peer has
     /// accepted it.
-    pub fn may_be_of_older_cluster(&self, peer: u64) -> bool {
+    pub fn may_be_of_older_cluster(&self, peer: MemberId) -> bool {
         self.vote_guard.is_fresh() && self.cluster_id.is_none() && !self.vote_guard.is_accepted_by(peer)
     }
 
@@ -580,9 +584,9 @@ impl Members {
     }
 
     /// Panics if the members differ from raft's, or a removed member has left state behind.
-    pub fn check_invariants(&self, conf_state: &ConfState) {
-        let ConfState { voters, learners, .. } = conf_state;
-        assert_eq!(self.members.len(), voters.len() + learners.len(), "the number of members in {conf_state:?}");
+    pub fn check_invariants(&self, configuration: &Configuration) {
+        let Configuration { voters, learners, .. } = configuration;
+        assert_eq!(self.members.len(), voters.len() + learners.len(), "the number of members in {configuration:?}");
         for id in self.members.keys() {
             assert!(voters.contains(id) || learners.contains(id), "raft does not know member {id}");
             assert_eq!(self.voters.contains(id), voters.contains(id), "whether member {id} votes");

@@ -10,38 +10,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use raft::eraftpb::Message;
-use raftkv_cluster::quorum;
+use raftkv_cluster::{MemberId, quorum};
 
 /// What the handshakes with the peers have shown.
 #[derive(Debug, Default)]
 pub struct VoteGuard {
-    id: u64,
+    id: MemberId,
     /// Whether this data directory has never participated in the cluster. Only the other members
     /// know whether it is new or was wiped.
     fresh: bool,
     /// Peers that accepted a handshake of this process.
-    accepted_by: BTreeSet<u64>,
+    accepted_by: BTreeSet<MemberId>,
     /// Peers that know this member under a different directory ID.
-    rejected_by: BTreeSet<u64>,
+    rejected_by: BTreeSet<MemberId>,
     /// The newest vote request of each candidate, kept until this node may vote.
-    held_votes: BTreeMap<u64, Message>,
+    held_votes: BTreeMap<MemberId, Message>,
 }
 
 impl VoteGuard {
-    pub fn new(id: u64, fresh: bool) -> Self {
+    pub fn new(id: MemberId, fresh: bool) -> Self {
         VoteGuard { id, fresh, ..VoteGuard::default() }
     }
 
-    pub fn is_accepted_by(&self, peer: u64) -> bool {
+    pub fn is_accepted_by(&self, peer: MemberId) -> bool {
         self.accepted_by.contains(&peer)
     }
 
-    pub fn is_rejected_by(&self, peer: u64) -> bool {
+    pub fn is_rejected_by(&self, peer: MemberId) -> bool {
         self.rejected_by.contains(&peer)
     }
 
     /// Records that `peer` accepted this node's handshake.
-    pub fn accepted(&mut self, peer: u64) {
+    pub fn accepted(&mut self, peer: MemberId) {
         self.accepted_by.insert(peer);
         self.rejected_by.remove(&peer);
     }
@@ -52,7 +52,7 @@ impl VoteGuard {
     }
 
     /// Records that `peer` rejected this member's directory ID. Returns false if it already had.
-    pub fn rejected(&mut self, peer: u64) -> bool {
+    pub fn rejected(&mut self, peer: MemberId) -> bool {
         self.held_votes.remove(&peer);
         self.rejected_by.insert(peer)
     }
@@ -65,7 +65,7 @@ impl VoteGuard {
     /// If a peer knows an older directory, either this member was wiped or the peer is left over
     /// from an older cluster. The node then waits until it is restarted or the others have
     /// bootstrapped the cluster. The peer going down proves nothing, because it may come back.
-    pub fn may_vote(&self, voters: &BTreeSet<u64>, is_bootstrapped: bool) -> bool {
+    pub fn may_vote(&self, voters: &BTreeSet<MemberId>, is_bootstrapped: bool) -> bool {
         if !self.fresh {
             return true;
         }
@@ -78,7 +78,7 @@ impl VoteGuard {
 
     /// Holds a vote request until this node may vote.
     pub fn hold_vote(&mut self, request: Message) {
-        self.held_votes.insert(request.from, request);
+        self.held_votes.insert(MemberId(request.from), request);
     }
 
     pub fn take_votes(&mut self) -> Vec<Message> {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raftkv_channels::{ClusterChange, Payload, RequestId};
-use raftkv_cluster::{Member, PeerUrl};
+use raftkv_cluster::{Member, MemberId, PeerUrl};
 
 use super::{ID, LoggedChange, Notice, TestNode};
 
@@ -62,7 +62,7 @@ pub(super) fn any_message(u: &mut Unstructured<'_>, event: u8, choice: u8, node:
             }
         }
         MsgReadIndex | MsgReadIndexResp => {
-            let request = RequestId { node: message.from, boot: 1, counter: u64::from(flags) };
+            let request = RequestId { node: MemberId(message.from), boot: 1, counter: u64::from(flags) };
             let data = Bytes::copy_from_slice(&request.to_bytes());
             message.entries.push(Entry { data, ..Entry::default() });
         }
@@ -107,14 +107,14 @@ fn any_entry(u: &mut Unstructured<'_>, index: &mut u64, term: &mut u64, term_max
         3 => entry.data = Notice::Probe.to_bytes().into(),
         4 => {
             let write = |nth: u8| {
-                let request = RequestId { node: 2 + u64::from(nth), boot: 1, counter: *index };
+                let request = RequestId { node: MemberId(2 + u64::from(nth)), boot: 1, counter: *index };
                 (request, vec![choice; usize::from(nth)].into())
             };
             let writes: Vec<_> = (0..2 + choice % 4).map(write).collect();
             (entry.context, entry.data) = Payload::pack(Default::default(), &writes).remove(0).into_entry();
         }
         _ => {
-            let request = RequestId { node: 2, boot: 1, counter: *index };
+            let request = RequestId { node: MemberId(2), boot: 1, counter: *index };
             (entry.context, entry.data) = Payload::one(request, vec![choice; usize::from(choice)].into()).into_entry();
         }
     }
@@ -144,10 +144,12 @@ pub(super) fn any_change(u: &mut Unstructured<'_>) -> Result<ConfChangeV2> {
     let id = change.changes[0].node_id;
     let urls = (0..context % 3).map(|port| PeerUrl::parse(&format!("http://b:{}", port + 1)).expect("a URL")).collect();
     let logged = match change.changes[0].get_change_type() {
-        ConfChangeType::AddNode | ConfChangeType::AddLearnerNode => ClusterChange::Add(Member { id, urls }),
-        ConfChangeType::RemoveNode => ClusterChange::Remove(id),
+        ConfChangeType::AddNode | ConfChangeType::AddLearnerNode => {
+            ClusterChange::Add(Member { id: MemberId(id), urls })
+        }
+        ConfChangeType::RemoveNode => ClusterChange::Remove(MemberId(id)),
     };
-    let request = RequestId { node: 2, boot: 1, counter: u64::from(context) };
+    let request = RequestId { node: MemberId(2), boot: 1, counter: u64::from(context) };
     if context < 200 {
         let logged = LoggedChange { request, change: logged };
         change.context = serde_json::to_vec(&logged).expect("a change is serializable").into();

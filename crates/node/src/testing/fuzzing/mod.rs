@@ -13,19 +13,19 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raftkv_channels::{ClusterChange, JoinRequest, JoinerDirectory, Payload, Rejection, RequestId};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, MemberId, PeerUrl, URLS_MAX};
 use raftkv_wal::Append;
 use raftkv_wal::snapshot::Meta;
 
 use self::choices::{any_change, any_message};
-use crate::core::{Core, Effects, Start};
+use crate::core::{Configuration, Core, Effects, Start};
 use crate::formats::forward::Forward;
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::membership::members::Members;
 use crate::messages::admit::{AdmitError, admit};
 use crate::reconfiguration::decision::Decision;
-use crate::snapshots::meta::{conf_state, metadata};
+use crate::snapshots::meta::{configuration, metadata};
 
 const ID: u64 = 1;
 
@@ -112,11 +112,11 @@ impl Logs {
 impl TestNode {
     fn new(voters: u64, learners: u64) -> Self {
         let url = |id| PeerUrl::parse(&format!("http://a:{id}")).expect("a URL");
-        let member = |id| Member { id, urls: vec![url(id)] };
+        let member = |id| Member { id: MemberId(id), urls: vec![url(id)] };
         let initial_members: Vec<Member> = (1..=voters).map(member).collect();
         let mut snapshot = Meta::bootstrap(&initial_members);
         for id in voters + 1..=voters + learners {
-            snapshot.learners.push(id);
+            snapshot.learners.push(MemberId(id));
             snapshot.members.push(member(id));
         }
         let disk = Disk { base: BOOTSTRAP, snapshot, hard_state: HardState::default(), entries: Vec::new() };
@@ -176,8 +176,8 @@ impl TestNode {
             220..=223 => {
                 self.core.transfer_leadership(|_| true);
             }
-            224..=227 => self.core.report_unreachable(peer),
-            228..=231 => self.core.report_snapshot(peer, choice & 0x80 != 0),
+            224..=227 => self.core.report_unreachable(MemberId(peer)),
+            228..=231 => self.core.report_snapshot(MemberId(peer), choice & 0x80 != 0),
             232..=235 => {
                 // The core may reject it.
                 self.core.propose_notice(&Notice::Probe).ok();
@@ -196,7 +196,7 @@ impl TestNode {
 
     fn request(&mut self) -> RequestId {
         self.requests += 1;
-        RequestId { node: ID, boot: 1, counter: self.requests }
+        RequestId { node: MemberId(ID), boot: 1, counter: self.requests }
     }
 
     fn deliver(&mut self, message: Message) {
@@ -216,7 +216,7 @@ impl TestNode {
                 // The node has checked that the snapshot file has the same membership as the
                 // message.
                 let metadata = message.get_snapshot().get_metadata();
-                let members = metadata.get_conf_state();
+                let members = &Configuration::from(metadata.get_conf_state());
                 let meta = Meta {
                     index: metadata.index,
                     term: metadata.term,
@@ -227,7 +227,7 @@ impl TestNode {
                     auto_leave: members.auto_leave,
                     ..self.disk.snapshot.clone()
                 };
-                assert_eq!(&conf_state(&meta), members, "an admitted snapshot has no joint configuration");
+                assert_eq!(&configuration(&meta), members, "an admitted snapshot has no joint configuration");
                 assert_eq!(meta.check(), Ok(()), "an admitted snapshot is valid");
                 self.received = Some(meta);
                 self.core.step(message);
@@ -300,7 +300,7 @@ impl TestNode {
             if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index)
                 && let Some(LoggedChange { change, .. }) = LoggedChange::of(&change)
             {
-                self.members.apply(&change, self.core.conf_state());
+                self.members.apply(&change, self.core.configuration());
             }
         }
     }
@@ -344,7 +344,7 @@ impl TestNode {
             return;
         }
         let term = self.core.term_at(self.published).expect("the last applied entry is in memory");
-        let meta = self.members.meta(LogPosition { index: self.published, term }, 0, self.core.conf_state());
+        let meta = self.members.meta(LogPosition { index: self.published, term }, 0, self.core.configuration());
         assert_eq!(meta.check(), Ok(()), "an invalid snapshot: {meta:?}");
         self.taking = Some(meta);
     }
@@ -374,9 +374,9 @@ impl TestNode {
 impl Disk {
     fn start(&self) -> (Core, Members) {
         let Disk { base, snapshot, hard_state, entries } = self.clone();
-        let members = Members::new(ID, &snapshot, BTreeMap::new(), false);
+        let members = Members::new(MemberId(ID), &snapshot, BTreeMap::new(), false);
         let start = Start {
-            id: ID,
+            id: MemberId(ID),
             base,
             applied: metadata(&snapshot),
             hard_state,
@@ -418,8 +418,8 @@ pub fn start_from_meta(bytes: &[u8]) {
     let disk =
         Disk { base: meta.position(), snapshot: meta.clone(), hard_state: HardState::default(), entries: Vec::new() };
     let (mut core, members) = disk.start();
-    assert_eq!(core.conf_state(), &conf_state(&meta));
-    let written = members.meta(meta.position(), 0, core.conf_state());
+    assert_eq!(core.configuration(), &configuration(&meta));
+    let written = members.meta(meta.position(), 0, core.configuration());
     assert_eq!(written.check(), Ok(()));
     core.campaign();
     core.handle_ready();
@@ -428,7 +428,7 @@ pub fn start_from_meta(bytes: &[u8]) {
 /// Reads any message as forwarded writes, or as the response to them.
 pub fn forward(bytes: &[u8]) {
     let Some(forward) = Message::parse_from_bytes(bytes).ok().as_ref().and_then(Forward::read) else { return };
-    assert_eq!(Forward::read(&forward.clone().into_message(2, ID)), Some(forward));
+    assert_eq!(Forward::read(&forward.clone().into_message(MemberId(2), MemberId(ID))), Some(forward));
 }
 
 /// Reads a membership change or a discovery report from another member. If the leader proposes the
@@ -440,12 +440,12 @@ pub fn foreign_change(bytes: &[u8]) {
     }
     let Ok(logged) = serde_json::from_slice::<LoggedChange>(bytes) else { return };
     let node = TestNode::new(3, 1);
-    let Ok(Decision::Propose(change)) = node.members.validate(&logged, node.core.conf_state()) else {
+    let Ok(Decision::Propose(change)) = node.members.validate(&logged, node.core.configuration()) else {
         return;
     };
     let proposed = LoggedChange::of(&change).expect("the log can read what the leader writes");
     assert_eq!(proposed.request, logged.request);
-    assert_ne!(proposed.change.member(), 0);
+    assert_ne!(proposed.change.member(), MemberId(0));
     match (&logged.change, &proposed.change) {
         // The leader has chosen the ID, or knows the directory.
         (
@@ -488,29 +488,42 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         events.extend(bytes);
         events.extend([201, 1, 237, 0, 245, 0]);
     }
-    let meta = node.members.meta(LogPosition { index: 7, term: 2 }, 0, node.core.conf_state());
+    let meta = node.members.meta(LogPosition { index: 7, term: 2 }, 0, node.core.configuration());
     let member = |id| Member { id, urls: vec![PeerUrl::parse("http://b:1").expect("a URL")] };
-    let request = RequestId { node: 2, boot: 1, counter: 1 };
+    let request = RequestId { node: MemberId(2), boot: 1, counter: 1 };
     let directory = Some(JoinerDirectory { directory_id: 7, command_format: 1 });
-    let join_request = JoinRequest { id: 0, urls: member(5).urls, stays_learner: false, directory, replaces: None };
+    let join_request = JoinRequest {
+        id: MemberId(0),
+        urls: member(MemberId(5)).urls,
+        stays_learner: false,
+        directory,
+        replaces: None,
+    };
     let changes = [
-        ClusterChange::Add(member(5)),
-        ClusterChange::Move(member(2)),
+        ClusterChange::Add(member(MemberId(5))),
+        ClusterChange::Move(member(MemberId(2))),
         ClusterChange::Join(join_request),
-        ClusterChange::Remove(2),
-        ClusterChange::Promote(4),
-        ClusterChange::Lead(2),
+        ClusterChange::Remove(MemberId(2)),
+        ClusterChange::Promote(MemberId(4)),
+        ClusterChange::Lead(MemberId(2)),
     ];
     let mut changes: Vec<Vec<u8>> =
         changes.map(|change| serde_json::to_vec(&LoggedChange { request, change }).expect("plain data")).into();
-    let view = ClusterView { cluster_id: ClusterId::new(9), ..node.members.view(1, 7, BOOTSTRAP, false) };
-    let empty = EmptyDirectory { listed: vec![member(1)], former_peers: member(2).urls, ..EmptyDirectory::default() };
+    let view =
+        ClusterView { cluster_id: ClusterId::new(9), ..node.members.view(Some(MemberId(1)), 7, BOOTSTRAP, false) };
+    let empty = EmptyDirectory {
+        listed: vec![member(MemberId(1))],
+        former_peers: member(MemberId(2)).urls,
+        ..EmptyDirectory::default()
+    };
     let reports = [Report::Loading { directory_id: 7, boot: 1 }, Report::Empty(empty), Report::Member(view)];
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
     let forwards = [
         Forward::Writes { batch: 1, writes: vec![(request, "command".into())] },
-        Forward::Response { batch: 1, rejected: vec![(request, Rejection::NotUnderstood { member: 3 })] },
+        Forward::Response { batch: 1, rejected: vec![(request, Rejection::NotUnderstood { member: MemberId(3) })] },
     ];
-    changes.extend(forwards.map(|forward| forward.into_message(2, ID).write_to_bytes().expect("plain data")));
+    changes.extend(
+        forwards.map(|forward| forward.into_message(MemberId(2), MemberId(ID)).write_to_bytes().expect("plain data")),
+    );
     [vec![events], vec![serde_json::to_vec(&meta).expect("plain data")], changes]
 }

@@ -256,8 +256,8 @@ impl Session<'_> {
             return Ok(self.accept(attempt.user, auth_version));
         }
         // Many clients log in on each connection. If their password is ignored anyway, they must not
-        // wait for a leader. Leader 0 means that no leader is known.
-        if !self.ignores_credentials() || self.service.leadership().leader != 0 {
+        // wait for a leader.
+        if !self.ignores_credentials() || self.service.leadership().leader.is_some() {
             self.catch_up_before_rejecting().await?;
         }
         let (auth_version, user) = look_up();

@@ -61,7 +61,7 @@ impl LargeWrites {
         let bytes = encoded.len();
         let wait_max = if space == Space::Frees { Duration::MAX } else { request_timeout(&self.log) };
         if timeout(wait_max, self.admit(bytes)).await.is_err() {
-            let has_leader = self.log.leadership().leader != 0;
+            let has_leader = self.log.leadership().leader.is_some();
             return Err(Error::NotApplied(if has_leader { Rejection::Busy } else { Rejection::NoLeader }));
         }
         // If the client leaves, the write stays in the log, so it must stay in the window, too.

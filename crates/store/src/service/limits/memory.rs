@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use raftkv_json_types::MemoryStatus;
+use raftkv_log::MemberId;
 use raftkv_log::internal::Memory;
 use tokio::sync::RwLockWriteGuard;
 
@@ -45,7 +46,7 @@ impl DataMemory {
     }
 }
 
-fn problem(status: &MemoryStatus, id: u64) -> Option<ClusterProblem> {
+fn problem(status: &MemoryStatus, id: MemberId) -> Option<ClusterProblem> {
     status.is_nearly_exhausted.then(|| {
         let cause = format!("the memory of member {id} is nearly exhausted");
         let action = "run `raftkv status` at that member to see what uses the memory, or add memory";

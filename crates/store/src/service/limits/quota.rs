@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space};
+use raftkv_log::{COMMAND_BYTES_MAX, Handle, MemberId, Space};
 use tracing::{info, warn};
 
 use crate::command::Command;
@@ -57,7 +57,7 @@ pub fn is_full(size_bytes: u64, quota_bytes: u64) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AlarmCause {
     /// An operator has raised the alarm in the name of this member.
-    Operator { member: u64 },
+    Operator { member: MemberId },
     /// The store has reached its quota.
     Quota,
 }
@@ -182,7 +182,7 @@ mod tests {
         member.apply(2, Command::Put { key: b"k", value: &[0; 10_000] });
         for (room_bytes, alarm) in [(1000, None), (100, Some(1))] {
             let bytes = member.service.size_bytes() + room_bytes;
-            assert_eq!(member.service.clone().quota(bytes).alarm(), alarm);
+            assert_eq!(member.service.clone().quota(bytes).alarm(), alarm.map(MemberId));
         }
     }
 

@@ -7,7 +7,8 @@ use raftkv_log::discovery::Report;
 use raftkv_log::health::HealthReports;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
 use raftkv_log::{
-    ChangeFailure, ClusterChange, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal,
+    ChangeFailure, ClusterChange, Conflict, JoinRequest, Member, MemberId, PeerUrl, Rejection, VersionedReport,
+    internal,
 };
 
 use super::shared_call::SharedCall;
@@ -52,7 +53,7 @@ impl<'a> Session<'a> {
         };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
         let members = status.members.into_iter().map(|member| ListedMember {
-            leads: member.id == status.leader,
+            leads: status.leader == Some(member.id),
             lag: lags.as_ref().and_then(|lags| lags.get(&member.id).copied()),
             status: member,
         });
@@ -100,7 +101,7 @@ impl Membership<'_> {
     ///
     /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
     /// a change instead, as etcd does.
-    pub async fn reconfigure(&self, change: ClusterChange) -> Result<u64, ChangeFailure> {
+    pub async fn reconfigure(&self, change: ClusterChange) -> Result<MemberId, ChangeFailure> {
         let service = self.0.service.clone();
         let caller = self.0.caller.clone();
         // The change continues if the client leaves, so its own task records the outcome.
@@ -122,7 +123,7 @@ impl Membership<'_> {
 
     /// Adds a member at URLs that are not in use. It starts as a learner, and the leader promotes
     /// it automatically unless `stays_learner` is set.
-    pub async fn add_member(&self, urls: Vec<PeerUrl>, stays_learner: bool) -> Result<u64, ChangeFailure> {
+    pub async fn add_member(&self, urls: Vec<PeerUrl>, stays_learner: bool) -> Result<MemberId, ChangeFailure> {
         for member in self.current_members().await?.value {
             if let Some(url) = member.urls.into_iter().find(|url| urls.contains(url)) {
                 return Err(self.conflict(Conflict::AddressInUse { url, id: member.id }));
@@ -132,13 +133,13 @@ impl Membership<'_> {
     }
 
     /// Changes the URLs of an existing member.
-    pub async fn update_member(&self, member: Member) -> Result<u64, ChangeFailure> {
+    pub async fn update_member(&self, member: Member) -> Result<MemberId, ChangeFailure> {
         self.existing_member(member.id).await?;
         self.reconfigure(ClusterChange::Add(member)).await
     }
 
     /// Removes an existing member, or keeps a replaced one from rejoining.
-    pub async fn remove_member(&self, id: u64) -> Result<u64, ChangeFailure> {
+    pub async fn remove_member(&self, id: MemberId) -> Result<MemberId, ChangeFailure> {
         let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
         let report = self.0.service.log.report().await.map_err(reject)?;
         if !matches!(report, Report::Member(view) if view.replaced.iter().any(|replaced| replaced.member.id == id)) {
@@ -148,7 +149,7 @@ impl Membership<'_> {
     }
 
     /// Promotes an existing learner to a voter.
-    pub async fn promote_member(&self, id: u64) -> Result<u64, ChangeFailure> {
+    pub async fn promote_member(&self, id: MemberId) -> Result<MemberId, ChangeFailure> {
         if self.existing_member(id).await?.value.votes {
             return Err(self.conflict(Conflict::NotALearner(id)));
         }
@@ -156,11 +157,11 @@ impl Membership<'_> {
     }
 
     /// Returns the current member with this ID, if there is one.
-    pub async fn find_member(&self, id: u64) -> Result<Option<MemberStatus>, ChangeFailure> {
+    pub async fn find_member(&self, id: MemberId) -> Result<Option<MemberStatus>, ChangeFailure> {
         Ok(self.0.now(self.current_members().await?.value.into_iter().find(|member| member.id == id)))
     }
 
-    async fn existing_member(&self, id: u64) -> Result<MemberStatus, ChangeFailure> {
+    async fn existing_member(&self, id: MemberId) -> Result<MemberStatus, ChangeFailure> {
         let found = self.find_member(id).await?.value;
         found.map(|member| self.0.now(member)).ok_or_else(|| self.conflict(Conflict::NoMember(id)))
     }

@@ -337,7 +337,7 @@ impl<'a> Pipeline<'a> {
 #[cfg(test)]
 mod tests {
     use raftkv_channels::Request;
-    use raftkv_log::{Failure, Rejection};
+    use raftkv_log::{Failure, MemberId, Rejection};
 
     use super::*;
     use crate::testing::{Member, caller};
@@ -393,7 +393,7 @@ mod tests {
     fn full_disk(member: &Member, request: Request<crate::state::Results>) {
         match request {
             Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
-                reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: 1 }))).unwrap();
+                reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) }))).unwrap();
             }
             other => member.commit(other),
         }
@@ -407,7 +407,7 @@ mod tests {
         let ops = vec![get(), put(b"a"), get(), delete, get(), put(b"b"), get()];
         let values = run(&mut member, ops, full_disk);
         let old = Ok(Some(b'o'));
-        let full = Err(Error::NotApplied(Rejection::DiskFull { member: 1 }).into());
+        let full = Err(Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }).into());
         assert_eq!(values.await, [old, full, old, Ok(None), Ok(None), full, Ok(None)]);
     }
 
@@ -425,7 +425,7 @@ mod tests {
         // The read has no result yet, so the caller runs it again.
         assert_eq!(
             member.serve(scripts, full_disk).await,
-            [Ok(true), Err(Error::NotApplied(Rejection::DiskFull { member: 1 }).into())]
+            [Ok(true), Err(Error::NotApplied(Rejection::DiskFull { member: MemberId(1) }).into())]
         );
     }
 

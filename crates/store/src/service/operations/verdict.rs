@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_log::{Handle, internal};
+use raftkv_log::{Handle, MemberId, internal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::limits::quota::{self, AlarmCause};
@@ -39,7 +39,7 @@ pub(crate) struct ServerProblems(Mutex<BTreeMap<&'static str, Vec<ClusterProblem
 impl ServerProblems {
     /// Creates an empty list and registers it with the log. From then on, the health reports of
     /// member `id` list the node's own problems, followed by these.
-    pub(crate) fn attach(id: u64, log: &Handle<Store>) -> Arc<Self> {
+    pub(crate) fn attach(id: MemberId, log: &Handle<Store>) -> Arc<Self> {
         let server_problems = Arc::<Self>::default();
         let shared = server_problems.clone();
         let all_problems = move |symptoms: Vec<_>| {

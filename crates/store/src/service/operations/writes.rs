@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::{Threshold, count_reached};
-use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, Rejection, Space};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, MemberId, Rejection, Space};
 use raftkv_memory_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
@@ -95,7 +95,7 @@ impl Session<'_> {
 
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, all
     /// members reject writes that take space.
-    pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
+    pub async fn set_alarm(&self, member: Option<MemberId>) -> Result<()> {
         self.authorize(Requirement::Root).await?;
         self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
     }

@@ -1,7 +1,7 @@
 //! Large writes on a link with limited bandwidth. The clock is simulated.
 
 use raftkv_channels::{Applied, propose_channel, respond};
-use raftkv_log::{Handle, LogPosition};
+use raftkv_log::{Handle, LogPosition, MemberId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -25,8 +25,8 @@ fn behind_link(bytes_per_second: u32) -> Service {
             });
         }
     });
-    let (_, leadership) = watch::channel(Leadership { leader: 1, ..Leadership::default() });
-    Service::new(1, Handle::new(sender, leadership, Member::start().applier.view(), Vec::new()), 1)
+    let (_, leadership) = watch::channel(Leadership { leader: Some(MemberId(1)), ..Leadership::default() });
+    Service::new(MemberId(1), Handle::new(sender, leadership, Member::start().applier.view(), Vec::new()), 1)
 }
 
 async fn put(service: Service, bytes: usize) -> Result<(), Error> {

@@ -1,6 +1,6 @@
 //! Expiry in a cluster of three, through changes of the leader.
 
-use raftkv_log::{ClusterChange, TestCluster};
+use raftkv_log::{ClusterChange, MemberId, TestCluster};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, advance, timeout};
 
@@ -25,7 +25,7 @@ impl Cluster {
     }
 
     fn start_ticks(&mut self, id: u64) {
-        let log = self.members.handle(id);
+        let log = self.members.handle(MemberId(id));
         let log = log.with_setting(HISTORY_BYTES, HISTORY_BYTES_MAX);
         self.tickers.spawn(async move { log.while_leading(|term| run(&log, term)).await });
     }
@@ -47,12 +47,12 @@ impl Cluster {
 
     async fn transfer(&mut self) {
         let leader = self.leader().await;
-        leader.reconfigure(ClusterChange::Lead(leader.leadership().leader % 3 + 1)).await.unwrap();
+        leader.reconfigure(ClusterChange::Lead(MemberId(leader.leadership().leader.unwrap().0 % 3 + 1))).await.unwrap();
     }
 
     async fn restart(&mut self, id: u64) {
-        self.members.crash(id).await;
-        self.members.restart(id);
+        self.members.crash(MemberId(id)).await;
+        self.members.restart(MemberId(id));
         self.start_ticks(id);
     }
 
@@ -99,8 +99,8 @@ async fn rolling_restart_loses_no_time() {
     let (mut cluster, began) = (Cluster::start().await, Instant::now());
     cluster.put_with_ttl(10_000).await;
     sleep(4 * SECOND).await;
-    let follower = cluster.members.leader().await % 3 + 1;
-    cluster.restart(follower).await;
+    let follower = MemberId(cluster.members.leader().await.0 % 3 + 1);
+    cluster.restart(follower.0).await;
     cluster.transfer().await;
     cluster.lifetime(SECOND, async |_| {}).await;
     assert_within(began.elapsed().as_millis(), 10_000, 20);
@@ -110,9 +110,9 @@ async fn rolling_restart_loses_no_time() {
 async fn time_without_a_leader_does_not_count() {
     let mut cluster = Cluster::start().await;
     cluster.put_with_ttl(5000).await;
-    (1..=3).for_each(|id| cluster.members.isolate(id));
+    (1..=3).for_each(|id| cluster.members.isolate(MemberId(id)));
     sleep(60 * SECOND).await;
-    (1..=3).for_each(|id| cluster.members.reconnect(id));
+    (1..=3).for_each(|id| cluster.members.reconnect(MemberId(id)));
     // The old leader counts until it notices that it has no quorum.
     assert_within(cluster.lifetime(SECOND, async |_| {}).await, 3000, 4000);
 }
@@ -123,7 +123,7 @@ async fn lease_expires_although_elections_never_stop() {
     cluster.write(Command::Grant { lease: 0, ttl_millis: 2000 }).await;
     let kill_leader = async |cluster: &mut Cluster| {
         let leader = cluster.members.leader().await;
-        cluster.restart(leader).await;
+        cluster.restart(leader.0).await;
     };
     assert_within(cluster.lifetime(SECOND, kill_leader).await, 2000 + 15_000, 15_000);
 }

@@ -1,6 +1,7 @@
 use std::borrow::Cow;
 
 use raftkv_channels::{Commit, Leadership, Payload, RequestId};
+use raftkv_log::MemberId;
 use raftkv_log::testing::Applier;
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
@@ -72,7 +73,7 @@ impl Fixture {
     }
 
     fn apply<'a>(&self, index: u64, envelope: impl Into<Envelope<'a>>) {
-        let request = RequestId { node: 1, boot: 1, counter: index };
+        let request = RequestId { node: MemberId(1), boot: 1, counter: index };
         let payload = Payload::one(request, envelope.into().encode().unwrap());
         self.applier
             .apply([Commit::<Results>::Apply {

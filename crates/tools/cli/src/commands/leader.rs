@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use raftkv_client::{Client, Error};
+use raftkv_log::MemberId;
 use serde_json::json;
 
 use super::{ClientCommand, CommandGroup, Printer, Result};
@@ -15,7 +16,7 @@ pub enum LeaderCommand {
     /// full disk or with --last-resort.
     Transfer {
         /// The new leader's ID [default: the healthy follower with the smallest lag]
-        id: Option<u64>,
+        id: Option<MemberId>,
     },
 }
 
@@ -34,7 +35,7 @@ impl ClientCommand for CommandGroup<LeaderCommand> {
 }
 
 /// Tries the followers in the order of their lag, and returns the first that the leader accepts.
-async fn transfer_to_any(client: &Client) -> Result<u64, Error> {
+async fn transfer_to_any(client: &Client) -> Result<MemberId, Error> {
     let mut followers = client.members().await?;
     followers.retain(|member| member.votes && !member.leads && member.up == Some(true));
     followers.sort_by_key(|member| member.behind);

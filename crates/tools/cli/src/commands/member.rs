@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use raftkv_base::counted;
 use raftkv_client::{Client, Error, Member as Listed};
-use raftkv_log::PeerUrl;
 use raftkv_log::status::MemberHealth;
+use raftkv_log::{MemberId, PeerUrl};
 use raftkv_store::verdict::tolerated_failures;
 use serde_json::json;
 
@@ -55,7 +55,7 @@ pub enum MemberCommand {
 #[derive(Debug, Args)]
 pub struct MemberIdArg {
     /// The member ID, as printed by `raftkv member list`
-    pub id: u64,
+    pub id: MemberId,
 }
 
 impl ClientCommand for CommandGroup<MemberCommand> {
@@ -93,7 +93,7 @@ impl ClientCommand for CommandGroup<MemberCommand> {
 }
 
 /// Asks the operator if the cluster would tolerate fewer failures without member `id`.
-async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) -> Result<()> {
+async fn confirm_removal(id: MemberId, confirmation: &Confirmation, client: &Client) -> Result<()> {
     // Without a quorum, this fails as the removal would.
     client.members().await?;
     let mut members = client.verdict().await?.members;

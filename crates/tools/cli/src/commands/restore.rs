@@ -11,7 +11,7 @@ use raftkv_backup::etcd_snapshot::{self, LoadedSnapshot};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
 use raftkv_config::CLUSTER_DEFAULT;
-use raftkv_log::{Member, PeerUrl};
+use raftkv_log::{Member, MemberId, PeerUrl};
 use raftkv_store::backup::State;
 
 use crate::client::block_on;
@@ -140,7 +140,8 @@ impl Restore {
         let chain = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
         let chain = chain.map_err(CommandError::failed)?;
         let source = &chain.backup;
-        let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
+        let own =
+            Member { id: MemberId(1), urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
         // A *listed* source was chosen from a directory or a prefix of raftkv's own backups.
         let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
         let summary = if is_etcd_snapshot {

@@ -14,6 +14,7 @@ use futures_util::future::{Fuse, FutureExt, TryFutureExt};
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::{Method, Response, StatusCode};
+use raftkv_cluster::MemberId;
 use raftkv_net::Connection;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -156,7 +157,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
         },
         PeerRoute::Reverse => {
             tracing::warn!(
-                peer = peer.id,
+                peer = peer.id.0,
                 "cannot connect to the peer; using the connections that the peer opens instead. Check the \
                  firewall and the peer's URL"
             );
@@ -166,8 +167,12 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
 }
 
 /// Checks that the expected peer has accepted the stream request. Returns the ID of the peer's
-/// leader, or 0 for none.
-async fn check_stream_response<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Result<u64, Ended> {
+/// leader, if it knows one.
+async fn check_stream_response<T>(
+    shared: &Shared,
+    peer: &Peer,
+    response: &Response<T>,
+) -> Result<Option<MemberId>, Ended> {
     if needs_tls(response.headers()) {
         return Err(Ended::TlsFailed(
             "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),

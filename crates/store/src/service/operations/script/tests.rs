@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
 use raftkv_channels::{Commit, Request};
-use raftkv_log::{Failure, LogPosition, Timestamp};
+use raftkv_log::{Failure, LogPosition, MemberId, Timestamp};
 
 use super::*;
 use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};
@@ -119,7 +119,7 @@ async fn script_without_a_thread_fails_as_busy() {
 async fn script_during_alarm_cannot_write() {
     let mut member = Member::start();
     let service = member.service.clone();
-    member.apply(2, Command::Alarm { member: Some(1) });
+    member.apply(2, Command::Alarm { member: Some(MemberId(1)) });
     let script = run_as(&service, "", 1, |context, _| {
         let then = vec![Op::Add { key: b"k".into(), by: 1 }];
         context.run(Block { then, ..Block::default() }).err()
@@ -151,7 +151,8 @@ async fn unknown_retry_affects_only_the_retried_script() {
         context.run(Block { then, ..Block::default() }).unwrap();
     });
     let increments = run_as(&service, "", 1, |context, _| increment(context, b'b'));
-    let mut failures = [Failure::Rejected(crate::Rejection::DiskFull { member: 1 }), Failure::Unknown].into_iter();
+    let mut failures =
+        [Failure::Rejected(crate::Rejection::DiskFull { member: MemberId(1) }), Failure::Unknown].into_iter();
     let results = member.serve(join(deletes, increments), |member, request| match (failures.next(), request) {
         (Some(failure), Request::Write { reply, .. }) => reply.send(Err(failure)).unwrap(),
         (_, request) => member.commit(request),

@@ -8,7 +8,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_log::{COMMAND_BYTES_MAX, Timestamp};
+use raftkv_log::{COMMAND_BYTES_MAX, MemberId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{FORMAT, STEP_BYTES};
@@ -109,7 +109,7 @@ fn read_into(state: &mut State, data: impl Read, mode: Mode) -> Result<(), Inval
 
     read_clocks(&mut input, state)?;
     let [has_alarm, alarm_member] = input.numbers()?;
-    state.alarm = (has_alarm != 0).then_some(alarm_member);
+    state.alarm = (has_alarm != 0).then_some(MemberId(alarm_member));
     state.backup_record = input.text()?.into();
     state.journal = read_journal(&mut input, mode)?;
     read_deletions(&mut input, state)?;

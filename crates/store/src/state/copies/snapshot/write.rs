@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftkv_log::MemberId;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{FORMAT, STEP_BYTES};
@@ -82,7 +83,7 @@ fn encode_before_keys(state: &State, block: &mut PendingBlock) {
 fn encode_after_keys(state: &State, block: &mut PendingBlock) {
     block.numbers([state.log_time.clock_millis, state.log_time.unix_millis]);
     block.numbers([state.time_term, state.history_start_millis]);
-    block.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)]);
+    block.numbers([state.alarm.is_some().into(), MemberId::or_zero(state.alarm)]);
     block.bytes(state.backup_record.as_bytes());
 }
 
