@@ -74,8 +74,8 @@ async fn main() -> anyhow::Result<()> {
 
     let connections = TaskTracker::new();
     let ended = loop {
-        let (stream, _) = tokio::select! {
-            accepted = listener.accept() => accepted?,
+        let stream = tokio::select! {
+            stream = accept(&listener) => stream,
             ended = replica.ended() => break ended,
         };
         connections.spawn(serve(replica.handle(), stream));
@@ -89,6 +89,18 @@ async fn main() -> anyhow::Result<()> {
         ended => ended?,
     }
     Ok(())
+}
+
+/// Waits for the next client. An error usually means that the process is out of file descriptors,
+/// until some connections close.
+async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) => tracing::warn!(%error, "cannot accept a connection; retrying"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 type Log = Handle<Typed<Store>>;
