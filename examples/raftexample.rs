@@ -5,6 +5,7 @@
 //!     curl http://127.0.0.1:12380/my-key
 //!
 //! The library `raftkv-log` supplies raft, the write-ahead log, the snapshots and the transport.
+//! To see how such a library works, read `ready_loop.rs`, which drives the raft core itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +48,7 @@ impl Replicated for Store {
 #[derive(Parser)]
 struct Flags {
     /// This member's position in --cluster. Its data is in ./raftexample-ID
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = MemberId(1))]
     id: MemberId,
     /// The peer URLs of all members, separated by commas
     #[arg(long, default_value = "http://127.0.0.1:9021", value_delimiter = ',', value_parser = PeerUrl::parse)]
@@ -67,7 +68,7 @@ async fn main() -> anyhow::Result<()> {
     let host = if cluster.iter().all(PeerUrl::is_loopback) { "127.0.0.1" } else { "0.0.0.0" };
     let listener = TcpListener::bind((host, port)).await?;
 
-    let members = (1..).zip(cluster).map(|(id, url)| Member { id, urls: vec![url] }).collect();
+    let members = (1..).zip(cluster).map(|(id, url)| Member { id: MemberId(id), urls: vec![url] }).collect();
     let mut startup = Startup::cluster(id, members);
     startup.join = join.then(|| startup.seeds());
     let mut replica = Replica::start(Options::new(startup, format!("raftexample-{id}").into())).await?;
