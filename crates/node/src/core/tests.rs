@@ -4,6 +4,7 @@ mod flow_control;
 mod follower;
 mod interventions;
 mod shortcuts;
+mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
 
