@@ -1,4 +1,4 @@
-//! Checks four models of raftkv's own protocols in every state that they can reach.
+//! Checks five models of raftkv's own protocols in every state that they can reach.
 //!
 //! Each model is checked as designed, and then once for each *mutant*: the same model without one
 //! safeguard. The design must have no counterexample, and each mutant must have one.
@@ -7,6 +7,7 @@
 mod forks;
 mod members;
 mod promotions;
+mod reads;
 mod sectors;
 
 use std::fmt::Debug;
@@ -17,8 +18,13 @@ use std::time::Instant;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 fn main() -> ExitCode {
-    let results =
-        [check_all(sectors::CASES), check_all(forks::CASES), check_all(members::CASES), check_all(promotions::CASES)];
+    let results = [
+        check_all(sectors::CASES),
+        check_all(forks::CASES),
+        check_all(members::CASES),
+        check_all(promotions::CASES),
+        check_all(reads::CASES),
+    ];
     if results.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 

@@ -81,3 +81,48 @@ fn only_repeated_commit_notification_gets_response() {
     assert_eq!((responses(&mut core, notification.clone()), core.status().commit), (vec![], 2));
     assert_eq!(responses(&mut core, notification), [MsgAppendResponse], "the leader has missed the first response");
 }
+
+fn promotion(id: u64) -> ConfChangeV2 {
+    let single = ConfChangeSingle { change_type: ConfChangeType::AddNode, node_id: id, ..ConfChangeSingle::default() };
+    ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
+}
+
+/// Otherwise, a majority of the five new voters could depose this leader, while it still counts as
+/// a quorum with one follower.
+#[test]
+fn change_waits_until_previous_one_is_applied() {
+    let mut core = new_core(&[1, 2, 3], &[4, 5]);
+    core.campaign();
+    settle(&mut core, &[2, 3]);
+    core.propose_change(promotion(4)).unwrap();
+    let write = core.handle_ready().disk_writes.pop().unwrap();
+    for follower in [2, 3] {
+        core.step(Message { index: core.last_index(), ..message(MsgAppendResponse, follower, 2) });
+    }
+    core.handle_ready();
+    assert_eq!(core.commit_index(), core.last_index());
+    assert!(core.propose_change(promotion(5)).is_err(), "the leader applies only durable entries");
+
+    core.persisted(write.number);
+    core.handle_ready();
+    core.propose_change(promotion(5)).unwrap();
+}
+
+/// Otherwise, this member could win with voters that no longer overlap with the leader's quorum.
+#[test]
+fn campaign_waits_until_change_is_applied() {
+    let mut core = new_core(&[1, 2, 3], &[4]);
+    responses(&mut core, message(MsgHeartbeat, 2, 2));
+    let data = protobuf::Message::write_to_bytes(&promotion(4)).unwrap().into();
+    let entry_type = raft::eraftpb::EntryType::EntryConfChangeV2;
+    let entries = vec![Entry { index: 2, term: 2, entry_type, data, ..Entry::default() }].into();
+    core.step(Message { index: 1, log_term: 1, commit: 2, entries, ..message(MsgAppend, 2, 2) });
+    let write = core.handle_ready().disk_writes.pop().unwrap();
+    (0..20).for_each(|_| core.tick());
+    assert_eq!(core.role(), RaftRole::Follower, "the change is not durable, so it is not applied");
+
+    core.persisted(write.number);
+    core.handle_ready();
+    (0..20).for_each(|_| core.tick());
+    assert_eq!(core.role(), RaftRole::Candidate);
+}
