@@ -33,6 +33,27 @@ jobs:
           cargo test --locked --lib --test node --test simulation
           scripts/steps/long-tests
 
+  # The tests that `scripts/e2e --short` leaves out.
+  end-to-end:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/install-tools
+      - run: |
+          . .ci/env.sh
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/e2e memory zsh
+
+  # Neither of these runs the server's code, and each compiles dependencies of its own.
+  models-and-generated-code:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+      - run: scripts/steps/models
+      - run: cargo test --locked --package raftkv-etcd-proto-generate
+
   chaos:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
