@@ -32,7 +32,7 @@ impl TestNode {
     }
 
     /// Waits until the node forwards a change, and responds as the leader.
-    async fn respond_to_change(&mut self, response: Result<&'static str, ForwardError>) {
+    pub async fn respond_to_change(&mut self, response: Result<&'static str, ForwardError>) {
         let forwarded = timeout(2 * TICK, self.forwarded.recv()).await;
         let Ok(Some(Forwarded::Change(_, reply))) = forwarded else { panic!("the leader gets no call") };
         reply.send(response.map(Bytes::from)).unwrap();

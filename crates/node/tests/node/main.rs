@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod after_failure;
 mod changes;
 mod first_start;
 mod integrity;
