@@ -85,20 +85,11 @@ const PARTIAL: &str = ".partial";
 /// both, because the backup has checksums of its own.
 const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes);
 
-/// Why only the full backups of version 0.2 restore, and how to get the moments between them.
-const ARCHIVE_OF_0_2: &str = "raftkv restores only the full backups of version 0.2, not the changes between them; \
-                              see docs/upgrade-from-0.2.md";
-
 const READ_BYTES: u64 = 256 << 10;
 
 /// Why a *flat* target, whose scheduled backups are at its top level, has no archive.
 const FLAT_TARGET: &str = "the backup files are not in their hourly subdirectories. If this is a copy, copy the whole \
                            backup directory, with its subdirectories";
-
-/// Explains a flat target from the names of its files, which do not tell their version.
-fn explain_flat_target() -> String {
-    format!("{FLAT_TARGET}. Otherwise, the files may be too old: {ARCHIVE_OF_0_2}")
-}
 
 /// The content of a backup. An error ends it.
 pub trait BackupParts: Stream<Item = io::Result<Bytes>> + Unpin {}

@@ -56,7 +56,7 @@ impl<S: StateMachine> Prepared<S> {
         replay_hook: Option<ReplayHook>,
     ) -> Result<Self, StartError> {
         options.validate()?;
-        wal::reject_directory_of_0_2(&RealDisk, &options.data_dir)?;
+        wal::reject_other_format(&RealDisk, &options.data_dir)?;
         let lock = lock(&options).await?;
         let data_dir = DataDir {
             disk: Arc::new(LockedDisk::new(lock, &options.data_dir, options.durability).map_err(wal::Error::from)?),

@@ -4,8 +4,6 @@
 
 use std::path::PathBuf;
 
-use raftkv_cluster::advice::UPGRADE_FROM_0_2;
-
 use crate::disk::DiskError;
 use crate::mark::{Mark, Marked};
 
@@ -37,12 +35,6 @@ pub enum Error {
     Corrupt { file: PathBuf, offset: u64, why: String },
     #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]
     OtherFormat { file: PathBuf, version: u32 },
-    #[error(
-        "{} was written by raftkv 0.2, whose data directories this version cannot read. Nothing was changed; see \
-         {UPGRADE_FROM_0_2}",
-        file.display()
-    )]
-    From0_2 { file: PathBuf },
     #[error("{} is missing, but {} has data", identity.display(), data.display())]
     IdentityMissing { identity: PathBuf, data: PathBuf },
     #[error("{0}")]
@@ -93,7 +85,6 @@ impl Error {
             | Error::DirectoryReplaced { .. }
             | Error::ForeignFiles { .. }
             | Error::OtherFormat { .. }
-            | Error::From0_2 { .. }
             | Error::Marked(_)
             | Error::LogMissing { .. }
             | Error::IncomingCorrupt { .. }

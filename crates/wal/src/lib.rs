@@ -19,7 +19,7 @@
 //! 2. Read: `recovery` reads the segments back, and returns the entries.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
-//!    [`set_aside`] keeps the bad ones. `from_0_2` refuses the directories of that version.
+//!    [`set_aside`] keeps the bad ones. `other_format` refuses directories of unknown formats.
 
 // Skip this crate on Windows. Its compile errors would bury the explanation from the
 // `compile_error!` in crates/support/tls/src/lib.rs.
@@ -28,11 +28,11 @@
 
 pub mod disk;
 mod error;
-mod from_0_2;
 pub mod identity;
 pub mod locked_disk;
 mod log;
 pub mod mark;
+mod other_format;
 pub mod record;
 mod recovery;
 mod scrubber;
@@ -57,8 +57,8 @@ use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, MemberId};
 
 use self::disk::Disk;
 pub use self::error::Error;
-pub use self::from_0_2::reject_directory_of_0_2;
 pub use self::log::Wal;
+pub use self::other_format::reject_other_format;
 pub use self::recovery::entries::Entries;
 use self::recovery::replay::RecordReplay;
 pub use self::scrubber::{ScrubError, Scrubber};

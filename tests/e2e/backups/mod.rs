@@ -5,7 +5,7 @@ mod checks;
 mod clones;
 mod concurrent;
 mod disaster_recovery;
-mod from_0_2;
+mod flat_targets;
 mod large_deletions;
 mod lost_files;
 mod s3;

@@ -1,4 +1,4 @@
-//! Tests what this version does with the files of other versions.
+//! Tests what this version does with the files and the members of other versions.
 
-mod from_0_2;
+mod other_versions;
 mod unknown;

@@ -3,8 +3,24 @@
 //! Each test changes one format number, and recomputes the checksums that cover it. Otherwise the
 //! member would take the file for a corrupt one. `docs/design/formats.md` gives the offsets.
 
+use std::fs;
+
+use super::other_versions::take_backup;
 use crate::disk::data_directory::{Content, Directory};
-use crate::harness::{Cluster, request, wait_for};
+use crate::harness::{Cluster, free_port, request, wait_for};
+use crate::shell::Shell;
+
+/// The identity file of a member of version 0.2.
+const OLD_IDENTITY: &[u8] = b"raftkv identity, format 5\nbootstrap-hash 00000000000000c1\nmember 3\n\
+                              directory-id 0123456789abcdef\ncluster-id 00000000000000a7\n\
+                              replaces 0000000000000000\nlog 1\ncrc32c 9cfbcc24\n";
+/// The start of a log segment of that version.
+const OLD_SEGMENT_HEADER: &[u8] =
+    b"raftkvW\n\x04\0\0\0\x4d\x66\xf6\x91\x02\0\0\0\0\0\0\0\x17\x5a\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\0\x20\0\0\0\0\0\0";
+const SEGMENT: &str = "wal/0000000000000002.wal";
+const SNAPSHOT: &str = "snap/0000000000000002-0000000000000018.snap";
+
+const REFUSAL: &str = "which this version does not read";
 
 #[test]
 fn unknown_identity_format_is_rejected() {
@@ -37,6 +53,65 @@ fn unknown_store_format_is_rejected() {
 fn unknown_command_format_is_rejected() {
     let error = rejection(".wal", |file| segment::set_last_command_format(file, 99));
     assert!(error.contains("a command has format 99"), "{error}");
+}
+
+#[test]
+fn unknown_backup_format_is_rejected() {
+    let mut backup = take_backup();
+    snapshot::set_format(&mut backup, 4);
+    let cluster = Cluster::new(1);
+    let shell = Shell::new(&cluster);
+    fs::write(shell.dir.join("old.backup"), backup).unwrap();
+    shell.must_fail("restore old.backup --data-dir new", 1, &["has format 4", REFUSAL]);
+}
+
+/// The other two members have a quorum, so a directory that counted as corrupt would be set aside.
+#[test]
+fn directory_of_unknown_format_stays_unchanged() {
+    let mut cluster = Cluster::start(3);
+    let shell = Shell::new(&cluster);
+    shell.must_run("backup new.backup");
+    cluster.nodes[2].stop();
+
+    let mut segment = OLD_SEGMENT_HEADER.to_vec();
+    segment.resize(8192, 0);
+    let mut snapshot = fs::read(shell.dir.join("new.backup")).unwrap();
+    snapshot::set_format(&mut snapshot, 5);
+    let cases: [&[(&str, &[u8])]; 7] = [
+        &[("identity", OLD_IDENTITY), ("wal/identity", OLD_IDENTITY), (SEGMENT, &segment), (SNAPSHOT, &snapshot)],
+        &[("identity", OLD_IDENTITY), (SEGMENT, &segment), ("mark.corrupt", b"")],
+        &[("identity", OLD_IDENTITY), (SEGMENT, &segment), ("mark.unfinished-restore", b"")],
+        &[("identity", b"corrupt"), ("wal/identity", OLD_IDENTITY)],
+        &[(SEGMENT, &segment)],
+        &[(SNAPSHOT, &snapshot)],
+        &[("set-aside/identity", OLD_IDENTITY)],
+    ];
+    let node = &mut cluster.nodes[2];
+    for files in cases {
+        fs::remove_dir_all(&node.dir).unwrap();
+        for (name, content) in files {
+            let path = node.dir.join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        }
+        let before = Directory::read(&node.dir);
+
+        node.start();
+        assert_eq!(node.wait().code(), Some(1), "{}", node.log());
+        let log = node.log();
+        assert!(log.lines().last().unwrap().contains(REFUSAL), "{log}");
+        let url = format!("http://127.0.0.1:{}", free_port());
+        for line in [
+            "restore new.backup --data-dir raftkv-3",
+            "recover --data-dir raftkv-3 --yes",
+            "unmark --data-dir raftkv-3 --yes",
+            "inspect raftkv-3",
+            &format!("etcd --data-dir raftkv-3 --listen-client-urls {url} --advertise-client-urls {url}"),
+        ] {
+            shell.must_fail(line, 1, &[REFUSAL]);
+        }
+        assert_eq!(Directory::read(&node.dir), before);
+    }
 }
 
 /// Changes a file of a stopped member, and returns the error of its next start.

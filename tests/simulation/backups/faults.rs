@@ -15,7 +15,7 @@ use crate::world::{Millis, World, lock};
 const MINUTE_MICROS: i64 = 60_000_000;
 const MONTH_MICROS: i64 = 30 * 24 * 60 * MINUTE_MICROS;
 
-/// Another cluster's files, from version 0.2, from long ago and from the future, and a file of the
+/// Another cluster's files, at the top level, from long ago and from the future, and a file of the
 /// operator.
 const FOREIGN_FILES: [&str; 6] = [
     "raftkv-00000000000000aa-20190101T000000.000Z-i1-r1-0000000000000005.backup",

@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::name::is_hour_directory_of_any_version;
+use super::name::is_hour_directory;
 use crate::{Checksum, FileName, PARTIAL};
 
 /// A backup or an archive file in a target.
@@ -178,7 +178,7 @@ pub fn has_right_size(size_bytes: u64, checksum: Option<Checksum>) -> bool {
 /// has not created, such as an operator's copy.
 pub fn subject_of(path: &str) -> Option<FileName> {
     let file_name = match path.rsplit_once('/') {
-        Some((directory, file_name)) if is_hour_directory_of_any_version(directory) => file_name,
+        Some((directory, file_name)) if is_hour_directory(directory) => file_name,
         Some(_) => return None,
         None => path,
     };

@@ -37,8 +37,8 @@ pub struct FileName {
     pub keys: Option<u64>,
     /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
-    /// Whether this scheduled backup is outside the directory of its hour. Version 0.2 wrote it
-    /// there, or a copy has lost its subdirectories. Archive files are never read from there.
+    /// Whether this scheduled backup is outside the directory of its hour. That happens if a
+    /// copy has lost its subdirectories. Archive files are never read from there.
     pub is_at_top_level: bool,
 }
 
@@ -194,11 +194,6 @@ pub fn is_hour_directory(name: &str) -> bool {
         .is_some_and(|prefix| FileName::parse(&format!("{prefix}0000.000Z-i0-r0.manual.backup")).is_some())
 }
 
-/// Like [`is_hour_directory`], and also accepts the names of version 0.2, which lack the final `Z`.
-pub(crate) fn is_hour_directory_of_any_version(name: &str) -> bool {
-    is_hour_directory(name) || is_hour_directory(&format!("{name}Z"))
-}
-
 fn parse_hash(field: &str) -> Option<Hash> {
     u64::from_str_radix(field, 16).ok().map(Hash)
 }
@@ -280,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn only_full_backups_of_0_2_are_listed() {
+    fn only_full_backups_are_listed_at_top_level() {
         let start = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711";
         let [backup, archive] = ["-00000000000000aa.backup", "-00000000000000aa-00000000000000bb.archive"];
         for (directory, end, is_at_top_level) in [

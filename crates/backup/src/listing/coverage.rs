@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::file_run::FileRun;
-use crate::{Damage, FileKind, FileName, Listing, RestorePoint, explain_flat_target};
+use crate::{Damage, FLAT_TARGET, FileKind, FileName, Listing, RestorePoint};
 
 /// The replicated [`StatusRecord`](crate::StatusRecord) is in the log and in every snapshot, so it
 /// has at most this many gaps.
@@ -226,6 +226,6 @@ fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<Res
     {
         return Gap { after, until, reason: format!("{} {damage}", run.first) };
     }
-    let reason = if listing.is_flat() { explain_flat_target() } else { FILES_MISSING.to_owned() };
+    let reason = if listing.is_flat() { FLAT_TARGET.to_owned() } else { FILES_MISSING.to_owned() };
     Gap { after, until, reason }
 }

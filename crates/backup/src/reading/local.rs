@@ -21,7 +21,7 @@ use super::restore;
 use crate::files::name::{FileName, Hash};
 use crate::formats::encryption::Identities;
 use crate::formats::{archive, etcd_snapshot};
-use crate::{ARCHIVE_OF_0_2, Error, FLAT_TARGET, ListedFile};
+use crate::{Error, FLAT_TARGET, ListedFile};
 
 /// A backup in a local file, with a list of the archive files that lead from there to a moment.
 pub struct LocalBackup {
@@ -70,7 +70,8 @@ impl LocalChain {
         for (name, file) in &self.archives {
             self.backup.apply(state, *name, file, &|_| false, &mut drop)?;
         }
-        self.backup.warn_of_ignored_archive()
+        self.backup.warn_of_ignored_archive();
+        Ok(())
     }
 }
 
@@ -98,14 +99,10 @@ impl LocalBackup {
         restore::read_backup(self.path()).map_err(|error| Error::Unreadable(self.explain(&error)))
     }
 
-    pub(crate) fn warn_of_ignored_archive(&self) -> Result<(), Error> {
-        let url = self.url();
-        if self.open()?.is_from_0_2 {
-            (self.notify)(format!("warning: leaving out all writes after {url}: {ARCHIVE_OF_0_2}"));
-        } else if self.is_from_flat_target {
-            (self.notify)(format!("warning: leaving out all writes after {url}: {FLAT_TARGET}"));
+    pub(crate) fn warn_of_ignored_archive(&self) {
+        if self.is_from_flat_target {
+            (self.notify)(format!("warning: leaving out all writes after {}: {FLAT_TARGET}", self.url()));
         }
-        Ok(())
     }
 
     fn open(&self) -> Result<SnapshotFile, Error> {

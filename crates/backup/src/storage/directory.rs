@@ -24,7 +24,7 @@ use super::content::{FileContent, FileSizes};
 use super::partial_file::PartialFile;
 use super::room::{Room, existing_ancestor};
 use crate::files::checksum::ChecksumHasher;
-use crate::files::name::is_hour_directory_of_any_version;
+use crate::files::name::is_hour_directory;
 use crate::{BackupParts, Checksum, Error, FileName, PARTIAL, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
@@ -309,7 +309,7 @@ fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io:
         let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
         if !metadata.is_dir() {
             sizes.push((name, metadata.len()));
-        } else if is_hour_directory_of_any_version(&name) {
+        } else if is_hour_directory(&name) {
             for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 let nested = format!("{name}/{}", entry.file_name().to_string_lossy());

@@ -101,7 +101,7 @@ async fn vanished_directory_is_unreachable_at_first() {
 #[test]
 fn copy_in_a_subdirectory_is_no_file_of_the_target() {
     let name = Files::new().backup(10);
-    for path in [name.to_string(), Marker::Corrupt.path(name), name.file_name(), name.to_string().replace("Z/", "/")] {
+    for path in [name.to_string(), Marker::Corrupt.path(name), name.file_name()] {
         assert_eq!(subject_of(&path), Some(name), "{path}");
         assert_eq!(subject_of(&format!("raftkv-{}-keep/{path}", cluster_id())), None, "{path}");
     }

@@ -5,7 +5,7 @@
 //! operator can bootstrap a new cluster from those entries, committed or not, and accept that newer
 //! writes may be lost.
 //!
-//! All functions here block on the disk. They refuse a data directory of version 0.2.
+//! All functions here block on the disk. They refuse a data directory of an unknown format.
 //!
 //! A *mark* is a file that keeps members from starting with an unsafe or half-written directory.
 
@@ -28,7 +28,7 @@ pub use raftkv_wal::identity::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
 use raftkv_wal::locked_disk::{Durability, LockedDisk};
 use raftkv_wal::mark::{Mark, Marked, Remedy};
 pub use raftkv_wal::snapshot::Trailer;
-use raftkv_wal::snapshot::{BackupMeta, Meta, Snapshots};
+use raftkv_wal::snapshot::{Meta, Snapshots};
 
 pub use self::log_tail::{EntryContent, LogTail};
 use self::new_cluster::NewCluster;
@@ -81,7 +81,7 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     let mut state = applier.into_state();
     prepare(&mut state)?;
 
-    let BackupMeta { index, term, command_format, members, removed, .. } = meta;
+    let Meta { index, term, command_format, members, removed, .. } = meta;
     let from = Meta { index, term, command_format, members, removed, ..Meta::default() };
     new_cluster.bootstrap(own, &from, &state, Vec::new()).map_err(StartError::from)?;
     dir.check_path().map_err(StartError::from)?;
@@ -221,7 +221,7 @@ fn locked_dir(path: &Path) -> Result<DataDir, wal::Error> {
 
 /// Returns a directory for reading. Its member may be running.
 fn real_dir(path: &Path) -> Result<DataDir, wal::Error> {
-    wal::reject_directory_of_0_2(&RealDisk, path)?;
+    wal::reject_other_format(&RealDisk, path)?;
     let disk = Arc::new(RealDisk);
     let path = path.to_owned();
     let policy = SnapshotPolicy::default();

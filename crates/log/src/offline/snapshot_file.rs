@@ -6,7 +6,7 @@ use std::path::Path;
 use raftkv_cluster::{ClusterId, LogPosition};
 use raftkv_wal as wal;
 use raftkv_wal::disk::{Disk, RealDisk};
-use raftkv_wal::snapshot::{BackupMeta, SnapshotReader, Trailer};
+use raftkv_wal::snapshot::{Meta, SnapshotReader, Trailer};
 
 use crate::seen::SeenRequests;
 
@@ -18,8 +18,6 @@ pub struct SnapshotFile {
     pub cluster_id: Option<ClusterId>,
     /// The command format that the cluster used.
     pub command_format: u32,
-    /// Whether version 0.2 wrote the file.
-    pub is_from_0_2: bool,
     /// The bytes that [`StateMachine::snapshot`](crate::StateMachine::snapshot) wrote. They are
     /// verified as they are read.
     pub data: Box<dyn io::Read>,
@@ -49,13 +47,12 @@ pub fn open_snapshot_stream(
     skip_to_state(&meta, data)
 }
 
-fn skip_to_state(meta: &BackupMeta, mut data: SnapshotReader) -> Result<SnapshotFile, wal::Error> {
+fn skip_to_state(meta: &Meta, mut data: SnapshotReader) -> Result<SnapshotFile, wal::Error> {
     SeenRequests::read(&mut data).map_err(wal::Error::SnapshotData)?;
     Ok(SnapshotFile {
         position: LogPosition { term: meta.term, index: meta.index },
         cluster_id: meta.cluster_id,
         command_format: meta.command_format,
-        is_from_0_2: meta.is_from_0_2,
         data: Box::new(data),
     })
 }
@@ -70,6 +67,6 @@ pub fn verify_snapshot(file: &Path, trailer: Trailer) -> Result<(), wal::Error> 
     data.verify()
 }
 
-pub(super) fn open(file: &Path, trailer: Trailer) -> Result<(BackupMeta, SnapshotReader), wal::Error> {
+pub(super) fn open(file: &Path, trailer: Trailer) -> Result<(Meta, SnapshotReader), wal::Error> {
     SnapshotReader::open_backup(RealDisk.open(file)?, file, trailer)
 }

@@ -12,7 +12,6 @@
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
 
-pub mod advice;
 pub mod discovery;
 pub mod health;
 mod member_id;

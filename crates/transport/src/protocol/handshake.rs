@@ -30,8 +30,6 @@ use super::rejection::{PeerRejection, RequestError};
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the
 /// peer.
 pub const VERSIONS: RangeInclusive<u64> = 7..=7;
-/// The only version that raftkv 0.2 speaks.
-pub const VERSION_OF_0_2: u64 = 6;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const REVERSE: &str = "/raft/reverse";
@@ -472,7 +470,7 @@ mod tests {
         assert_eq!(receiver.check_response(&HeaderMap::new(), MemberId(2)), Err(PeerRejection::BootstrapMismatch));
         headers.remove(BOOT);
         assert_eq!(receiver.check_response(&headers, MemberId(2)), Err(PeerRejection::WrongReceiver));
-        headers.insert(PROTOCOL, VERSION_OF_0_2.into());
+        headers.insert(PROTOCOL, (VERSIONS.start() - 1).into());
         assert_eq!(receiver.check_response(&headers, MemberId(2)), Err(PeerRejection::Version));
     }
 }

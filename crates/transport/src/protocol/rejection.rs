@@ -5,7 +5,6 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
-use raftkv_cluster::advice::UPGRADE_FROM_0_2;
 use strum::VariantArray;
 
 use super::frame::FrameError;
@@ -39,9 +38,7 @@ pub enum PeerRejection {
     #[error("another member is listening at this address; check the peer URL and its DNS record")]
     WrongReceiver,
     /// The receiver does not support the sender's protocol version.
-    #[error(
-        "the members speak different versions of the peer protocol; to upgrade from raftkv 0.2, see {UPGRADE_FROM_0_2}"
-    )]
+    #[error("the members speak different versions of the peer protocol; install the same version of raftkv on both")]
     Version,
     /// The receiver has a different directory ID on record for the sender.
     #[error("the rejected member's ID was used with a different data directory before")]

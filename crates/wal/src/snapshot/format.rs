@@ -10,9 +10,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use raftkv_base::rare_paths::Threshold;
-use serde::de::DeserializeOwned;
 
-use super::backup_meta::BackupMeta;
 use super::meta::Meta;
 use super::synced_appender::Destination;
 use crate::disk::{DiskError, DiskFile};
@@ -26,9 +24,6 @@ const META_BYTES_MAX: usize = 4 << 20;
 /// The first bytes of every snapshot and backup.
 pub const MAGIC: [u8; 8] = *b"raftkvS\n";
 const VERSION: u32 = 6;
-/// The versions of the backups and of the snapshots that raftkv 0.2 wrote. They differ from
-/// [`VERSION`] only in their metadata.
-const VERSIONS_OF_0_2: [u32; 2] = [4, 5];
 /// The header before its CRC: magic at offset 0, version u32 at 8, salt u64 at 12, and the length
 /// of the metadata, a u32, at 20.
 const CHECKED_BYTES: usize = 24;
@@ -199,13 +194,6 @@ fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
 /// Fills a buffer with the bytes at an offset.
 type ReadAt = Box<dyn FnMut(u64, &mut [u8]) -> Result<(), Error> + Send>;
 
-/// The start of a file. Its checksum is verified, but its version is not.
-struct SnapshotHeader {
-    version: u32,
-    /// The metadata, as JSON.
-    meta: Vec<u8>,
-}
-
 /// Reads the data of a snapshot file.
 ///
 /// Each block is verified before its data is returned. Reading reaches the end only if the file is
@@ -235,23 +223,18 @@ impl SnapshotReader {
 
     /// Opens a member's snapshot and reads its metadata.
     pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
-        let (header, reader) = SnapshotReader::begin_file(file, path)?;
-        if header.version != VERSION {
-            return Err(Error::OtherFormat { file: reader.path, version: header.version });
-        }
-        let meta: Meta = reader.parse_meta(&header)?;
-        meta.check().map_err(|why| reader.corrupt(HEADER_BYTES as u64, why))?;
-        Ok((meta, reader))
+        SnapshotReader::open_backup(file, path, Trailer::Forbidden)
     }
 
-    /// Opens a backup, or a snapshot that serves as one. It may be from version 0.2.
+    /// Opens a backup, or a snapshot that serves as one.
     pub fn open_backup(
         file: Box<dyn DiskFile>,
         path: &Path,
         trailer: Trailer,
-    ) -> Result<(BackupMeta, SnapshotReader), Error> {
-        let (header, reader) = SnapshotReader::begin_file(file, path)?;
-        Ok((reader.backup_meta(&header)?, SnapshotReader { trailer, ..reader }))
+    ) -> Result<(Meta, SnapshotReader), Error> {
+        let file_bytes = file.size()?;
+        let read_at: ReadAt = Box::new(move |offset, buffer| Ok(file.read_at(offset, buffer)?));
+        SnapshotReader::begin(read_at, file_bytes, path, trailer)
     }
 
     /// Opens a backup that can only be read in order.
@@ -259,38 +242,17 @@ impl SnapshotReader {
         mut file: impl Read + Send + 'static,
         file_bytes: u64,
         trailer: Trailer,
-    ) -> Result<(BackupMeta, SnapshotReader), Error> {
+    ) -> Result<(Meta, SnapshotReader), Error> {
         let read_next: ReadAt = Box::new(move |_, buffer| file.read_exact(buffer).map_err(Error::SnapshotData));
-        let (header, reader) = SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"))?;
-        Ok((reader.backup_meta(&header)?, SnapshotReader { trailer, ..reader }))
+        SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"), trailer)
     }
 
-    fn backup_meta(&self, header: &SnapshotHeader) -> Result<BackupMeta, Error> {
-        let is_from_0_2 = VERSIONS_OF_0_2.contains(&header.version);
-        if header.version != VERSION && !is_from_0_2 {
-            return Err(Error::OtherFormat { file: self.path.clone(), version: header.version });
-        }
-        let meta = BackupMeta { is_from_0_2, ..self.parse_meta(header)? };
-        meta.check().map_err(|why| self.corrupt(HEADER_BYTES as u64, why))?;
-        Ok(meta)
-    }
-
-    fn parse_meta<M: DeserializeOwned>(&self, header: &SnapshotHeader) -> Result<M, Error> {
-        serde_json::from_slice(&header.meta)
-            .map_err(|error| self.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))
-    }
-
-    fn begin_file(file: Box<dyn DiskFile>, path: &Path) -> Result<(SnapshotHeader, SnapshotReader), Error> {
-        let file_bytes = file.size()?;
-        SnapshotReader::begin(Box::new(move |offset, buffer| Ok(file.read_at(offset, buffer)?)), file_bytes, path)
-    }
-
-    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(SnapshotHeader, SnapshotReader), Error> {
+    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path, trailer: Trailer) -> Result<(Meta, SnapshotReader), Error> {
         let mut reader = SnapshotReader {
             read_at,
             path: path.to_owned(),
             file_bytes,
-            trailer: Trailer::Forbidden,
+            trailer,
             offset: 0,
             salt: 0,
             block_number: 0,
@@ -318,8 +280,14 @@ impl SnapshotReader {
         if crc32c::crc32c_append(crc32c::crc32c(checked), &meta) != u32_at(crc, 0) {
             return Err(reader.corrupt(0, "the header checksum does not match"));
         }
+        if version != VERSION {
+            return Err(Error::OtherFormat { file: reader.path, version });
+        }
+        let meta: Meta = serde_json::from_slice(&meta)
+            .map_err(|error| reader.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))?;
+        meta.check().map_err(|why| reader.corrupt(HEADER_BYTES as u64, why))?;
         reader.salt = salt;
-        Ok((SnapshotHeader { version, meta }, reader))
+        Ok((meta, reader))
     }
 
     /// Verifies the rest of the file.

@@ -8,7 +8,6 @@
 //! All functions block on the disk. After startup, the node and the transport call them on blocking
 //! threads.
 
-mod backup_meta;
 mod format;
 mod meta;
 mod synced_appender;
@@ -23,7 +22,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftkv_cluster::{BOOTSTRAP, LogPosition, parse_hex};
 
-pub use self::backup_meta::BackupMeta;
 use self::format::SnapshotWriter;
 pub use self::format::{MAGIC, SnapshotReader, Trailer};
 pub use self::meta::Meta;

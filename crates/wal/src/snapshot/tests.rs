@@ -317,22 +317,6 @@ fn other_format_and_invalid_meta_are_rejected() {
     assert!(read(&snapshots, 6, 1).unwrap_err().contains("renamed"));
 }
 
-#[test]
-fn file_of_0_2_is_a_backup_but_no_snapshot() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/0.2.backup");
-    let mut bytes = std::fs::read(file).unwrap();
-    let disk = MemoryDisk::new();
-    let path = Path::new("/file");
-    for (version, expected) in [(3, None), (4, Some(true)), (5, Some(true)), (6, Some(false)), (7, None)] {
-        set_version(&mut bytes, version);
-        disk.set_content(path, bytes.clone());
-        let backup = SnapshotReader::open_backup(disk.open(path).unwrap(), path, Trailer::Forbidden);
-        assert_eq!(backup.ok().map(|(meta, _)| meta.is_from_0_2), expected, "version {version}");
-        let snapshot = SnapshotReader::open(disk.open(path).unwrap(), path);
-        assert_eq!(matches!(snapshot, Err(Error::OtherFormat { .. })), version != 6, "version {version}");
-    }
-}
-
 fn set_version(file: &mut [u8], version: u8) {
     file[8] = version;
     let end = 28 + u32::from_le_bytes(file[20..24].try_into().unwrap()) as usize;

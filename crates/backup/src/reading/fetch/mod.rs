@@ -32,7 +32,7 @@ use crate::listing::file_run::FileRun;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{ClusterTimeline, Error, ListedFile, Retries, explain_flat_target};
+use crate::{ClusterTimeline, Error, FLAT_TARGET, ListedFile, Retries};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
@@ -98,7 +98,7 @@ impl Fetch<'_> {
         let load = async |backup: LocalBackup| {
             let mut state = backup.read()?;
             self.replay(target, &backup, &mut state, &|_| false, drop).await?;
-            backup.warn_of_ignored_archive()?;
+            backup.warn_of_ignored_archive();
             Ok(Fetched::State(Box::new(state)))
         };
         self.read_chain(&mut timelines::choose(target, self.timeline).await?, load).await
@@ -339,7 +339,7 @@ impl Fetch<'_> {
         };
         self.check_nothing_missing(catalog, base).await?;
         let why = match later.iter().find(|name| name.kind != FileKind::Manual) {
-            _ if listing.is_flat() => explain_flat_target(),
+            _ if listing.is_flat() => FLAT_TARGET.to_owned(),
             Some(&next) => self.explain_gap(catalog, next).await?,
             None if !later.is_empty() => "a manual backup restores only the time at which it was taken".to_owned(),
             None => "the backups have no later change; omit the revision or time to get the newest state".to_owned(),
