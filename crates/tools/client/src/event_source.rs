@@ -3,14 +3,13 @@
 //! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
 //! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, Method};
-use raftkv_json_types::{Event, ListEntry, NewValue, Range, WatchMark, WatchMessage};
+use raftkv_json_types::{Range, WatchMessage};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
@@ -21,7 +20,6 @@ use crate::retry::FailedAttempts;
 /// A stream that is silent for this long is dead: the server sends progress events every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-const PAGE_KEYS: usize = 1000;
 
 /// Where a watch starts, until it has an event ID.
 #[derive(Debug, Clone, Copy)]
@@ -42,8 +40,6 @@ pub(crate) struct EventSource {
     /// Consecutive failed attempts to open a stream.
     attempts: FailedAttempts,
     stream: Option<Incoming>,
-    /// The messages that [`Self::list_and_watch`] puts before the stream.
-    listed: VecDeque<WatchMessage>,
     received: BytesMut,
     /// How many bytes of `received` were already searched for the end of a message.
     scanned: usize,
@@ -60,7 +56,6 @@ impl EventSource {
             endpoint: client.current(),
             attempts: client.attempts(),
             stream: None,
-            listed: VecDeque::new(),
             received: BytesMut::new(),
             scanned: 0,
         };
@@ -71,10 +66,6 @@ impl EventSource {
     /// Waits for the next message. This method is cancel safe.
     pub async fn next(&mut self) -> Result<WatchMessage, Error> {
         loop {
-            self.stream().await?;
-            if let Some(message) = self.listed.pop_front() {
-                return Ok(message);
-            }
             while let Some(text) = self.take_message() {
                 if let Some(message) = self.parse(&text)? {
                     return Ok(message);
@@ -114,11 +105,7 @@ impl EventSource {
     /// Opens a stream that resumes after the last event. Returns `None` if the watch should try the
     /// next member.
     async fn connect(&mut self) -> Result<Option<Incoming>, Error> {
-        let opened = match self.request(self.start, self.last_event_id.as_deref()).await {
-            Err(Error::Rejected(why)) if why.starts_with("unknown parameter 'initial'") => self.emulate_initial().await,
-            opened => opened,
-        };
-        match opened {
+        match self.request().await {
             Ok((headers, body)) => {
                 // The connection may break before the first event ID, and the start must not move.
                 if let WatchStart::NextChange = self.start {
@@ -141,52 +128,17 @@ impl EventSource {
     }
 
     /// Sends one request for a stream. The member prefers the event ID to the start.
-    async fn request(&self, start: WatchStart, last_event_id: Option<&str>) -> Result<(HeaderMap, Incoming), Error> {
+    async fn request(&self) -> Result<(HeaderMap, Incoming), Error> {
         let request = ClientRequest::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
-        let request = match start {
+        let request = match self.start {
             WatchStart::NextChange => request,
             WatchStart::Revision(revision) => request.parameter("revision", &revision.to_string()),
             WatchStart::CurrentKeys => request.parameter("initial", "true"),
         };
-        let request = request.optional("last_event_id", last_event_id);
+        let request = request.optional("last_event_id", self.last_event_id.as_deref());
         let connect_by = Instant::now() + self.attempts.connect_timeout;
         let opened = timeout(IDLE_TIMEOUT, self.client.open(self.endpoint, &request, connect_by)).await;
         Ok(opened.map_err(|_| Error::NotApplied("request timed out".to_owned()))??)
-    }
-
-    /// Opens the watch on a member of version 0.3, which lacks the `initial` parameter. It resumes
-    /// after the last event if possible, and otherwise lists the keys again.
-    async fn emulate_initial(&mut self) -> Result<(HeaderMap, Incoming), Error> {
-        if let Some(id) = &self.last_event_id {
-            match self.request(WatchStart::NextChange, Some(id)).await {
-                Err(Error::Compacted(_) | Error::Rejected(_)) => {}
-                resumed => return resumed,
-            }
-        }
-        self.list_and_watch().await
-    }
-
-    async fn list_and_watch(&mut self) -> Result<(HeaderMap, Incoming), Error> {
-        let mut listed = VecDeque::new();
-        let mut cursor = None;
-        let revision = loop {
-            let page = self.client.list(&self.range, false, None, PAGE_KEYS, cursor.as_deref()).await?;
-            for ListEntry { key, value, create_revision, mod_revision, version, lease } in page.kvs {
-                let put = Some(NewValue { value, create_revision, mod_revision, version, lease });
-                listed.push_back(WatchMessage::Change(Event { revision: mod_revision, key, put, prev: None }));
-            }
-            cursor = page.cursor;
-            if cursor.is_none() {
-                break page.revision;
-            }
-        };
-        listed.push_front(WatchMessage::Reset(WatchMark { revision }));
-        listed.push_back(WatchMessage::Progress(WatchMark { revision }));
-
-        let opened = self.request(WatchStart::Revision(revision + 1), None).await?;
-        self.listed = listed;
-        self.last_event_id = None;
-        Ok(opened)
     }
 
     /// Takes a message, which ends with an empty line.

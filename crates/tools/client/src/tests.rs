@@ -128,11 +128,10 @@ async fn error_event_ends_watch_with_its_detail() {
     assert!(matches!(&error, Error::Rejected(why) if why == "the reason"), "{error:?}");
 }
 
-/// Version 0.3 may send a progress event within a revision, and sends none at its end.
 #[tokio::test]
-async fn watch_on_old_member_returns_whole_revisions() {
-    let first = stream(&[&put(8, "a"), &mark("progress", 7)]);
-    let (client, _) = member([first, stream(&[&put(8, "b"), &put(9, "c")])]).await;
+async fn revision_stays_whole_across_a_failover() {
+    let first = stream(&[&put(8, "a")]);
+    let (client, _) = member([first, stream(&[&put(8, "b"), &mark("progress", 8), &put(9, "c")])]).await;
     assert_eq!(next_events(&mut client.watch(ALL, None).await.unwrap()).await, ["put a", "put b"]);
 }
 
@@ -143,21 +142,6 @@ async fn reset_drops_half_a_revision_and_old_keys() {
     let mut watch = client.watch_initial(ALL).await.unwrap();
     assert_eq!(next_events(&mut watch).await, ["put a", "put b"]);
     assert_eq!(next_events(&mut watch).await, ["put b", "delete a"]);
-}
-
-#[tokio::test]
-async fn initial_watch_works_on_an_old_member() {
-    let rejection = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nunknown parameter 'initial'".to_owned();
-    let first = format!("{OK}\r\n{}", r#"{"revision":4,"count":2,"kvs":[{"key":"a","value":""}],"cursor":"a"}"#);
-    let second = format!("{OK}\r\n{}", r#"{"revision":4,"count":2,"kvs":[{"key":"b","value":""}]}"#);
-    let [broken, resumed] = [put(5, "c"), put(6, "d")].map(|event| stream(&[&event]));
-    let (client, requests) = member([rejection.clone(), first, second, broken, rejection, resumed]).await;
-    let mut watch = client.watch_initial(ALL).await.unwrap();
-    assert_eq!(next_events(&mut watch).await, ["put a", "put b"]);
-    assert_eq!(watch.next_unbuffered().await.unwrap().events[0].key, b"c");
-    assert_eq!(watch.next_unbuffered().await.unwrap().events[0].key, b"d");
-    let requests = requests.await.unwrap();
-    assert!(requests[3].contains("revision=5") && requests[5].contains("last_event_id=afterc"), "{requests:?}");
 }
 
 /// The member may have applied the write before it died.

@@ -67,30 +67,15 @@ impl Watch {
     /// # Errors
     ///
     /// - [`Error::Compacted`] if the history no longer has the next change, and [`Error::Rejected`]
-    ///   if the cluster was re-created. [`Client::watch_initial`] starts over in both cases,
-    ///   unless a member of version 0.3 reports a compaction during its response.
+    ///   if the cluster was re-created. [`Client::watch_initial`] starts over in both cases.
     /// - [`Error::Handshake`], [`Error::Unauthenticated`] or [`Error::Forbidden`] if the members
     ///   reject this client when it connects.
     /// - [`Error::Rejected`] if the user loses the permission during the watch.
     /// - [`Error::Unknown`] if an event cannot be parsed.
     pub async fn next(&mut self) -> Result<Update, Error> {
-        self.receive(|_| false).await
-    }
-
-    /// Like [`Watch::next`], but returns each change as it arrives, so an update may have only a
-    /// part of its revision. A member of version 0.3 can take 10 s to report the end of a revision.
-    ///
-    /// # Errors
-    ///
-    /// Fails as [`Watch::next`] does.
-    pub async fn next_unbuffered(&mut self) -> Result<Update, Error> {
-        self.receive(|update| !update.is_reset).await
-    }
-
-    async fn receive(&mut self, may_be_partial: fn(&mut Update) -> bool) -> Result<Update, Error> {
         loop {
             let message = self.source.next().await?;
-            if let Some(mut update) = self.collect(message)?.or_else(|| self.pending.take_if(may_be_partial)) {
+            if let Some(mut update) = self.collect(message)? {
                 self.track_keys(&mut update);
                 return Ok(update);
             }
@@ -105,13 +90,12 @@ impl Watch {
                 Ok(None)
             }
             WatchMessage::Change(event) => {
-                // Version 0.3 sends no progress event between two revisions.
-                let complete = self.pending.take_if(|update| update.revision < event.revision);
                 let empty = Update { revision: event.revision, events: Vec::new(), is_reset: false };
                 self.pending.get_or_insert(empty).events.push(event);
-                Ok(complete)
+                Ok(None)
             }
-            WatchMessage::Progress(mark) => Ok(self.pending.take_if(|update| update.revision <= mark.revision)),
+            // A member sends this after each revision, and never within one.
+            WatchMessage::Progress(_) => Ok(self.pending.take()),
             WatchMessage::Error(WatchError { code, detail }) => {
                 Err(if code == "compacted" { Error::Compacted(detail) } else { Error::Rejected(detail) })
             }

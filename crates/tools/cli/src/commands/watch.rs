@@ -63,7 +63,7 @@ impl ClientCommand for Watch {
         };
         let mut is_first = true;
         loop {
-            let update = watch.next_unbuffered().await?;
+            let update = watch.next().await?;
             if update.is_reset && !is_first {
                 warn(format_args!(
                     "the watch cannot resume, and may have missed changes; reporting all watched keys again as of \
