@@ -98,7 +98,7 @@ impl UsableDirectory {
             // copy taken before the next start then never bootstraps an empty store.
             warn!(
                 "this data directory has the layout of 0.3, so copying or deleting {member} does not affect the \
-                 store. Once all members are upgraded, convert it: stop this member, run `rm {member} && mkdir -p \
+                 store. To convert it, stop this member, run `rm {member} && mkdir -p \
                  {member}/wal {nested}` as its user, and start it again"
             );
         }

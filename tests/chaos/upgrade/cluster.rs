@@ -2,8 +2,6 @@
 //!
 //! They connect to each other directly, because the proxies in `network` cannot read TLS.
 
-use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -19,7 +17,6 @@ use crate::options::Options;
 use crate::run::poll;
 use crate::tools::stdout_of;
 
-/// The IDs at the bootstrap. The test keeps using them for a member that rejoins under a new ID.
 pub const IDS: [u64; 3] = [1, 2, 3];
 /// The `--backup-to` of all members, in the directory of the run.
 pub const BACKUP_TARGET: &str = "backups";
@@ -165,43 +162,12 @@ impl Cluster {
             "etcd".to_owned(),
             format!("--name=kv{id}"),
             format!("--initial-cluster={cluster}"),
-            format!("--initial-cluster-state={}", member.initial_cluster_state),
+            "--initial-cluster-state=new".to_owned(),
             format!("--listen-peer-urls={}", member.peer_url),
             format!("--listen-client-urls={}", member.node.endpoint()),
             // The default cost would take too long in a debug build.
             "--bcrypt-cost=4".to_owned(),
         ]
-    }
-
-    /// Converts a data directory that `raftkv etcd` 0.3 has created.
-    pub fn convert_directory(&mut self, id: u64) -> anyhow::Result<()> {
-        self.stop(id)?;
-        let dir = self.member(id).node.dir.clone();
-        fs::remove_file(dir.join("member"))?;
-        fs::create_dir_all(dir.join("member/wal"))?;
-        fs::create_dir_all(dir.join("member/raftkv"))?;
-        self.start_member(id, Version::New)?;
-        let is_moved = dir.join("member/raftkv/identity").exists() && !dir.join("identity").exists();
-        ensure!(is_moved, "member {id} has not moved its store");
-        Ok(())
-    }
-
-    /// Rolls back a member whose directory the old version must refuse. It rejoins under a new ID.
-    pub fn roll_back_by_rejoining(&mut self, id: u64) -> anyhow::Result<()> {
-        self.stop(id)?;
-        let startup = self.try_start(id, Version::Old)?;
-        ensure!(matches!(startup, Startup::Exited { .. }), "the old version runs in a converted directory");
-
-        let member = self.member_mut(id);
-        fs::rename(&member.node.dir, member.node.dir.with_extension("before-rollback"))?;
-        member.initial_cluster_state = "existing";
-        self.start_member(id, Version::Old)?;
-
-        let member = self.member_mut(id);
-        let new_id = member.number("/id")?;
-        ensure!(new_id != member.node.id, "member {id} has kept its ID without its data");
-        member.node.id = new_id;
-        Ok(())
     }
 
     /// Returns whether an upgraded member has a command format that the old version lacks.
@@ -214,12 +180,10 @@ impl Cluster {
     pub fn check_members(&self) -> anyhow::Result<()> {
         for id in IDS {
             let status = self.member(id).status()?;
-            let is_intact = status["id"] == self.member(id).node.id
-                && status["findings"].is_null()
-                && status["set_aside"].is_null();
+            let is_intact = status["id"] == id && status["findings"].is_null() && status["set_aside"].is_null();
             ensure!(is_intact, "member {id} has needed a repair: {status}");
         }
-        let outdated = BTreeSet::from_iter(self.ids(Version::Old).into_iter().map(|id| self.member(id).node.id));
+        let outdated = self.ids(Version::Old);
         for id in self.ids(Version::New) {
             let is_waiting = self.has_new_format(id)? && !outdated.is_empty();
             let expected = if is_waiting { json!(outdated) } else { Value::Null };

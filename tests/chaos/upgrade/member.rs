@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use raftkv_client::Condition;
+use raftkv_cluster::MemberId;
 use serde_json::Value;
 
 use crate::cluster::TIMEOUT;
@@ -41,8 +42,6 @@ pub struct Member {
     pub version: Version,
     pub redis_port: u16,
     pub peer_url: String,
-    /// Applies only to `raftkv etcd`.
-    pub initial_cluster_state: &'static str,
 }
 
 impl Member {
@@ -50,12 +49,7 @@ impl Member {
         let peer_url = format!("https://127.0.0.1:{}", free_port());
         let mut node = Node::at(id, "", &home.join(format!("member-{id}")), &[]);
         node.secret = Some(home.join("secret"));
-        Member { node, version: Version::Old, redis_port: free_port(), peer_url, initial_cluster_state: "new" }
-    }
-
-    /// Returns whether the directory has the layout of `raftkv etcd` 0.3.
-    pub fn needs_conversion(&self) -> bool {
-        self.node.dir.join("member").is_file()
+        Member { node, version: Version::Old, redis_port: free_port(), peer_url }
     }
 
     pub fn endpoint(&self) -> Endpoint {
@@ -125,7 +119,7 @@ impl Member {
     /// Transfers leadership to this member, and returns its term.
     pub fn lead(&self) -> anyhow::Result<u64> {
         poll(&format!("member {} leads", self.node.id), TIMEOUT, || {
-            block_on(self.node.client().transfer_leadership(self.node.id)).ok()?;
+            block_on(self.node.client().transfer_leadership(MemberId(self.node.id))).ok()?;
             let status = self.node.status()?;
             status["term"].as_u64().filter(|_| status["role"] == "leader")
         })

@@ -1,7 +1,7 @@
 //! The upgrade test: an operator upgrades three members as `docs/compatibility.md` describes, while
 //! the chaos test's clients run. `scripts/upgrade` starts it.
 //!
-//! The cluster has TLS, users and continuous backups. After each of the [`steps()`], every kind of
+//! The cluster has TLS, users and continuous backups. After each of the [`STEPS`], every kind of
 //! client must make progress, and credentials and a lock from before the upgrade must still hold.
 //! At the end, the operator restores moments from before, during and after the upgrade.
 
@@ -21,7 +21,7 @@ use std::thread;
 use anyhow::Context as _;
 use raftkv_client::Client;
 
-use self::cluster::{Cluster, IDS};
+use self::cluster::Cluster;
 use self::locks::HeldLock;
 use self::restore::Backups;
 use self::steps::{Operator, Step};
@@ -31,40 +31,29 @@ use crate::options::Options;
 use crate::run::{Run, combine};
 use crate::{load, records};
 
-/// Returns the operator's steps. Only the directories of `raftkv etcd` 0.3 need a conversion.
-fn steps(needs_conversion: bool) -> Vec<Step> {
-    let mut steps = vec![
-        Step::Lead(1),
-        Step::BackUp,
-        Step::Upgrade(1),
-        // Each version leads the mixed cluster, and sends a snapshot to the other one.
-        Step::Lead(2),
-        Step::SendSnapshot { from: 2, to: 1 },
-        Step::Lead(1),
-        Step::SendSnapshot { from: 1, to: 3 },
-        Step::Upgrade(2),
-        // The old version must read the files that the new one wrote as the leader.
-        Step::RollBack(1),
-    ];
-    if needs_conversion {
-        steps.extend([Step::Convert(2), Step::RollBackByRejoining(2), Step::Upgrade(2)]);
-    }
-    steps.extend([
-        // Now every member has run the new version, but the upgrade must still wait for member 1.
-        Step::Upgrade(3),
-        Step::Lead(1),
-        Step::Upgrade(1),
-        // The old version finds the new format first in the log, and then in a snapshot.
-        Step::RollBackTooLate(2),
-        Step::SendSnapshot { from: 3, to: 2 },
-        Step::RollBackTooLate(2),
-    ]);
-    if needs_conversion {
-        steps.extend(IDS.map(Step::Convert));
-    }
-    steps.push(Step::Lead(2));
-    steps
-}
+/// The operator's steps.
+const STEPS: &[Step] = &[
+    Step::Lead(1),
+    Step::BackUp,
+    Step::Upgrade(1),
+    // Each version leads the mixed cluster, and sends a snapshot to the other one.
+    Step::Lead(2),
+    Step::SendSnapshot { from: 2, to: 1 },
+    Step::Lead(1),
+    Step::SendSnapshot { from: 1, to: 3 },
+    Step::Upgrade(2),
+    // The old version must read the files that the new one wrote as the leader.
+    Step::RollBack(1),
+    // Now every member has run the new version, but the upgrade must still wait for member 1.
+    Step::Upgrade(3),
+    Step::Lead(1),
+    Step::Upgrade(1),
+    // The old version finds the new format first in the log, and then in a snapshot.
+    Step::RollBackTooLate(2),
+    Step::SendSnapshot { from: 3, to: 2 },
+    Step::RollBackTooLate(2),
+    Step::Lead(2),
+];
 
 /// Runs the upgrade test in an empty directory.
 pub fn run(options: &Options, old_binary: &str, home: &Path) -> anyhow::Result<()> {
@@ -80,7 +69,6 @@ pub fn run(options: &Options, old_binary: &str, home: &Path) -> anyhow::Result<(
 }
 
 fn upgrade_and_restore(options: &Options, run: &Run, cluster: &mut Cluster, users: Users) -> anyhow::Result<()> {
-    let steps = steps(cluster.member(1).needs_conversion());
     let app = users.app(&cluster.urls())?;
     let lock = block_on(HeldLock::acquire(&app))?;
     let mut operator = Operator { run, cluster, users, lock: &lock, backups: Backups::default() };
@@ -89,7 +77,7 @@ fn upgrade_and_restore(options: &Options, run: &Run, cluster: &mut Cluster, user
         thread::scope(|scope| {
             let stop_clients = run.stop_clients.send_on_drop();
             let clients = scope.spawn(|| block_on(lock_and_watch(run, &app, &lock)));
-            let result = steps.into_iter().try_for_each(|step| {
+            let result = STEPS.iter().try_for_each(|&step| {
                 let name = step.describe(operator.cluster);
                 println!("chaos: {name}");
                 run.note(&name);

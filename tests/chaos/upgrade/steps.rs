@@ -27,10 +27,6 @@ pub enum Step {
     RollBack(u64),
     /// Starts the old version after the upgrade is complete, and then the new one again.
     RollBackTooLate(u64),
-    /// Gives a data directory of `raftkv etcd` 0.3 the current layout.
-    Convert(u64),
-    /// Rolls a member back with an empty directory, because 0.3 cannot use the current layout.
-    RollBackByRejoining(u64),
     /// Makes a member the leader, until it has served all clients and written backups.
     Lead(u64),
     /// Keeps a member down until the leader must send it a snapshot.
@@ -48,8 +44,6 @@ impl Step {
             Step::Upgrade(id) => format!("upgrade member {id}"),
             Step::RollBack(id) => format!("roll member {id} back"),
             Step::RollBackTooLate(id) => format!("roll member {id} back too late"),
-            Step::Convert(id) => format!("convert the directory of member {id}"),
-            Step::RollBackByRejoining(id) => format!("roll member {id} back by rejoining"),
             Step::Lead(id) => format!("{} leads, with {} of 3 upgraded", member(id), cluster.ids(Version::New).len()),
             Step::SendSnapshot { from, to } => format!("{} sends a snapshot to {}", member(from), member(to)),
         }
@@ -72,8 +66,6 @@ impl Operator<'_> {
             Step::Upgrade(id) => self.cluster.restart(id, Version::New)?,
             Step::RollBack(id) => self.cluster.restart(id, Version::Old)?,
             Step::RollBackTooLate(id) => self.roll_back_too_late(id)?,
-            Step::Convert(id) => self.cluster.convert_directory(id)?,
-            Step::RollBackByRejoining(id) => self.cluster.roll_back_by_rejoining(id)?,
             Step::Lead(id) => self.with_leader(id, |operator| operator.serve_and_back_up(id))?,
             Step::SendSnapshot { from, to } => self.with_leader(from, |operator| operator.send_snapshot(from, to))?,
         }

@@ -122,8 +122,8 @@ pub fn convert(data_dir: &Path) -> Result<(), raftkv_wal::Error> {
 /// Records that the directory has a store. If the store is lost later, its member may only join a
 /// cluster, and never bootstraps one.
 ///
-/// A flat store gets a plain file named `member`, on which etcd refuses to start, too. Version 0.3
-/// would mistake a directory for etcd's data.
+/// A flat store gets a plain file named `member`, on which etcd refuses to start, too. A directory
+/// of that name would mean etcd's data, or a store inside it.
 pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
     let member = data_dir.join(MEMBER);
     if member.is_file() {

@@ -1,4 +1,4 @@
-//! Checks that members still understand and send the JSON of version 0.3.
+//! Checks that members still understand and send the JSON of version 0.3, which 0.4 sends too.
 
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, LeaderPriority, Rejection};
 use raftkv_cluster::discovery::Report;
@@ -55,7 +55,7 @@ fn recorded_messages_survive_a_round_trip() {
             "snapshot-meta" => round_trip::<Meta>(json),
             _ => panic!("unknown kind: {line}"),
         };
-        // Version 0.3 ignores unknown fields, except in snapshot metadata.
+        // Older versions ignore unknown fields, except in snapshot metadata.
         let may_grow = kind != "snapshot-meta";
         match sent {
             Ok(sent) if sent == recorded || (may_grow && extends(&sent, &recorded)) => {}

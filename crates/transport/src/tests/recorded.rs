@@ -1,4 +1,4 @@
-//! Compares the headers, frames, paths and rejection codes with those that version 0.3 sends.
+//! Compares the headers, frames, paths and rejection codes with those that 0.3 and 0.4 send.
 
 use raftkv_channels::clock::Timestamp;
 use raftkv_cluster::discovery::Report;
