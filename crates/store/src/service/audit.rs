@@ -274,7 +274,7 @@ impl Session<'_> {
                 let bounds = self.describe_changed_keys(revision, keys).unwrap_or_default();
                 deletions.push(Deletion { action: format!("{action}{bounds}"), count: keys });
             }
-            Output::Put | Output::Granted { .. } | Output::Renewed(_) | Output::Compacted | Output::SettingsChanged => {
+            Output::Put | Output::Granted { .. } | Output::Renewed(_) | Output::Compacted | Output::Done => {
                 self.record(event, AuditOutcome::Ok, format_args!("{action}"))
             }
         }

@@ -57,8 +57,9 @@ pub enum Output {
     },
     /// A compaction has succeeded.
     Compacted,
-    /// A command has changed settings, users, tokens, the alarm or the backup record.
-    SettingsChanged,
+    /// A command without a result of its own has succeeded: one for settings, users, tokens, the
+    /// alarm or the backup record.
+    Done,
 }
 
 /// The result of a block of a transaction.

@@ -186,18 +186,18 @@ impl StoreModel {
             Command::Renew { leases } => Ok(Output::Renewed(leases.iter().map(|id| self.renew(*id)).collect())),
             Command::Auth(change) => {
                 self.auth.change(*change.clone())?;
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
-            Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => Ok(Output::SettingsChanged),
+            Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => Ok(Output::Done),
             Command::Alarm { member } => {
                 self.has_alarm = member.is_some();
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::Settings { history_bytes_max } => {
                 self.history_bytes_max = *history_bytes_max;
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
-            Command::RecordBackup { .. } => Ok(Output::SettingsChanged),
+            Command::RecordBackup { .. } => Ok(Output::Done),
         }
     }
 }

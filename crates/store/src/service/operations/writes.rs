@@ -383,11 +383,9 @@ pub(crate) fn txn_result(output: Output) -> TxnResult {
     match output {
         Output::Put => TxnResult { succeeded: true, results: vec![OpResult::Put { prev: None }] },
         Output::Txn(result) => result,
-        Output::Granted { .. }
-        | Output::Renewed(_)
-        | Output::Revoked { .. }
-        | Output::Compacted
-        | Output::SettingsChanged => unexpected(&output),
+        Output::Granted { .. } | Output::Renewed(_) | Output::Revoked { .. } | Output::Compacted | Output::Done => {
+            unexpected(&output)
+        }
     }
 }
 

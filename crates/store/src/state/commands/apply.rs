@@ -9,6 +9,19 @@
 //! run_recorded    records the author in the history, and the effects in the backup journal
 //! run             changes the state
 //! ```
+//!
+//! # The history's limit
+//!
+//! While the history exceeds its limit, it drops its oldest chunks. All members must do that at the
+//! same step, so one rule decides: **a small chunk is dropped at once, and a large chunk at the
+//! start of the next entry that has an envelope.**
+//!
+//! A chunk is large if it has more than [`FREED_INLINE_CHANGES_MAX`] changes, as after a mass
+//! deletion. Freeing it would block the readers. So it makes that next entry
+//! [slow](super::slow_entries), and the log applies the entry to a copy of the state.
+//!
+//! "At once" means after each entry, and also before each transaction. Many transactions may share
+//! an entry, and each may copy values into the history.
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_log::{Entry, LogPosition, Space};
@@ -36,7 +49,8 @@ struct EnvelopeContext<'a> {
 }
 
 impl State {
-    /// Advances the applied index and the clock, and expires what is overdue.
+    /// Advances the applied index and the clock, expires what is overdue, and brings the history
+    /// within its limit.
     pub(crate) fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>], observer: &dyn Observer) {
         assert_eq!(entry.position.index, self.applied + 1, "entries are applied in order and without a gap");
         self.applied = entry.position.index;
@@ -50,8 +64,7 @@ impl State {
             let commands = envelopes.iter().flat_map(|envelope| &envelope.commands);
             self.keys.prefetch(commands.filter_map(key_to_prefetch), Value::touch);
         }
-        // Also drops the large chunks of the history that `after_entry` has left.
-        self.shorten_history(usize::MAX, observer);
+        self.drop_excess_chunks(observer);
     }
 
     /// Runs the commands of an envelope in order.
@@ -86,8 +99,18 @@ impl State {
         results
     }
 
-    /// Drops old changes from the history, unless freeing them would take long.
+    /// Shortens the history after the last envelope of an entry.
     pub(crate) fn after_entry(&mut self, observer: &dyn Observer) {
+        self.drop_small_excess_chunks(observer);
+    }
+
+    /// Drops the oldest chunks of the history until it is within its limit.
+    fn drop_excess_chunks(&mut self, observer: &dyn Observer) {
+        self.shorten_history(usize::MAX, observer);
+    }
+
+    /// Like [`State::drop_excess_chunks`], but stops at the first large chunk.
+    fn drop_small_excess_chunks(&mut self, observer: &dyn Observer) {
         self.shorten_history(FREED_INLINE_CHANGES_MAX.get(), observer);
     }
 
@@ -168,8 +191,7 @@ impl State {
                 Ok(Output::Put)
             }
             Command::Txn(_) | Command::Script(_) => {
-                // Many transactions may share an entry, and each may copy values into the history.
-                self.shorten_history(FREED_INLINE_CHANGES_MAX.get(), observer);
+                self.drop_small_excess_chunks(observer);
                 // A script's TTLs start when it ran, which was before this entry.
                 let now = if let Command::Script(script) = command {
                     self.time_back_at(script.log_time)
@@ -187,33 +209,33 @@ impl State {
             }
             Command::Alarm { member } => {
                 self.alarm = member;
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::Settings { history_bytes_max } => {
                 self.history_bytes_max = history_bytes_max;
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::Auth(ref change) => {
                 let is_late_bootstrap = **change == AuthChange::Bootstrap && !self.is_new();
                 if !is_late_bootstrap {
                     self.auth.change(AuthChange::clone(change))?;
                 }
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
                 self.auth.tokens.issue(hash, identity.user, self.auth.version, self.clock_millis)?;
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::RevokeToken(hash) => {
                 self.auth.tokens.remove(&hash);
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::RenewTokens(ref hashes) => {
                 for hash in hashes {
                     self.auth.tokens.renew(*hash, self.clock_millis);
                 }
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
             Command::RecordBackup { term: proposed_in, record, ref journal } => {
                 // The command of a deposed leader is ignored.
@@ -221,7 +243,7 @@ impl State {
                     self.backup_record = record.into();
                     self.change_journal(**journal);
                 }
-                Ok(Output::SettingsChanged)
+                Ok(Output::Done)
             }
         }
     }

@@ -2,6 +2,14 @@
 //!
 //! Readers wait while the applier changes the store. So the applier runs a slow entry on a copy of
 //! the state, and clients keep reading the current state until the copy replaces it.
+//!
+//! An entry is slow in three cases:
+//!
+//! 1. It changes more than [`KEYS_MAX`] keys and leases, including those that expire before it.
+//! 2. One of its commands has already exceeded the ordinary work limit. The member has then
+//!    proposed it again with a higher limit, in an envelope that has `is_long` set.
+//! 3. It must first free a large chunk of the history. If an entry pushes a mass deletion out of
+//!    the history, it leaves that work to the next one, as [`apply`](super::apply) describes.
 
 use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Timestamp;
@@ -14,18 +22,23 @@ const KEYS_MAX: Threshold = Threshold { normal: 500, tiny: 2 };
 
 impl State {
     /// Returns whether an entry with this time and these envelopes is slow.
-    ///
-    /// An *envelope* holds commands that were proposed together. A *long* one has a higher work
-    /// limit, so it always counts as slow.
     pub(crate) fn is_slow(&self, log_time: Timestamp, envelopes: &[Envelope<'_>]) -> bool {
-        let now = self.time_at(log_time).clock_millis;
-        let has_overdue = self.leases.deadlines().has_overdue(now);
-        let expired = if has_overdue { self.leases.overdue(now).take(KEYS_MAX.get() + 1).count() } else { 0 };
         let commands = envelopes.iter().flat_map(|envelope| &envelope.commands);
         let affected: usize = commands.map(|command| self.affected(command)).sum();
-        let has_long_envelope = envelopes.iter().any(|envelope| envelope.is_long);
-        // If the history still exceeds its limit, the last entry has left a large chunk to free.
-        has_long_envelope || expired + affected > KEYS_MAX.get() || self.must_drop_changes()
+        let changes_many_keys = self.expiring(log_time) + affected > KEYS_MAX.get();
+        let has_higher_work_limit = envelopes.iter().any(|envelope| envelope.is_long);
+        // The last entry has dropped the small chunks, so only a large one can still be in excess.
+        let frees_large_chunk = self.must_drop_changes();
+        changes_many_keys || has_higher_work_limit || frees_large_chunk
+    }
+
+    /// Returns how many keys and leases expire at this time. It stops counting above [`KEYS_MAX`].
+    fn expiring(&self, log_time: Timestamp) -> usize {
+        let now = self.time_at(log_time).clock_millis;
+        if !self.leases.deadlines().has_overdue(now) {
+            return 0;
+        }
+        self.leases.overdue(now).take(KEYS_MAX.get() + 1).count()
     }
 
     /// Estimates how many keys and leases a command changes. The work limit keeps an ordinary
@@ -73,8 +86,12 @@ mod tests {
         txn(Op::Delete { keys, prev: false })
     }
 
-    #[test]
-    fn command_with_many_keys_is_slow() {
+    fn additions(count: usize) -> Command<'static> {
+        Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
+    }
+
+    /// Returns a state in which one lease with a TTL of 1000 ms has many keys.
+    fn state_with_large_lease() -> State {
         let mut state = State::bootstrapped(1);
         state.apply_one(Command::Grant { lease: 7, ttl_millis: 1000 });
         for number in 0..MANY {
@@ -82,21 +99,39 @@ mod tests {
             let value = Some(b"v"[..].into());
             state.apply_one(txn(Op::Put { key, value, lease: LeaseOption::Lease(7), prev: false }));
         }
-        let deadline = state.log_time().after(1000);
-        let tick = [Envelope::default()];
-        assert!(!state.is_slow(deadline, &tick) && state.is_slow(deadline.after(1), &tick));
-        let adds = |count| {
-            Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
-        };
-        for slow in [long(delete(KeyRange::ALL)), adds(KEYS_MAX.get() + 1).into()] {
-            assert!(state.is_slow(deadline, std::slice::from_ref(&slow)), "{slow:?}");
-        }
-        for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX.get())] {
-            assert!(!state.is_slow(deadline, &[short.clone().into()]), "{short:?}");
-        }
+        state
     }
 
-    /// Dropping a large deletion from the history is slow, too.
+    /// Returns whether the next entry is slow if it has this envelope, and no time has passed.
+    fn is_next_slow<'a>(state: &State, envelope: impl Into<Envelope<'a>>) -> bool {
+        state.is_slow(state.log_time(), &[envelope.into()])
+    }
+
+    #[test]
+    fn expiry_of_many_keys_is_slow() {
+        let state = state_with_large_lease();
+        let deadline = state.log_time().after(1000);
+        let tick = [Envelope::default()];
+        assert!(!state.is_slow(deadline, &tick));
+        assert!(state.is_slow(deadline.after(1), &tick));
+    }
+
+    #[test]
+    fn command_with_many_operations_is_slow() {
+        let state = state_with_large_lease();
+        assert!(!is_next_slow(&state, Command::Put { key: b"k", value: b"v" }));
+        assert!(!is_next_slow(&state, additions(KEYS_MAX.get())));
+        assert!(is_next_slow(&state, additions(KEYS_MAX.get() + 1)));
+    }
+
+    /// The ordinary work limit stops the first attempt early.
+    #[test]
+    fn mass_deletion_is_slow_only_with_higher_limit() {
+        let state = state_with_large_lease();
+        assert!(!is_next_slow(&state, delete(KeyRange::ALL)));
+        assert!(is_next_slow(&state, long(delete(KeyRange::ALL))));
+    }
+
     #[test]
     fn large_history_drop_waits_for_next_write() {
         let mut state = State::bootstrapped(1);
@@ -106,15 +141,19 @@ mod tests {
             state.apply_one(Command::Put { key: &number.to_be_bytes(), value: &value });
         }
         state.apply_one(long(delete(KeyRange::ALL)));
-        let put = Command::Put { key: b"a", value: b"1" };
         let deletion = state.revision();
-        // Whether the history still has the deletion, and whether the next write takes long.
-        let mut next_write = || {
-            state.apply_one(put.clone());
-            (state.compacted() <= deletion, state.is_slow(state.log_time(), &[put.clone().into()]))
-        };
-        assert_eq!([next_write(), next_write()], [(true, true), (false, false)]);
+        let put = Command::Put { key: b"a", value: b"1" };
+
+        // This write starts a new chunk, so the chunk of the deletion is now in excess.
+        state.apply_one(put.clone());
+        assert!(state.compacted() <= deletion, "the history still has the deletion");
+        assert!(is_next_slow(&state, put.clone()));
+
+        state.apply_one(put.clone());
+        assert!(state.compacted() > deletion, "the slow write has dropped the deletion");
+        assert!(!is_next_slow(&state, put));
         assert!(!state.knows(&0_u64.to_be_bytes()));
+
         let mut data = Vec::new();
         write_snapshot(&state, &mut data).unwrap();
         assert!(read_snapshot(&data[..]).unwrap() == state, "all members keep the same history");

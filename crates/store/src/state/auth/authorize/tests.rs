@@ -156,7 +156,7 @@ fn anonymous_write_after_enable_is_denied() {
     let mut state = State::with_app();
     let write = Command::Put { key: b"k", value: b"v" };
     assert_eq!(state.apply_one(write)[0].result, Err(Denial::NoCredentials.into()));
-    assert_eq!(state.apply_one(Command::RenewTokens(Vec::new()))[0].result, Ok(Output::SettingsChanged));
+    assert_eq!(state.apply_one(Command::RenewTokens(Vec::new()))[0].result, Ok(Output::Done));
 }
 
 #[test]
