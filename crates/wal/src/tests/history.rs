@@ -35,45 +35,94 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// The positions that follow from the content. An empty log has the initial state, at index 1 and
+/// term 1. A compaction never removes the last entry, because that one is not committed.
+impl Model {
+    fn compacted_index(&self) -> u64 {
+        self.entries.first_key_value().map_or(1, |(index, _)| index - 1)
+    }
+
+    fn commit_index(&self) -> u64 {
+        self.hard_state.commit.max(1)
+    }
+
+    fn last_index(&self) -> u64 {
+        self.entries.last_key_value().map_or(1, |(index, _)| *index)
+    }
+
+    fn term(&self) -> u64 {
+        self.hard_state.term.max(1)
+    }
+}
+
+/// A log, and the model of what it must contain.
+struct ModeledLog {
+    disk: MemoryDisk,
+    wal: Wal,
+    model: Model,
+    boot: u64,
+}
+
+impl ModeledLog {
+    fn new() -> Self {
+        let disk = MemoryDisk::new();
+        let wal = create(&disk).unwrap();
+        ModeledLog { disk, wal, model: Model::default(), boot: 100 }
+    }
+
+    fn take(&mut self, step: Step) {
+        match step {
+            Step::Append { count, back, older } => self.append(count, back, older),
+            Step::Compact { below } => self.compact(below),
+            Step::PrepareSpare => self.wal.prepare_spare().unwrap(),
+            Step::Reopen { segment_bytes } => self.reopen_and_compare(segment_bytes),
+        }
+    }
+
+    /// Appends entries, and commits all entries before them.
+    fn append(&mut self, count: u64, back: u64, older: bool) {
+        let model = &self.model;
+        let start = (model.last_index().saturating_sub(back) + 1).max(model.commit_index() + 1);
+        // Only a new leader replaces entries.
+        let term = if start <= model.last_index() { model.term() + 1 } else { model.term() };
+        let entry_term = match model.entries.get(&(start - 1)) {
+            Some(previous) if older => previous.term,
+            Some(_) | None => term,
+        };
+        let mut append = append(entry_term, start..start + count);
+        append.hard_state.as_mut().expect("the append has a hard state").term = term;
+
+        self.wal.append(std::slice::from_ref(&append)).unwrap();
+        self.model = model.with(&append);
+    }
+
+    /// Does nothing if the entry is already compacted.
+    fn compact(&mut self, below: u64) {
+        let index = self.model.commit_index().saturating_sub(below);
+        let Some(entry) = self.model.entries.get(&index) else { return };
+        self.wal.compact(position(index, entry.term)).unwrap();
+        self.model = self.model.clone().above(index);
+    }
+
+    fn reopen_and_compare(&mut self, segment_bytes: u64) {
+        let (wal, recovered) = open_with(&self.disk, segment_bytes).unwrap();
+        self.wal = wal;
+        self.boot += 1;
+        assert_eq!(recovered.boot, self.boot, "the boot number rises although the clock is behind");
+        assert_eq!(Model::from(&recovered), self.model);
+        assert_eq!(recovered.compacted.map_or(1, |position| position.index), self.model.compacted_index());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
     fn random_history_is_recovered_at_every_start(steps in prop::collection::vec(step(), 1..120)) {
-        let disk = MemoryDisk::new();
-        let mut wal = create(&disk).unwrap();
-        let (mut model, mut starts) = (Model::default(), 0);
-        let (mut base, mut committed, mut last, mut term) = (1, 1, 1, 1);
-        for step in steps.into_iter().chain([Step::Reopen { segment_bytes: SEGMENT_BYTES }]) {
-            match step {
-                Step::Append { count, back, older } => {
-                    let start = (last + 1 - back.min(last)).max(committed + 1);
-                    term += u64::from(start <= last);
-                    let term_before = model.entries.get(&(start - 1)).map_or(term, |entry| entry.term);
-                    let mut append = append(if older { term_before } else { term }, start..start + count);
-                    append.hard_state.as_mut().expect("the append has a hard state").term = term;
-                    wal.append(std::slice::from_ref(&append)).unwrap();
-                    model = model.with(&append);
-                    (committed, last) = (start - 1, start + count - 1);
-                }
-                Step::Compact { below } => {
-                    let index = committed.saturating_sub(below).max(base);
-                    if let Some(entry) = model.entries.get(&index) {
-                        wal.compact(LogPosition { index, term: entry.term }).unwrap();
-                        model = model.above(index);
-                        base = index;
-                    }
-                }
-                Step::PrepareSpare => wal.prepare_spare().unwrap(),
-                Step::Reopen { segment_bytes } => {
-                    let (opened, recovered) = open_with(&disk, segment_bytes).unwrap();
-                    starts += 1;
-                    prop_assert_eq!(recovered.boot, 100 + starts, "the clock is behind");
-                    prop_assert_eq!(&Model::from(&recovered), &model);
-                    prop_assert_eq!(recovered.compacted.map_or(1, |base| base.index), base);
-                    wal = opened;
-                }
-            }
+        let mut log = ModeledLog::new();
+        for step in steps {
+            log.take(step);
         }
+        log.reopen_and_compare(SEGMENT_BYTES);
     }
 }
