@@ -114,37 +114,82 @@ fn peer_certificate_works_only_as_in_etcd() {
     }
 }
 
+/// The settings of a member with three client addresses. The one with TLS requires a certificate.
+struct ThreeAddresses {
+    pki: Pki,
+    secure: u16,
+    plain: u16,
+    metrics: u16,
+}
+
+impl ThreeAddresses {
+    fn new() -> Self {
+        let pki = Pki::new();
+        pki.issue("root", &[], 2100);
+        ThreeAddresses { pki, secure: free_port(), plain: free_port(), metrics: free_port() }
+    }
+
+    fn start(&self, more_flags: &str) -> KillOnDrop {
+        let ThreeAddresses { pki, secure, plain, metrics } = self;
+        let flags = format!(
+            "--listen-client-urls https://127.0.0.1:{secure},http://127.0.0.1:{plain} \
+             --listen-metrics-urls http://127.0.0.1:{metrics} --listen-peer-urls http://localhost:0 \
+             --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt {more_flags}"
+        );
+        let member = start(pki.dir.path(), "a", &flags);
+        wait_ready(*metrics);
+        member
+    }
+
+    /// Returns the status of a read with a certificate whose common name is `root`.
+    fn read_with_certificate(&self) -> u16 {
+        self.pki.client("root").request(self.secure, "GET /key", "").unwrap().0
+    }
+}
+
 #[test]
 fn each_address_has_the_protection_of_its_url() {
-    let (pki, [secure, plain, metrics]) = (Pki::new(), [(); 3].map(|()| free_port()));
-    pki.issue("root", &[], 2100);
-    let flags = format!(
-        "--listen-client-urls https://127.0.0.1:{secure},http://127.0.0.1:{plain} --listen-peer-urls http://localhost:0 \
-         --listen-metrics-urls http://127.0.0.1:{metrics} --cert-file server.crt --key-file server.key \
-         --trusted-ca-file ca.crt"
-    );
-    let member = start(pki.dir.path(), "a", &flags);
-    wait_ready(metrics);
-    for path in ["/metrics", "/livez", "/health?serializable=true"] {
-        assert_eq!(status("GET", metrics, path), 200, "{path}");
-    }
-    assert_eq!([secure, plain, metrics].map(|port| status("PUT", port, "/key")), [400, 204, 404]);
-    assert_eq!(["/key", "/status"].map(|path| status("GET", metrics, path)), [404, 404]);
-    let anonymous = Https::new(ClientSettings { ca: Some(pki.dir.path().join("ca.crt")), ..Default::default() });
-    assert!(anonymous.request(secure, "GET /livez", "").is_err());
-    let read_as_root = || pki.client("root").request(secure, "GET /key", "").unwrap().0;
-    assert_eq!(read_as_root(), 200);
+    let addresses = ThreeAddresses::new();
+    let _member = addresses.start("");
+    assert_eq!(status("PUT", addresses.plain, "/key"), 204);
+    assert_eq!(status("PUT", addresses.secure, "/key"), 400, "plain text at the TLS port");
 
-    let endpoint = format!("--endpoints=127.0.0.1:{plain}");
+    let ca = Some(addresses.pki.dir.path().join("ca.crt"));
+    let without_certificate = Https::new(ClientSettings { ca, ..Default::default() });
+    assert!(without_certificate.request(addresses.secure, "GET /livez", "").is_err());
+    assert_eq!(addresses.read_with_certificate(), 200);
+}
+
+#[test]
+fn metrics_address_serves_only_metrics_and_probes() {
+    let addresses = ThreeAddresses::new();
+    let _member = addresses.start("");
+    for path in ["/metrics", "/livez", "/health?serializable=true"] {
+        assert_eq!(status("GET", addresses.metrics, path), 200, "{path}");
+    }
+
+    assert_eq!(status("PUT", addresses.plain, "/key"), 204);
+    for (method, path) in [("PUT", "/key"), ("GET", "/key"), ("GET", "/status")] {
+        assert_eq!(status(method, addresses.metrics, path), 404, "{method} {path}");
+    }
+}
+
+#[test]
+fn certificate_logs_in_only_with_client_cert_auth() {
+    let addresses = ThreeAddresses::new();
+    let member = addresses.start("");
+    assert_eq!(status("PUT", addresses.plain, "/key"), 204);
+
+    let endpoint = format!("--endpoints=127.0.0.1:{}", addresses.plain);
     stdout_of(raftkv(&["user", "add", "root", &endpoint]).env("RAFTKV_NEW_PASSWORD", "correct horse"));
     must_run(&["user", "grant", "root", "root", &endpoint]);
-    assert_eq!(request("POST", plain, "/v3/auth/enable", b"{}").unwrap().status, 200);
-    assert_eq!((read_as_root(), status("GET", plain, "/key")), (401, 401));
+    assert_eq!(request("POST", addresses.plain, "/v3/auth/enable", b"{}").unwrap().status, 200);
+    assert_eq!(status("GET", addresses.plain, "/key"), 401);
+    assert_eq!(addresses.read_with_certificate(), 401);
 
     drop(member);
-    let _member = start(pki.dir.path(), "a", &format!("{flags} --client-cert-auth"));
-    wait_ready(metrics);
-    assert_eq!(read_as_root(), 200);
+    let _member = addresses.start("--client-cert-auth");
+    assert_eq!(addresses.read_with_certificate(), 200);
 }
 
 #[test]

@@ -37,88 +37,182 @@ enum Credentials {
     Token,
 }
 
-/// A method, a path and a body.
-type Request = (&'static str, &'static str, &'static str);
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Request {
+    method: &'static str,
+    path: &'static str,
+    body: &'static str,
+}
 
-const LOG_OUT: Request = ("DELETE", "/v1/auth/tokens", "");
-const ENABLE: Request = ("PUT", "/v1/auth", r#"{"enabled":true}"#);
-const DISABLE: Request = ("PUT", "/v1/auth", r#"{"enabled":false}"#);
-const ADD_USER: Request = ("POST", "/v1/users", r#"{"name":"app","password":"app-password"}"#);
-const DELETE_USER: Request = ("DELETE", "/v1/users/app", "");
-const SET_PASSWORD: Request = ("PUT", "/v1/users/app/password", r#"{"password":"new"}"#);
-const DELETE_ROLE: Request = ("DELETE", "/v1/roles/streams", "");
+const LOG_OUT: Request = Request { method: "DELETE", path: "/v1/auth/tokens", body: "" };
+const ENABLE_AUTH: Request = Request { method: "PUT", path: "/v1/auth", body: r#"{"enabled":true}"# };
+const DISABLE_AUTH: Request = Request { method: "PUT", path: "/v1/auth", body: r#"{"enabled":false}"# };
+const ADD_USER: Request =
+    Request { method: "POST", path: "/v1/users", body: r#"{"name":"app","password":"app-password"}"# };
+const DELETE_USER: Request = Request { method: "DELETE", path: "/v1/users/app", body: "" };
+const SET_PASSWORD: Request = Request { method: "PUT", path: "/v1/users/app/password", body: r#"{"password":"new"}"# };
+const REVOKE_ROOT: Request = Request { method: "DELETE", path: "/v1/users/app/roles/root", body: "" };
+const REVOKE_ROLE: Request = Request { method: "DELETE", path: "/v1/users/app/roles/streams", body: "" };
+const DELETE_ROLE: Request = Request { method: "DELETE", path: "/v1/roles/streams", body: "" };
+const REVOKE_PERMISSION: Request =
+    Request { method: "DELETE", path: "/v1/roles/streams/permissions?prefix=s/", body: "" };
+const MAKE_WRITE_ONLY: Request =
+    Request { method: "POST", path: PERMISSIONS, body: r#"{"access":"write","prefix":"s/"}"# };
+const MAKE_READ_ONLY: Request =
+    Request { method: "POST", path: PERMISSIONS, body: r#"{"access":"read","prefix":"s/"}"# };
 const PERMISSIONS: &str = "/v1/roles/streams/permissions";
+
+/// One way in which the user `app` loses access.
+struct Loss {
+    /// What the client sends when it opens its streams.
+    credentials: Credentials,
+    /// The requests that end the access.
+    requests: &'static [Request],
+    /// The rights that the client loses.
+    rights: &'static [Right],
+}
+
+impl Loss {
+    fn affects(&self, kind: &StreamKind) -> bool {
+        kind.needs.iter().any(|right| self.rights.contains(right))
+    }
+
+    fn is_logout(&self) -> bool {
+        self.requests == [LOG_OUT]
+    }
+}
 
 const ALL: &[Right] = &[Login, Read, Write, Root];
 
-/// What the client has sent, the requests that end its access, and the rights that it loses.
-type Loss = (Credentials, &'static [Request], &'static [Right]);
-
 const LOSSES: &[Loss] = &[
-    (Credentials::Token, &[LOG_OUT], ALL),
-    (Credentials::Token, &[SET_PASSWORD], ALL),
-    (Credentials::Password, &[SET_PASSWORD], ALL),
-    (Credentials::Token, &[DELETE_USER], ALL),
-    (Credentials::Password, &[DELETE_USER, ADD_USER], ALL),
-    (Credentials::Token, &[DISABLE, ENABLE], ALL),
-    (Credentials::None, &[ENABLE], ALL),
-    (Credentials::Token, &[("DELETE", "/v1/users/app/roles/root", "")], &[Root]),
-    (Credentials::Token, &[("DELETE", "/v1/users/app/roles/streams", "")], &[Read, Write]),
-    (Credentials::Token, &[DELETE_ROLE], &[Read, Write]),
-    (Credentials::Token, &[("DELETE", "/v1/roles/streams/permissions?prefix=s/", "")], &[Read, Write]),
-    (Credentials::Token, &[("POST", PERMISSIONS, r#"{"access":"write","prefix":"s/"}"#)], &[Read]),
-    (Credentials::Token, &[("POST", PERMISSIONS, r#"{"access":"read","prefix":"s/"}"#)], &[Write]),
+    Loss { credentials: Credentials::Token, requests: &[LOG_OUT], rights: ALL },
+    Loss { credentials: Credentials::Token, requests: &[SET_PASSWORD], rights: ALL },
+    Loss { credentials: Credentials::Password, requests: &[SET_PASSWORD], rights: ALL },
+    Loss { credentials: Credentials::Token, requests: &[DELETE_USER], rights: ALL },
+    Loss { credentials: Credentials::Password, requests: &[DELETE_USER, ADD_USER], rights: ALL },
+    Loss { credentials: Credentials::Token, requests: &[DISABLE_AUTH, ENABLE_AUTH], rights: ALL },
+    Loss { credentials: Credentials::None, requests: &[ENABLE_AUTH], rights: ALL },
+    Loss { credentials: Credentials::Token, requests: &[REVOKE_ROOT], rights: &[Root] },
+    Loss { credentials: Credentials::Token, requests: &[REVOKE_ROLE], rights: &[Read, Write] },
+    Loss { credentials: Credentials::Token, requests: &[DELETE_ROLE], rights: &[Read, Write] },
+    Loss { credentials: Credentials::Token, requests: &[REVOKE_PERMISSION], rights: &[Read, Write] },
+    Loss { credentials: Credentials::Token, requests: &[MAKE_WRITE_ONLY], rights: &[Read] },
+    Loss { credentials: Credentials::Token, requests: &[MAKE_READ_ONLY], rights: &[Write] },
 ];
+
+struct StreamKind {
+    name: &'static str,
+    /// The stream must end if its client loses any of these rights.
+    needs: &'static [Right],
+    open: for<'a> fn(&'a Round<'a>) -> End<'a>,
+}
 
 /// Waits until a stream has ended, and checks how.
 type End<'a> = Box<dyn FnOnce() + 'a>;
 
-/// The name of a kind of stream, the rights that it needs, and the function that opens it.
-type Kind = (&'static str, &'static [Right], for<'a> fn(&'a Round<'a>) -> End<'a>);
-
-const WAITS: &[Kind] = &[
-    ("idle events", &[Read], |round| round.wait("GET", "/v1/watch?key=s/idle", "")),
-    ("busy events", &[Read], |round| round.wait("GET", "/v1/watch?key=s/busy", "")),
-    ("idle long poll", &[Read], |round| round.wait("GET", "/v1/watch?key=s/idle&wait=5m", "")),
-    ("busy long poll", &[Read], |round| round.wait("GET", "/v1/watch?key=s/busy&wait=5m", "")),
-    ("idle gateway watch", &[Read], |round| round.gateway_watch("s/idle")),
-    ("busy gateway watch", &[Read], |round| round.gateway_watch("s/busy")),
-    ("idle gRPC watch", &[Read], |round| round.grpc_watch("s/idle")),
-    ("busy gRPC watch", &[Read], |round| round.grpc_watch("s/busy")),
-    ("lock", &[Read, Write], |round| round.wait("POST", "/v1/locks/s/0?lease=8&wait=5m", "")),
-    ("gateway lock", &[Read, Write], |round| round.gateway_wait("/v3/lock/lock", "s/1")),
-    ("gateway campaign", &[Read, Write], |round| round.gateway_wait("/v3/election/campaign", "s/2")),
-    ("gRPC lock", &[Read, Write], |round| {
-        round.grpc_wait("/v3lockpb.Lock/Lock", grpc::frame(&LockRequest { name: "s/3".into(), lease: 0 }))
-    }),
-    ("gRPC campaign", &[Read, Write], |round| {
-        let request = CampaignRequest { name: "s/4".into(), ..Default::default() };
-        round.grpc_wait("/v3electionpb.Election/Campaign", grpc::frame(&request))
-    }),
-    ("gateway observe", &[Read], |round| round.gateway_wait("/v3/election/observe", "s/5")),
-    ("gRPC observe", &[Read], |round| {
-        round.grpc_wait("/v3electionpb.Election/Observe", grpc::frame(&LeaderRequest { name: "s/5".into() }))
-    }),
-    ("idle gateway keep-alive", &[Login], |round| round.gateway_keep_alive(false)),
-    ("busy gateway keep-alive", &[Write], |round| round.gateway_keep_alive(true)),
-    ("gRPC keep-alive", &[Login], |round| round.grpc_keep_alive()),
-    ("Redis subscription", &[Login], |round| round.subscribe()),
+const WAITS: &[StreamKind] = &[
+    StreamKind { name: "idle events", needs: &[Read], open: |round| round.wait("GET", "/v1/watch?key=s/idle", "") },
+    StreamKind { name: "busy events", needs: &[Read], open: |round| round.wait("GET", "/v1/watch?key=s/busy", "") },
+    StreamKind {
+        name: "idle long poll",
+        needs: &[Read],
+        open: |round| round.wait("GET", "/v1/watch?key=s/idle&wait=5m", ""),
+    },
+    StreamKind {
+        name: "busy long poll",
+        needs: &[Read],
+        open: |round| round.wait("GET", "/v1/watch?key=s/busy&wait=5m", ""),
+    },
+    StreamKind { name: "idle gateway watch", needs: &[Read], open: |round| round.gateway_watch("s/idle") },
+    StreamKind { name: "busy gateway watch", needs: &[Read], open: |round| round.gateway_watch("s/busy") },
+    StreamKind { name: "idle gRPC watch", needs: &[Read], open: |round| round.grpc_watch("s/idle") },
+    StreamKind { name: "busy gRPC watch", needs: &[Read], open: |round| round.grpc_watch("s/busy") },
+    StreamKind {
+        name: "lock",
+        needs: &[Read, Write],
+        open: |round| round.wait("POST", "/v1/locks/s/0?lease=8&wait=5m", ""),
+    },
+    StreamKind {
+        name: "gateway lock",
+        needs: &[Read, Write],
+        open: |round| round.gateway_wait("/v3/lock/lock", "s/1"),
+    },
+    StreamKind {
+        name: "gateway campaign",
+        needs: &[Read, Write],
+        open: |round| round.gateway_wait("/v3/election/campaign", "s/2"),
+    },
+    StreamKind {
+        name: "gRPC lock",
+        needs: &[Read, Write],
+        open: |round| {
+            round.grpc_wait("/v3lockpb.Lock/Lock", grpc::frame(&LockRequest { name: "s/3".into(), lease: 0 }))
+        },
+    },
+    StreamKind {
+        name: "gRPC campaign",
+        needs: &[Read, Write],
+        open: |round| {
+            let request = CampaignRequest { name: "s/4".into(), ..Default::default() };
+            round.grpc_wait("/v3electionpb.Election/Campaign", grpc::frame(&request))
+        },
+    },
+    StreamKind {
+        name: "gateway observe",
+        needs: &[Read],
+        open: |round| round.gateway_wait("/v3/election/observe", "s/5"),
+    },
+    StreamKind {
+        name: "gRPC observe",
+        needs: &[Read],
+        open: |round| {
+            round.grpc_wait("/v3electionpb.Election/Observe", grpc::frame(&LeaderRequest { name: "s/5".into() }))
+        },
+    },
+    StreamKind { name: "idle gateway keep-alive", needs: &[Login], open: |round| round.gateway_keep_alive(false) },
+    StreamKind { name: "busy gateway keep-alive", needs: &[Write], open: |round| round.gateway_keep_alive(true) },
+    StreamKind { name: "gRPC keep-alive", needs: &[Login], open: |round| round.grpc_keep_alive() },
+    StreamKind { name: "Redis subscription", needs: &[Login], open: |round| round.subscribe() },
 ];
 
-const LISTS: &[Kind] = &[
-    ("NDJSON list", &[Read], |round| round.download("GET", "/v1/kv?prefix=s/large/", "")),
-    ("gateway range", &[Read], |round| {
-        let range = json!({ "key": encoded("s/large/"), "range_end": encoded("s/large0") });
-        round.download("POST", "/v3/kv/range", &range.to_string())
-    }),
-    ("gRPC range", &[Read], |round| round.grpc_download("/etcdserverpb.KV/Range", large_range())),
-    ("gRPC range stream", &[Read], |round| round.grpc_download("/etcdserverpb.KV/RangeStream", large_range())),
+const LISTS: &[StreamKind] = &[
+    StreamKind {
+        name: "NDJSON list",
+        needs: &[Read],
+        open: |round| round.download("GET", "/v1/kv?prefix=s/large/", ""),
+    },
+    StreamKind {
+        name: "gateway range",
+        needs: &[Read],
+        open: |round| {
+            let range = json!({ "key": encoded("s/large/"), "range_end": encoded("s/large0") });
+            round.download("POST", "/v3/kv/range", &range.to_string())
+        },
+    },
+    StreamKind {
+        name: "gRPC range",
+        needs: &[Read],
+        open: |round| round.grpc_download("/etcdserverpb.KV/Range", large_range()),
+    },
+    StreamKind {
+        name: "gRPC range stream",
+        needs: &[Read],
+        open: |round| round.grpc_download("/etcdserverpb.KV/RangeStream", large_range()),
+    },
 ];
 
-const BACKUPS: &[Kind] = &[
-    ("backup", &[Root], |round| round.download("GET", "/v1/backup", "")),
-    ("gateway snapshot", &[Root], |round| round.download("POST", "/v3/maintenance/snapshot", "{}")),
-    ("gRPC snapshot", &[Root], |round| round.grpc_download("/etcdserverpb.Maintenance/Snapshot", grpc::frame(&()))),
+const BACKUPS: &[StreamKind] = &[
+    StreamKind { name: "backup", needs: &[Root], open: |round| round.download("GET", "/v1/backup", "") },
+    StreamKind {
+        name: "gateway snapshot",
+        needs: &[Root],
+        open: |round| round.download("POST", "/v3/maintenance/snapshot", "{}"),
+    },
+    StreamKind {
+        name: "gRPC snapshot",
+        needs: &[Root],
+        open: |round| round.grpc_download("/etcdserverpb.Maintenance/Snapshot", grpc::frame(&())),
+    },
 ];
 
 #[test]
@@ -134,7 +228,7 @@ fn every_loss_of_access_ends_every_wait() {
     }
     for loss in LOSSES {
         check(&secured, loss, WAITS);
-        if loss.1 == [LOG_OUT] {
+        if loss.is_logout() {
             let queued = || root.must("GET", "/v1/kv?start=s/1&end=s/5", "").json()["count"].clone();
             wait_for("only the holders in the queues", || (queued() == 4).then_some(()));
         }
@@ -157,14 +251,14 @@ fn every_loss_of_access_ends_every_download() {
 }
 
 /// Opens the streams that a loss affects, and revokes their access through another member.
-fn check(secured: &Secured, &(credentials, requests, lost): &Loss, kinds: &[Kind]) {
-    let kinds = Vec::from_iter(kinds.iter().filter(|(_, needs, _)| needs.iter().any(|right| lost.contains(right))));
-    let Some((_, needs, _)) = kinds.first() else { return };
+fn check(secured: &Secured, loss: &Loss, kinds: &[StreamKind]) {
+    let kinds = Vec::from_iter(kinds.iter().filter(|kind| loss.affects(kind)));
+    let Some(first) = kinds.first() else { return };
     let root = secured.client(0, ROOT);
-    reset_user(&root, if needs.contains(&Root) { "root" } else { "streams" });
-    let app = match credentials {
+    reset_user(&root, if first.needs.contains(&Root) { "root" } else { "streams" });
+    let app = match loss.credentials {
         Credentials::None => {
-            send(&root, DISABLE);
+            send(&root, DISABLE_AUTH);
             secured.client(1, User::Anonymous)
         }
         Credentials::Password => secured.client(1, APP),
@@ -174,27 +268,30 @@ fn check(secured: &Secured, &(credentials, requests, lost): &Loss, kinds: &[Kind
     // This write also makes the member catch up.
     local_root.must("PUT", "/s/busy", "public");
     let (node, runtime) = (&secured.cluster.nodes[1], Runtime::new().unwrap());
-    let round = Round { node, app, runtime, ends_login: lost.contains(&Login), logs_out: requests == [LOG_OUT] };
+    let round = Round { node, app, runtime, ends_login: loss.rights.contains(&Login), logs_out: loss.is_logout() };
     round.wait_for_watchers(0);
     // This watcher puts the secret into the cache that watchers of the same keys share.
     let _permitted = round.watching(|| local_root.stream("GET", "/v1/watch?key=s/busy", ""));
-    let ends = Vec::from_iter(kinds.iter().map(|(name, _, open)| {
-        println!("opening: {name}");
-        (name, open(&round))
-    }));
+    let mut ends = Vec::new();
+    for kind in kinds {
+        println!("opening: {}", kind.name);
+        ends.push((kind.name, (kind.open)(&round)));
+    }
 
     let revoker = if round.logs_out { secured.client(0, round.app.user.clone()) } else { root };
-    requests.iter().for_each(|request| send(&revoker, *request));
+    for request in loss.requests {
+        send(&revoker, *request);
+    }
     local_root.must("PUT", "/s/busy", SECRET);
     for (name, end) in ends {
-        println!("ending: {name}, with {credentials:?}, after {requests:?}");
+        println!("ending: {name}, with {:?}, after {:?}", loss.credentials, loss.requests);
         end();
     }
 }
 
 /// Creates `app` again, with only this role.
 fn reset_user(root: &Client, role: &str) {
-    for (method, path, body) in [DELETE_USER, DELETE_ROLE] {
+    for Request { method, path, body } in [DELETE_USER, DELETE_ROLE] {
         assert!(matches!(root.request(method, path, body).status, 200 | 204 | 404));
     }
     send(root, ADD_USER);
@@ -203,8 +300,8 @@ fn reset_user(root: &Client, role: &str) {
     root.must("PUT", &format!("/v1/users/app/roles/{role}"), "");
 }
 
-fn send(client: &Client, (method, path, body): Request) {
-    client.must(method, path, body);
+fn send(client: &Client, request: Request) {
+    client.must(request.method, request.path, request.body);
 }
 
 fn large_range() -> Bytes {
