@@ -4,8 +4,7 @@
 //! ```text
 //! schedules.rs  runs the schedule of each process   files.rs     which revisions the files cover
 //! faults.rs     faults of target, clocks, leaders   restores.rs  restores random moments
-//! timeline.rs   the model's past                    status.rs    compares the status with them
-//! clone.rs      a second cluster on the same target
+//! clone.rs      a second cluster on the target      status.rs    compares the status with them
 //! ```
 
 mod clone;
@@ -14,7 +13,6 @@ mod files;
 mod restores;
 mod schedules;
 mod status;
-pub mod timeline;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,9 +83,9 @@ fn run_story(
 ) -> RunResult {
     let mut rng = Rng::with_seed(seed);
     let parameters = parameters(&mut rng);
-    timeline::start();
     let settings = Settings { shared: POLICY.to_settings(true, &Recipients::default()), ..Settings::default() };
     let result = run_scenario(rng.u64(..), settings, keep_events, async |world| {
+        lock(world).oracle.record_entry_history();
         let mut scenario = Scenario {
             world: world.clone(),
             rng,
@@ -105,7 +103,6 @@ fn run_story(
             world.oracle.fail(why);
         }
     });
-    timeline::stop();
     RunResult { command: "scripts/simulate --backups", ..result }
 }
 
@@ -261,7 +258,7 @@ impl Scenario {
         let services = world.hosts.keys().filter_map(|id| world.service(*id));
         let clocks = services.map(|service| service.now().clock_millis);
         let now = clocks.fold(world.oracle.model().time.clock_millis, u64::max);
-        timeline::revision_at_clock(now.saturating_sub(millis))
+        world.oracle.entry_history().revision_at_clock(now.saturating_sub(millis))
     }
 
     fn oldest_retained(&self) -> u64 {

@@ -11,7 +11,7 @@ use raftkv_store::state::State;
 use tempfile::TempDir;
 
 use super::files::{Coverage, Files};
-use super::{Checked, Scenario, timeline};
+use super::{Checked, Scenario};
 use crate::reached::count_exempt;
 use crate::world::lock;
 
@@ -41,10 +41,10 @@ impl Scenario {
         revisions.extend((0..SAMPLES).map(|_| self.rng.u64(oldest..=newest)));
         for revision in revisions {
             self.check_moment(copy.path(), Moment::Revision(revision), revision)?;
-            let millis = timeline::unix_millis_of(revision).saturating_add_signed(self.rng.i64(-1..=1));
-            let expected = timeline::revision_at_unix(millis);
+            let millis = self.unix_millis_of(revision).saturating_add_signed(self.rng.i64(-1..=1));
+            let expected = self.revision_at_unix(millis);
             // A missing file may hide a later occurrence of the same time.
-            let is_hidden = timeline::has_correction() && !Coverage::of(&self.files()).has(&(oldest..=newest));
+            let is_hidden = self.has_clock_correction() && !Coverage::of(&self.files()).has(&(oldest..=newest));
             if oldest < expected && expected < newest && !is_hidden {
                 self.check_moment(copy.path(), Moment::UnixMillis(millis), expected)?;
             }
@@ -91,9 +91,10 @@ impl Scenario {
                 return Err(format!("the status says {span}, but the target lacks revision {lost}"));
             }
             let mut moments = Vec::from([first, last].map(|revision| (Moment::Revision(revision), revision)));
-            let millis = timeline::unix_millis_of(self.rng.u64(first..=last));
-            if !timeline::has_correction() && span.from.time.0 < millis && millis < span.to.time.0 {
-                moments.push((Moment::UnixMillis(millis), timeline::revision_at_unix(millis)));
+            let sample = self.rng.u64(first..=last);
+            let millis = self.unix_millis_of(sample);
+            if !self.has_clock_correction() && span.from.time.0 < millis && millis < span.to.time.0 {
+                moments.push((Moment::UnixMillis(millis), self.revision_at_unix(millis)));
             }
             for (moment, revision) in moments {
                 let restored = restore(copy.path(), status.timeline, Some(moment));
@@ -145,7 +146,19 @@ impl Scenario {
                 return Err(format!("lease {id} lacks its full TTL at {:?}: {lease:?}", state.time()));
             }
         }
-        timeline::check_leases(state)
+        lock(&self.world).oracle.entry_history().check_leases(state)
+    }
+
+    fn unix_millis_of(&self, revision: u64) -> u64 {
+        lock(&self.world).oracle.entry_history().unix_millis_of(revision)
+    }
+
+    fn revision_at_unix(&self, millis: u64) -> u64 {
+        lock(&self.world).oracle.entry_history().revision_at_unix(millis)
+    }
+
+    fn has_clock_correction(&self) -> bool {
+        lock(&self.world).oracle.entry_history().has_correction()
     }
 
     fn timeline(&self) -> Option<ClusterTimeline> {

@@ -15,6 +15,7 @@ use raftkv_store::state::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot
 use raftkv_store::{Header, Store};
 
 use crate::models::auth::AuthModel;
+use crate::models::entry_history::EntryHistory;
 use crate::models::store::{StoreModel, clear_expiries};
 
 pub struct ExpectedState {
@@ -27,6 +28,8 @@ pub struct ExpectedState {
     pub results: BTreeMap<u64, Vec<CommandResult>>,
     /// The users and roles after each entry that has changed them.
     pub auth: BTreeMap<u64, AuthModel>,
+    /// `None` unless the run checks backups, because it copies all leases for each entry.
+    pub entry_history: Option<EntryHistory>,
 }
 
 #[derive(Default)]
@@ -52,6 +55,7 @@ impl ExpectedState {
             newest: BTreeMap::new(),
             results: BTreeMap::new(),
             auth: [(0, AuthModel::default())].into(),
+            entry_history: None,
         }
     }
 
@@ -88,8 +92,9 @@ impl ExpectedState {
         if self.model.auth.version != auth_version {
             self.auth.insert(index, self.model.auth.clone());
         }
-        #[cfg(feature = "backups")]
-        crate::backups::timeline::record(&self.model);
+        if let Some(history) = &mut self.entry_history {
+            history.record(&self.model);
+        }
         Ok(written)
     }
 

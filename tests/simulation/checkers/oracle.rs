@@ -22,6 +22,8 @@ use crate::checkers::automation::Automation;
 use crate::checkers::expected_state::ExpectedState;
 use crate::models;
 use crate::models::auth::AuthModel;
+#[cfg(feature = "backups")]
+use crate::models::entry_history::EntryHistory;
 use crate::models::store::StoreModel;
 
 #[derive(Default)]
@@ -561,6 +563,17 @@ impl Oracle {
 
     pub fn model(&self) -> &StoreModel {
         &self.expected.model
+    }
+
+    /// Starts to record the [`EntryHistory`]. Call this before the first entry.
+    #[cfg(feature = "backups")]
+    pub fn record_entry_history(&mut self) {
+        self.expected.entry_history = Some(EntryHistory::default());
+    }
+
+    #[cfg(feature = "backups")]
+    pub fn entry_history(&self) -> &EntryHistory {
+        self.expected.entry_history.as_ref().expect("the scenario records it")
     }
 
     /// Returns the users and roles after an entry.

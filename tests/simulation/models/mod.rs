@@ -6,9 +6,12 @@
 //! | Module | Content |
 //! |---|---|
 //! | [`store`] | Keys with all their versions, transactions and leases |
+//! | [`entry_history`] | The clock and the leases after each entry, for the backup scenarios |
 //! | [`auth`] | Users, roles and permissions |
 //! | [`redis`] | The Redis commands that a Lua script may call |
 
 pub mod auth;
+#[cfg_attr(not(feature = "backups"), allow(dead_code))]
+pub mod entry_history;
 pub mod redis;
 pub mod store;
