@@ -37,7 +37,8 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Members with IDs from 1 that run the real node and WAL, with disks and a network in memory.
 ///
-/// With `#[tokio::test(start_paused = true)]`, elections take no real time.
+/// With `#[tokio::test(start_paused = true)]`, elections take no real time. That needs Tokio's
+/// feature `test-util`.
 ///
 /// The cluster checks your state machine at every log entry:
 ///
