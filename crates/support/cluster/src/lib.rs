@@ -15,6 +15,7 @@ compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolcha
 pub mod discovery;
 pub mod health;
 mod member_id;
+#[cfg(feature = "metrics")]
 pub mod metrics;
 pub mod settings;
 pub mod status;

@@ -18,6 +18,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::sign::CertifiedKey;
 use sha2::{Digest, Sha256};
 
+use crate::certificate::PEER_CA_NAME;
 use crate::error::Error;
 use crate::provider::provider;
 
@@ -37,9 +38,8 @@ pub enum CaKind {
     Client,
 }
 
-// These names are inputs of the key derivation. A change would give every existing secret other
-// keys, and lock out all members and clients.
-const PEER_CA_NAME: &str = "raftkv peer CA";
+// The names of both CAs are inputs of the key derivation. A change would give every existing secret
+// other keys, and lock out all members and clients.
 const CLIENT_CA_NAME: &str = "raftkv client CA";
 
 impl CaKind {

@@ -1,22 +1,21 @@
-//! Reads certificates and keys from PEM files, and the fields of a certificate.
+//! Reads certificates and keys from PEM files.
 
 use std::fs;
-use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
+#[cfg(feature = "secret")]
+use rustls::server::{WebPkiClientVerifier, danger::ClientCertVerifier};
 use rustls::sign::CertifiedKey;
-use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
 
 use crate::error::Error;
 use crate::provider::provider;
+
+/// The start of the peer CA's common name. A change would also give that CA another key.
+pub const PEER_CA_NAME: &str = "raftkv peer CA";
 
 pub type Certificates = Vec<CertificateDer<'static>>;
 
@@ -82,6 +81,7 @@ pub fn roots(authorities: &Certificates) -> Result<RootCertStore, rustls::Error>
 
 /// Returns a verifier for client certificates from these CAs, of which there must be at least one.
 /// Unless `is_required`, it also accepts a client without a certificate.
+#[cfg(feature = "secret")]
 pub fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider());
     let builder = if is_required { builder } else { builder.allow_unauthenticated() };
@@ -90,40 +90,4 @@ pub fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn
 
 pub fn invalid(path: &Path, why: impl Into<String>) -> Error {
     Error::File { path: path.to_owned(), why: why.into() }
-}
-
-fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
-    x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
-}
-
-/// Returns the subject's common name. Of several, it returns the last, as etcd does.
-pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    Some(parse(certificate)?.subject().iter_common_name().last()?.as_str().ok()?.to_owned())
-}
-
-/// Returns the issuer's common name.
-pub fn issuer_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    Some(parse(certificate)?.issuer().iter_common_name().last()?.as_str().ok()?.to_owned())
-}
-
-/// Returns the validity period, in seconds since 1970.
-pub fn validity(certificate: &CertificateDer<'_>) -> Option<RangeInclusive<u64>> {
-    let parsed = parse(certificate)?;
-    let [start, end] = [parsed.validity().not_before, parsed.validity().not_after];
-    Some(start.timestamp().try_into().unwrap_or(0)..=end.timestamp().try_into().unwrap_or(0))
-}
-
-/// Returns the DNS names and IP addresses among the subject alternative names.
-pub fn host_names(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let Some(parsed) = parse(certificate) else { return Vec::new() };
-    let Ok(Some(names)) = parsed.subject_alternative_name() else { return Vec::new() };
-    let host = |name: &GeneralName<'_>| match *name {
-        GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
-        GeneralName::IPAddress(bytes) => {
-            let address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-            Some(address.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
-        }
-        _ => None,
-    };
-    names.value.general_names.iter().filter_map(host).collect()
 }

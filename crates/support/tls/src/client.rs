@@ -10,10 +10,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
 
+#[cfg(feature = "secret")]
 use crate::authority::{CaKind, ROOT};
-use crate::certificate::{KeyFiles, issuer_name, read_authorities, read_certificates, roots};
+use crate::certificate::{KeyFiles, PEER_CA_NAME, read_authorities, read_certificates, roots};
 use crate::error::Error;
 use crate::provider::{delegate_signatures, provider};
+#[cfg(feature = "secret")]
 use crate::secret::Secrets;
 
 /// Where Debian, Red Hat, SUSE, and Alpine or macOS keep the public CAs.
@@ -28,6 +30,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 #[derive(Debug, Clone, Default)]
 pub struct ClientSettings {
     /// Trusts the client CAs of these secrets. Without `identity`, the client logs in as `root`.
+    /// This needs the feature `secret`.
     pub secrets: Option<Secrets>,
     /// Trusts the CAs in this PEM file.
     pub ca: Option<PathBuf>,
@@ -35,10 +38,21 @@ pub struct ClientSettings {
     pub identity: Option<KeyFiles>,
 }
 
+/// The secrets of a cluster. Without the feature `secret`, this type has no values.
+// The type exists anyway, so that the feature does not change the fields of `ClientSettings`.
+#[cfg(not(feature = "secret"))]
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Secrets {}
+
 impl ClientSettings {
     /// Builds the configuration. It offers no ALPN protocol; an HTTP/2 client should add `h2`.
     pub fn config(&self) -> Result<ClientConfig, Error> {
-        let mut authorities = self.ca.as_deref().map(read_authorities).transpose()?.unwrap_or_default();
+        let mut authorities = Vec::new();
+        if let Some(file) = &self.ca {
+            authorities.extend(read_authorities(file)?);
+        }
+        #[cfg(feature = "secret")]
         for authority in self.secrets.iter().flat_map(|secrets| secrets.authorities(CaKind::Client)) {
             authorities.push(authority.certificate()?.into());
         }
@@ -49,8 +63,9 @@ impl ClientSettings {
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let identity = match (&self.identity, &self.secrets) {
             (Some(files), _) => files.read()?,
+            #[cfg(feature = "secret")]
             (None, Some(secrets)) => secrets.signer(CaKind::Client).issue_user(ROOT)?.into_identity()?,
-            (None, None) => return Ok(builder.with_no_client_auth()),
+            (None, _) => return Ok(builder.with_no_client_auth()),
         };
         Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
     }
@@ -74,7 +89,9 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.0.verify_server_cert(certificate, intermediates, host, ocsp_response, now).map_err(|error| {
-            let is_peer_port = issuer_name(certificate).is_some_and(|issuer| issuer.starts_with(CaKind::Peer.name()));
+            // A certificate contains its issuer's name as plain text. The search only selects the
+            // error message, which is not worth the 20 crates of an X.509 parser.
+            let is_peer_port = certificate.windows(PEER_CA_NAME.len()).any(|bytes| bytes == PEER_CA_NAME.as_bytes());
             if is_peer_port { CertificateError::Other(OtherError(Arc::new(PeerPort))).into() } else { error }
         })
     }

@@ -11,8 +11,10 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
 
-use crate::certificate::{Certificates, host_names, validity, verifier};
+use crate::certificate::{Certificates, verifier};
 use crate::error::Error;
+use crate::explain::Remote;
+use crate::fields::{host_names, validity};
 use crate::peer::{PeerNames, PeerVerifier};
 use crate::policy::ClientPolicy;
 use crate::provider::provider;
@@ -37,13 +39,6 @@ impl Port {
             Port::Peer => "peer",
         }
     }
-}
-
-/// Who is at the other end of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Remote {
-    Client,
-    Member,
 }
 
 /// When a certificate in use expires.

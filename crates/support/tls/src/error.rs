@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 /// Why a TLS configuration cannot be built.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     #[error("cannot read {}: {cause}", path.display())]
     Read { path: PathBuf, cause: io::Error },
@@ -24,6 +25,7 @@ pub enum Error {
     NoAuthority,
     #[error("cannot get random bytes: {0}")]
     Random(getrandom::Error),
+    #[cfg(feature = "secret")]
     #[error("cannot create a certificate: {0}")]
     Issue(#[from] rcgen::Error),
     #[error("cannot configure TLS: {0}")]

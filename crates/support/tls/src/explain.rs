@@ -7,7 +7,12 @@ use std::{io, iter};
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
-use crate::credentials::Remote;
+/// Who is at the other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remote {
+    Client,
+    Member,
+}
 
 /// A TLS error with a message that says what to do.
 #[derive(Debug, thiserror::Error)]

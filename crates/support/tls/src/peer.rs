@@ -18,8 +18,9 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DistinguishedName, Error, OtherError, RootCertStore};
 
-use crate::certificate::{Certificates, host_names, roots, verifier};
+use crate::certificate::{Certificates, roots, verifier};
 use crate::client::server_name;
+use crate::fields::host_names;
 use crate::provider::{delegate_signatures, provider};
 
 /// A host name or an IP address, in which `*` stands for any part of one label.

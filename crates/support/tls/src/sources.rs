@@ -8,9 +8,10 @@ use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 
-use crate::certificate::{Certificates, KeyFiles, invalid, read_authorities, validity};
+use crate::certificate::{Certificates, KeyFiles, invalid, read_authorities};
 use crate::error::Error;
 use crate::explain::describe_certificate;
+use crate::fields::validity;
 use crate::peer::PeerVerifier;
 use crate::secret::{SecretSource, Secrets};
 

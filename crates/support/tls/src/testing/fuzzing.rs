@@ -11,10 +11,11 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::Acceptor;
 
 use crate::authority::{CaKind, ROOT};
-use crate::certificate::{common_name, host_names, validity, verifier};
+use crate::certificate::verifier;
 use crate::client::{ClientSettings, server_name};
 use crate::credentials::{MemberCredentials, Port};
 use crate::explain::explain;
+use crate::fields::{common_name, host_names, validity};
 use crate::secret::Secrets;
 
 fn secrets() -> Secrets {
