@@ -60,8 +60,8 @@ async fn renew(
     match timeout(time_limit, request).await {
         Ok(Some(Ok(ttl_millis))) => Ok(Duration::from_millis(ttl_millis.value)),
         Ok(Some(Err(error @ Error::Apply(ApplyError::LeaseNotFound(_))))) => {
-            Err(ClientError::NotFound(error.to_string()))
+            Err(ClientError::NotFound(error.to_string().into()))
         }
-        _ => Err(ClientError::Unknown("no response".to_owned())),
+        _ => Err(ClientError::Unknown("no response".into())),
     }
 }

@@ -73,6 +73,7 @@ fn describe(error: &rustls::Error, remote: Option<Remote>) -> String {
 
 /// Why a client's TLS handshake failed, as far as the client's settings can fix it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum HandshakeFailure {
     /// One side does not know the CA of the other side's certificate.
     UnknownCa,

@@ -63,14 +63,14 @@ impl CommandError {
     }
 
     pub fn no_key(key: &str) -> Self {
-        Error::NotFound(format!("the key {key:?} does not exist")).into()
+        Error::NotFound(format!("the key {key:?} does not exist").into()).into()
     }
 
     /// Adds a hint to an error about a moment before the history.
     pub fn suggest_backups(error: impl Into<Self>) -> Self {
         let error = error.into();
         let CommandError::Client(Error::Compacted(why)) = error else { return error };
-        Error::Compacted(format!("{why}. For older revisions, add --from with the URL of the backups")).into()
+        Error::Compacted(format!("{why}. For older revisions, add --from with the URL of the backups").into()).into()
     }
 
     pub fn exit_code(&self) -> u8 {
@@ -86,8 +86,8 @@ impl CommandError {
             | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_) | Error::Compacted(_))
             | CommandError::File(_)
             | CommandError::Runtime(_) => NOT_APPLIED,
-            // Printing can fail after a write was applied.
-            CommandError::Client(Error::Unknown(_)) | CommandError::Partial { .. } | CommandError::Output(_) => UNKNOWN,
+            // Of the client's errors, only `Unknown` is left. Printing can fail after a write.
+            CommandError::Client(_) | CommandError::Partial { .. } | CommandError::Output(_) => UNKNOWN,
         }
     }
 }
@@ -113,16 +113,7 @@ fn hint(error: &Error) -> &'static str {
             "; add --secret-file or --cacert, and change any http:// to https://"
         }
         Error::Unauthenticated(_) => "; check your credentials (--user, --secret-file, --cert or RAFTKV_TOKEN)",
-        Error::Handshake(HandshakeFailure::Other, _)
-        | Error::InvalidEndpoint(_)
-        | Error::InvalidTls(_)
-        | Error::Forbidden(_)
-        | Error::NotFound(_)
-        | Error::Condition(_)
-        | Error::Compacted(_)
-        | Error::Rejected(_)
-        | Error::NotApplied(_)
-        | Error::Unknown(_) => "",
+        _ => "",
     }
 }
 

@@ -74,7 +74,7 @@ pub fn warn_no_match(name: &[u8], is_prefix: bool) {
 /// Returns the error for a key that the cluster lacks.
 pub async fn missing(client: &Client, key: &str) -> CommandError {
     let hint = if is_prefix(client, key.as_bytes()).await { PREFIX_HINT } else { "" };
-    Error::NotFound(format!("{}{hint}", CommandError::no_key(key))).into()
+    Error::NotFound(format!("{}{hint}", CommandError::no_key(key)).into()).into()
 }
 
 /// Whether keys of the cluster start with `name`. This only selects a hint, so a failure means no.

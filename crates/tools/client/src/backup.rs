@@ -87,7 +87,7 @@ impl Backup {
     /// [`Error::NotApplied`] if the connection breaks, or stays idle for 30 s. Discard the parts
     /// that have arrived, and request a new backup.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let broken = |why: String| Error::NotApplied(format!("the backup was interrupted: {why}; try again"));
+        let broken = |why: String| Error::NotApplied(format!("the backup was interrupted: {why}; try again").into());
         let idle = |_| broken(format!("no data for {} s", IDLE_TIMEOUT.as_secs()));
         while let Some(frame) = timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(idle)? {
             let frame = frame.map_err(|error| broken(error.to_string()))?;

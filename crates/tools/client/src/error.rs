@@ -1,8 +1,14 @@
 //! Why a request failed, and whether it may have been applied.
 
+use std::fmt;
+use std::ops::Deref;
+
 use raftkv_tls::HandshakeFailure;
 
 /// Why a request failed.
+///
+/// The variant says what became of the request, and [`Error::code`] gives the server's reason. Do
+/// not match the message, which may change in any version.
 ///
 /// # Common errors
 ///
@@ -16,6 +22,7 @@ use raftkv_tls::HandshakeFailure;
 ///   request.
 /// - [`Error::Rejected`] if an argument is invalid or exceeds a limit, such as an empty key.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// An endpoint is not a valid URL.
     #[error("{0}")]
@@ -25,36 +32,55 @@ pub enum Error {
     InvalidTls(#[from] raftkv_tls::Error),
     /// The TLS handshake failed, or only one side uses TLS. Nothing was changed.
     #[error("{1}")]
-    Handshake(HandshakeFailure, String),
+    Handshake(HandshakeFailure, Reason),
     /// The credentials are missing or wrong. Nothing was changed.
     #[error("{0}")]
-    Unauthenticated(String),
+    Unauthenticated(Reason),
     /// The user lacks a permission. Nothing was changed.
     #[error("{0}")]
-    Forbidden(String),
+    Forbidden(Reason),
     /// The key, lease, member, user or role does not exist.
     #[error("{0}")]
-    NotFound(String),
+    NotFound(Reason),
     /// The condition did not hold. Nothing was changed.
     #[error("{0}")]
-    Condition(String),
+    Condition(Reason),
     /// The history no longer has the revision or the time.
     #[error("{0}")]
-    Compacted(String),
+    Compacted(Reason),
     /// The server rejected the request. Nothing was changed.
     #[error("{0}")]
-    Rejected(String),
+    Rejected(Reason),
     /// No member could serve the request. Nothing was changed.
     #[error("{0}")]
-    NotApplied(String),
+    NotApplied(Reason),
     /// The write may have been applied, or may still be.
     #[error("outcome unknown: {0}")]
-    Unknown(String),
+    Unknown(Reason),
 }
 
 impl Error {
+    /// Returns the server's error code, such as `too_large` or `storage_full`.
+    ///
+    /// Returns `None` if the error comes from the client, the connection or a proxy. A later server
+    /// may add codes.
+    pub fn code(&self) -> Option<&str> {
+        match self {
+            Error::InvalidEndpoint(_) | Error::InvalidTls(_) => None,
+            Error::Handshake(_, reason)
+            | Error::Unauthenticated(reason)
+            | Error::Forbidden(reason)
+            | Error::NotFound(reason)
+            | Error::Condition(reason)
+            | Error::Compacted(reason)
+            | Error::Rejected(reason)
+            | Error::NotApplied(reason)
+            | Error::Unknown(reason) => reason.code.as_deref(),
+        }
+    }
+
     pub(crate) fn unexpected(what: &str) -> Self {
-        Error::Unknown(format!("unexpected response from the server: {what}"))
+        Error::Unknown(format!("unexpected response from the server: {what}").into())
     }
 
     /// Whether another member may serve the request.
@@ -70,5 +96,46 @@ impl Error {
             | Error::Compacted(_)
             | Error::Rejected(_) => false,
         }
+    }
+}
+
+/// The message of an [`Error`], and the server's [error code](Error::code) if it has sent one.
+///
+/// It dereferences to the message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reason {
+    message: String,
+    code: Option<String>,
+}
+
+impl Reason {
+    pub(crate) fn new(message: impl Into<String>, code: Option<&str>) -> Self {
+        Reason { message: message.into(), code: code.map(str::to_owned) }
+    }
+}
+
+impl From<String> for Reason {
+    fn from(message: String) -> Self {
+        Reason::new(message, None)
+    }
+}
+
+impl From<&str> for Reason {
+    fn from(message: &str) -> Self {
+        Reason::new(message, None)
+    }
+}
+
+impl Deref for Reason {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.message
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
     }
 }

@@ -138,7 +138,7 @@ impl EventSource {
         let request = request.optional("last_event_id", self.last_event_id.as_deref());
         let connect_by = Instant::now() + self.attempts.connect_timeout;
         let opened = timeout(IDLE_TIMEOUT, self.client.open(self.endpoint, &request, connect_by)).await;
-        Ok(opened.map_err(|_| Error::NotApplied("request timed out".to_owned()))??)
+        Ok(opened.map_err(|_| Error::NotApplied("request timed out".into()))??)
     }
 
     /// Takes a message, which ends with an empty line.

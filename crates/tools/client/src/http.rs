@@ -286,7 +286,7 @@ impl Client {
         if code == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
             let why = format!("{endpoint} does not support this request; upgrade that member");
-            return Err(AttemptFailure::Unsupported(request.not_sent(&why)));
+            return Err(AttemptFailure::Unsupported(request.not_served(&why, code)));
         }
         Err(AttemptFailure::Rejection(to_error(request, head.status, code, &body)))
     }
@@ -301,7 +301,7 @@ impl Client {
         let url = format!("{endpoint}{}", request.target);
         let mut sent = hyper::Request::new(Full::new(request.body.clone()));
         *sent.method_mut() = request.method.clone();
-        *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is not a valid URL")))?;
+        *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is not a valid URL").into()))?;
         *sent.headers_mut() = request.headers.clone();
         if let Some(credentials) = &self.credentials {
             sent.headers_mut().insert(AUTHORIZATION, sensitive(&credentials.authorization())?);
@@ -329,7 +329,7 @@ impl Client {
             // In TLS 1.3, the server rejects a certificate after the client has sent its request.
             if error.is_connect() || raftkv_tls::is_rejection(error) {
                 self.contact.found_server.store(true, Ordering::Relaxed);
-                return Error::Handshake(HandshakeFailure::of(error), why);
+                return Error::Handshake(HandshakeFailure::of(error), why.into());
             }
             return request.lost(why);
         }
@@ -347,7 +347,7 @@ async fn read_body(request: &ClientRequest, body: Incoming) -> Result<Bytes, Att
 
 /// Returns a header value that debug output hides.
 pub(crate) fn sensitive(text: &str) -> Result<HeaderValue, Error> {
-    let invalid = |_| Error::Unauthenticated("the token has invalid characters".to_owned());
+    let invalid = |_| Error::Unauthenticated("the token has invalid characters".into());
     let mut value = HeaderValue::from_str(text).map_err(invalid)?;
     value.set_sensitive(true);
     Ok(value)
@@ -362,7 +362,7 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 fn random_idempotency_key() -> Result<HeaderValue, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|error| Error::NotApplied(format!("cannot generate random numbers: {error}")))?;
+        .map_err(|error| Error::NotApplied(format!("cannot generate random numbers: {error}").into()))?;
     let text = hex(&bytes);
     Ok(HeaderValue::from_str(&text).expect("digits are a header value"))
 }

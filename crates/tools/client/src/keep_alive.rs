@@ -59,7 +59,7 @@ impl KeepAlive {
         loop {
             let period = self.ttl / PERIODS;
             sleep_until(self.renewed + period).await;
-            let mut last = Error::NotApplied("the lease could not be renewed in time".to_owned());
+            let mut last = Error::NotApplied("the lease could not be renewed in time".into());
             let attempts = async {
                 loop {
                     match KeepAlive::start(renew(period)).await {

@@ -56,7 +56,7 @@ pub use raftkv_tls::{ClientSettings, HandshakeFailure, KeyFiles, Secrets};
 
 pub use self::backup::Backup;
 pub use self::credentials::Credentials;
-pub use self::error::Error;
+pub use self::error::{Error, Reason};
 pub use self::http::Client;
 pub use self::keep_alive::KeepAlive;
 pub use self::keys::{Condition, Found, Put};

@@ -48,7 +48,7 @@ impl Client {
             let poll = request().parameter("wait", &format!("{}ms", poll_time.as_millis() + 1));
             let outcome = match self.request_lock(poll).await {
                 Err(Error::NotApplied(why)) if may_be_queued => {
-                    Err(Error::Unknown(why.trim_start_matches("not applied: ").to_owned()))
+                    Err(Error::Unknown(why.trim_start_matches("not applied: ").into()))
                 }
                 outcome => outcome,
             };

@@ -11,7 +11,7 @@ use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
+use crate::error::{Error, Reason};
 
 /// A request before it is sent. It lacks `Debug`, because its body may hold a password.
 #[derive(Default)]
@@ -117,12 +117,18 @@ impl ClientRequest {
 
     /// Returns the error for a request that the member did not get.
     pub fn not_sent(&self, why: &str) -> Error {
-        Error::NotApplied(format!("{}: {why}", if self.writes { "not applied" } else { "not read" }))
+        self.not_served(why, None)
+    }
+
+    /// Like [`Self::not_sent`], for a request that the member has answered with this error code.
+    pub fn not_served(&self, why: &str, code: Option<&str>) -> Error {
+        let outcome = if self.writes { "not applied" } else { "not read" };
+        Error::NotApplied(Reason::new(format!("{outcome}: {why}"), code))
     }
 
     /// Returns the error for a request that the member may have received, but did not respond to.
     pub fn lost(&self, why: String) -> Error {
-        if self.writes { Error::Unknown(why) } else { self.not_sent(&why) }
+        if self.writes { Error::Unknown(why.into()) } else { self.not_sent(&why) }
     }
 }
 
@@ -146,30 +152,34 @@ enum ErrorBody {
 
 /// Converts an error response into an [`Error`].
 pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
-    let why = match serde_json::from_slice(body) {
+    let message = match serde_json::from_slice(body) {
         Ok(ErrorBody::Native(problem)) => problem.detail,
         Ok(ErrorBody::Etcd { message }) => message,
         Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
     };
+    let why = Reason::new(message, code);
 
     // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.
     let may_be_applied = request.writes && matches!(code, None | Some("outcome_unknown"));
     match status {
-        StatusCode::BAD_REQUEST if code == Some("tls_required") => tls_required(),
+        // The server's advice to use `https://` is not enough for a client without the CA.
+        StatusCode::BAD_REQUEST if code == Some("tls_required") => {
+            Error::Handshake(HandshakeFailure::TlsRequired, Reason::new("this port requires TLS", code))
+        }
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
         StatusCode::NOT_FOUND if code == Some("not_found") => Error::NotFound(why),
-        StatusCode::NOT_FOUND => Error::Rejected(
+        StatusCode::NOT_FOUND => Error::Rejected(Reason::new(
             "this is not a client port of raftkv (unknown path); check that the endpoint is a client URL, not a peer \
-             URL from --cluster"
-                .to_owned(),
-        ),
+             URL from --cluster",
+            code,
+        )),
         StatusCode::CONFLICT if code == Some("locked") => Error::Condition(why),
         StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         // `Error::Unknown` adds this prefix itself.
         _ if status.is_server_error() && may_be_applied => {
-            Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned())
+            Error::Unknown(Reason::new(why.trim_start_matches("outcome unknown: "), code))
         }
         // A retry may succeed.
         StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Error::NotApplied(why),
@@ -178,15 +188,25 @@ pub(crate) fn to_error(request: &ClientRequest, status: StatusCode, code: Option
     }
 }
 
-/// Returns the error for a plaintext request to a TLS port. The message omits the server's advice
-/// to use `https://`, which is not enough for a client without the CA.
-fn tls_required() -> Error {
-    Error::Handshake(HandshakeFailure::TlsRequired, "this port requires TLS".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_keeps_the_code_of_the_server() {
+        let write = ClientRequest::key(Method::PUT, b"k");
+        let responses = [
+            (StatusCode::BAD_REQUEST, Some("tls_required")),
+            (StatusCode::NOT_FOUND, Some("not_found")),
+            (StatusCode::PAYLOAD_TOO_LARGE, Some("too_large")),
+            (StatusCode::GATEWAY_TIMEOUT, Some("outcome_unknown")),
+            (StatusCode::INSUFFICIENT_STORAGE, Some("storage_full")),
+            (StatusCode::BAD_GATEWAY, None),
+        ];
+        for (status, code) in responses {
+            assert_eq!(to_error(&write, status, code, b"the reason").code(), code);
+        }
+    }
 
     #[test]
     fn server_error_is_unknown_unless_it_says_otherwise() {

@@ -123,9 +123,10 @@ async fn error_event_ends_watch_with_its_detail() {
         |code| stream(&[&format!("event: error\ndata: {{\"code\":\"{code}\",\"detail\":\"the reason\"}}\n\n")]);
     let (client, _) = member(["compacted", "forbidden"].map(failure)).await;
     let error = client.watch(ALL, None).await.unwrap().next().await.unwrap_err();
-    assert!(matches!(&error, Error::Compacted(why) if why == "the reason"), "{error:?}");
+    assert!(matches!(&error, Error::Compacted(why) if &**why == "the reason"), "{error:?}");
     let error = client.watch(ALL, None).await.unwrap().next().await.unwrap_err();
-    assert!(matches!(&error, Error::Rejected(why) if why == "the reason"), "{error:?}");
+    assert!(matches!(&error, Error::Rejected(why) if &**why == "the reason"), "{error:?}");
+    assert_eq!(error.code(), Some("forbidden"));
 }
 
 #[tokio::test]

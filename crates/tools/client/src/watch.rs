@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raftkv_json_types::{Event, Range, WatchError, WatchMark, WatchMessage};
 
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::event_source::{EventSource, WatchStart};
 use crate::http::Client;
 
@@ -97,7 +97,8 @@ impl Watch {
             // A member sends this after each revision, and never within one.
             WatchMessage::Progress(_) => Ok(self.pending.take()),
             WatchMessage::Error(WatchError { code, detail }) => {
-                Err(if code == "compacted" { Error::Compacted(detail) } else { Error::Rejected(detail) })
+                let why = Reason::new(detail, Some(&code));
+                Err(if code == "compacted" { Error::Compacted(why) } else { Error::Rejected(why) })
             }
         }
     }

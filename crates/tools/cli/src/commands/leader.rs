@@ -41,7 +41,7 @@ async fn transfer_to_any(client: &Client) -> Result<MemberId, Error> {
     followers.sort_by_key(|member| member.behind);
 
     let mut refusal = Error::NotApplied(
-        "not applied: no other voter is reachable to take over as leader; see `raftkv status`".to_owned(),
+        "not applied: no other voter is reachable to take over as leader; see `raftkv status`".into(),
     );
     for follower in followers {
         match client.transfer_leadership(follower.id).await {

@@ -91,15 +91,17 @@ impl ClientCommand for Lock {
         let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
         let acquired = tokio::select! {
             biased;
-            error = &mut lost => Err(Error::NotApplied(format!(
-                "the lease was lost while waiting for the lock: {error}; the command did not run"
-            )).into()),
+            error = &mut lost => {
+                let why = format!("the lease was lost while waiting for the lock: {error}; the command did not run");
+                Err(Error::NotApplied(why.into()).into())
+            }
             // As in a shell, the exit code for a signal is 128 plus its number.
             signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
             lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {
-                Err(Error::Condition(format!(
+                let why = format!(
                     "the cluster did not grant the lock {:?} within --wait; check `raftkv status`", self.name
-                )).into())
+                );
+                Err(Error::Condition(why.into()).into())
             }),
         };
 
@@ -142,7 +144,8 @@ impl Lock {
                 Ok(Some(lock)) => return Ok(lock),
                 Ok(None) if left.is_zero() => {
                     let holder = self.holder(&client).await;
-                    return Err(Error::Condition(format!("the lock {:?} is held by {holder}", self.name)).into());
+                    let why = format!("the lock {:?} is held by {holder}", self.name);
+                    return Err(Error::Condition(why.into()).into());
                 }
                 Ok(None) if has_waited => {}
                 Ok(None) => {
@@ -153,7 +156,7 @@ impl Lock {
                 Err(Error::NotFound(_)) => {
                     return Err(Error::NotApplied(
                         "this client's key was deleted from the lock's queue, so the command did not run; try again"
-                            .to_owned(),
+                            .into(),
                     )
                     .into());
                 }
@@ -264,7 +267,7 @@ async fn until_deleted(client: &Client, key: &[u8], period: Duration) -> Error {
 async fn deletion(client: &Client, key: &[u8]) -> Option<Error> {
     let found = client.clone().on_retry(|_| {}).get(key).await;
     match found {
-        Ok(None) => Some(Error::NotFound(format!("the key {:?} was deleted", String::from_utf8_lossy(key)))),
+        Ok(None) => Some(Error::NotFound(format!("the key {:?} was deleted", String::from_utf8_lossy(key)).into())),
         Ok(Some(_)) | Err(_) => None,
     }
 }

@@ -29,11 +29,11 @@ impl ClientCommand for Txn {
         let json = serde_json::from_slice(&content(self.txn.as_ref())?)
             .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
         let txn = serde_json::from_value(json)
-            .map_err(|error| Error::Rejected(format!("not applied: invalid transaction: {error}")))?;
+            .map_err(|error| Error::Rejected(format!("not applied: invalid transaction: {error}").into()))?;
         let result = client.txn(&txn).await?;
         ignore_closed_pipe(out.json(&json!(result)))?;
         if !result.succeeded {
-            return Err(Error::Condition("a comparison failed; the \"else\" operations ran".to_owned()).into());
+            return Err(Error::Condition("a comparison failed; the \"else\" operations ran".into()).into());
         }
         Ok(())
     }

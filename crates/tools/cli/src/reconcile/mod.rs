@@ -210,7 +210,7 @@ impl<'a> Reconcile<'a> {
                     "nothing was written; the user lacks the permission to write at least {keys}. Select fewer keys, \
                      or use --exclude"
                 );
-                return Err(Error::Forbidden(why).into());
+                return Err(Error::Forbidden(why.into()).into());
             }
         }
         Ok(())
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn interruption_says_how_many_keys_were_written() {
-        let describe = |counts: Counts| counts.interrupted(Error::Rejected("full".to_owned())).to_string();
+        let describe = |counts: Counts| counts.interrupted(Error::Rejected("full".into())).to_string();
         assert!(describe(Counts { created: 2, updated: 3, deleted: 4 }).contains("wrote 9 keys"));
         assert!(!describe(Counts::default()).contains("wrote"));
     }
