@@ -28,13 +28,18 @@
 //! and a transport. [`raftkv_backup`] takes and restores backups. This crate is the server:
 //!
 //! - [`server`] starts and stops a member, with the settings in [`config`].
-//! - [`daemon`] adds what belongs to the process: signals, [`logging`], limits and systemd.
+//! - `daemon` and `logging` add what belongs to the process: signals, limits, systemd and the log
+//!   output. They are public only for the `raftkv` program.
 
+#![warn(missing_docs, missing_debug_implementations, unnameable_types, clippy::missing_errors_doc)]
+
+#[doc(hidden)]
 pub mod daemon;
+#[doc(hidden)]
 pub mod logging;
 pub mod server;
 
 pub use raftkv_config::{self as config, Config};
-pub use raftkv_log::MemberId;
+pub use raftkv_log::{DiskError, MemberId, StartError, Stopped, TlsError};
 
 pub use self::server::{Addresses, Error, Server};

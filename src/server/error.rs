@@ -28,28 +28,55 @@ const SAVE_WRITES: &str = ". To save the writes, use `raftkv export` or `raftkv 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
+    /// The log cannot start, for example because the data directory is locked.
     #[error("{0}{hint}", hint = hint(.0))]
     Start(#[from] StartError),
+    /// A port cannot be bound.
     #[error("{flag} {address} cannot be bound: {source}{}", bind_hint(.source))]
-    Bind { flag: &'static str, address: String, source: io::Error },
+    Bind {
+        /// The flag that sets the address.
+        flag: &'static str,
+        /// The address as `HOST:PORT`, or only the port.
+        address: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A setting is invalid, or conflicts with another one.
     #[error("{0}")]
     Usage(String),
+    /// A secret, a certificate or a key cannot be used.
     #[error("{0}")]
     Tls(#[from] raftkv_tls::Error),
     /// Reading or writing the file `secured` failed. It records which TLS protections the member
     /// has had.
     #[error("{0}{hint}", hint = disk_hint(.0))]
     Secured(DiskError),
+    /// The log has stopped by itself.
     #[error("{0}{hint}", hint = stop_hint(.0))]
     Stopped(#[from] Arc<Stopped>),
+    /// The operating system has refused a resource, such as a thread.
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
+    /// A temporary member cannot create its data directory.
     #[error("cannot create a temporary directory in {}: {source}; set TMPDIR to another one", parent.display())]
-    CreateTemporary { parent: PathBuf, source: io::Error },
+    CreateTemporary {
+        /// The directory for temporary files.
+        parent: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A temporary member cannot delete its data directory.
     #[error("cannot delete the temporary directory {}: {source}", path.display())]
-    DeleteTemporary { path: PathBuf, source: io::Error },
+    DeleteTemporary {
+        /// The data directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// `raftkv --temporary` cannot write to stdout.
     #[error("cannot print the addresses: {0}")]
     Output(io::Error),
+    /// The member has stopped before it was ready.
     #[error("the member has stopped")]
     NotRunning,
 }

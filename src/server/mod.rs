@@ -1,7 +1,7 @@
 //! Starts and stops a member. Begin with [`Server::start`].
 //!
 //! `setup` has the steps of a start, `parts` those of a shutdown, and `supervisor` the threads on
-//! which both run. Nothing here changes the process: that is the job of [`daemon`](crate::daemon).
+//! which both run. Nothing here changes the process: that is the job of `daemon`.
 
 mod advertise;
 mod certificates;

@@ -2,6 +2,7 @@
 //!
 //! The file has the format of a snapshot. `docs/design/formats.md` describes it.
 
+use std::fmt;
 use std::io::Write;
 use std::sync::Arc;
 
@@ -20,6 +21,12 @@ pub struct Backup {
     meta: Meta,
     write_data: WriteSnapshot,
     checks: Arc<StateChecks>,
+}
+
+impl fmt::Debug for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backup").field("meta", &self.meta).finish_non_exhaustive()
+    }
 }
 
 impl Backup {

@@ -1,6 +1,7 @@
 //! The first step of a start: opens the data directory, and finds the cluster. `wiring.rs` has the
 //! second step.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -28,6 +29,12 @@ pub struct Prepared<S> {
     pub(crate) profile: Profile,
     /// The runtime for raft and the peer connections. The peer port is bound to it.
     pub(crate) raft_runtime: runtime::Handle,
+}
+
+impl<S> fmt::Debug for Prepared<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Prepared").field("data_dir", &self.data_dir.path).finish_non_exhaustive()
+    }
 }
 
 impl<S: StateMachine> Prepared<S> {

@@ -4,6 +4,7 @@
 //! [`Prepared::start`] then spawns two tasks: the *node* runs raft, and the *applier* applies the
 //! committed entries to the state machine.
 
+use std::fmt;
 use std::sync::Arc;
 
 use raftkv_base::blocking;
@@ -44,6 +45,12 @@ pub struct Replica<S: StateMachine> {
     /// What `running` has returned.
     outcome: Option<Result<(), Arc<Stopped>>>,
     stop: CancellationToken,
+}
+
+impl<S: StateMachine> fmt::Debug for Replica<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replica").field("id", &self.handle.id()).finish_non_exhaustive()
+    }
 }
 
 impl<S: StateMachine> Drop for Replica<S> {

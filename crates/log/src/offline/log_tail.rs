@@ -14,6 +14,7 @@ use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::LOG_DIR;
 
 /// The end of a member's log, and its vote.
+#[derive(Debug)]
 pub struct LogTail {
     /// The member's current term.
     pub term: u64,
@@ -24,6 +25,7 @@ pub struct LogTail {
 }
 
 /// What a log entry holds.
+#[derive(Debug)]
 pub enum EntryContent {
     /// Nothing. A new leader appends such an entry.
     Empty,

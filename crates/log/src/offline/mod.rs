@@ -124,6 +124,7 @@ fn new_cluster_in(dir: &DataDir) -> NewCluster<'_> {
 }
 
 /// The log and the snapshots in a data directory.
+#[derive(Debug)]
 pub struct DirectoryContents {
     /// The first index and the last position, or `None` if the log has no entries.
     pub entries: Option<(u64, LogPosition)>,

@@ -4,6 +4,7 @@
 //! keeps members from starting, moves the old files aside, and moves the new ones into place. If it
 //! crashes in between, [`finish_recovery`] completes the swap.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -29,6 +30,12 @@ pub struct LockedDir {
     /// The directory with the member's files: `dir`, or its set-aside copy.
     source: PathBuf,
     identity: DirectoryIdentity,
+}
+
+impl fmt::Debug for LockedDir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockedDir").field("source", &self.source).finish_non_exhaustive()
+    }
 }
 
 impl LockedDir {

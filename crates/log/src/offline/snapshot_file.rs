@@ -1,5 +1,6 @@
 //! Opens and verifies a single snapshot or backup file.
 
+use std::fmt;
 use std::io;
 use std::path::Path;
 
@@ -21,6 +22,12 @@ pub struct SnapshotFile {
     /// The bytes that [`StateMachine::snapshot`](crate::StateMachine::snapshot) wrote. They are
     /// verified as they are read.
     pub data: Box<dyn io::Read>,
+}
+
+impl fmt::Debug for SnapshotFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnapshotFile").field("position", &self.position).finish_non_exhaustive()
+    }
 }
 
 /// Opens a snapshot or a backup.

@@ -9,7 +9,7 @@
 //! - The schemas in `crates/http/src/rest/v1/openapi.json` are derived from these types and their
 //!   comments. After a change, run `scripts/fix`.
 
-#![warn(missing_docs, clippy::missing_errors_doc)]
+#![warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 
 mod auth;
 mod cluster;
@@ -27,7 +27,12 @@ mod watch;
 
 pub use raftkv_cluster::MemberId;
 pub use raftkv_cluster::health::{ClusterProblem, Severity};
-pub use raftkv_cluster::status::{Finding, FindingKind, MemberHealth, NodeStatus, Position, RaftRole, Verification};
+pub use raftkv_cluster::settings::{MemberSettings, Setting};
+pub use raftkv_cluster::status::{
+    Finding, FindingKind, MemberHealth, MemberStatus, NodeStatus, PeerStatus, Position, Positions, Progress,
+    ProgressState, Queues, RaftRole, SnapshotProgress, SnapshotStatus, Verification, WalStatus,
+};
+pub use raftkv_cluster::{ClientUrl, LogPosition, PeerUrl, Profile};
 
 pub use self::auth::{
     Access, AddRoleRequest, AddUserRequest, AuthSetting, GrantPermissionRequest, LoginRequest, Permission, Role,

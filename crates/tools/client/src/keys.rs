@@ -1,5 +1,6 @@
 //! Reads and writes keys, and reads and compacts their history.
 
+use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
@@ -38,6 +39,12 @@ pub enum Condition {
 pub struct Put<'c> {
     client: &'c Client,
     request: ClientRequest,
+}
+
+impl fmt::Debug for Put<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Put").field("target", &self.request.target).finish_non_exhaustive()
+    }
 }
 
 impl Put<'_> {

@@ -29,7 +29,7 @@
 //! # }
 //! ```
 
-#![warn(missing_docs, clippy::missing_errors_doc)]
+#![warn(missing_docs, missing_debug_implementations, unnameable_types, clippy::missing_errors_doc)]
 
 mod auth;
 mod backup;
@@ -52,7 +52,9 @@ mod watch;
 
 #[doc(inline)]
 pub use raftkv_json_types::*;
-pub use raftkv_tls::{ClientSettings, HandshakeFailure, KeyFiles, Secrets};
+pub use raftkv_tls::{ClientSettings, Error as TlsError, HandshakeFailure, KeyFiles, Secrets};
+#[cfg(feature = "secret")]
+pub use raftkv_tls::{Secret, UserCertificate};
 
 pub use self::backup::Backup;
 pub use self::credentials::Credentials;
