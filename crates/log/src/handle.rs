@@ -37,6 +37,10 @@ const BATCHED_BACKLOG_MAX: usize = 4;
 
 /// A client of a running member, from [`Replica::handle`](crate::Replica::handle). Clones are
 /// cheap.
+///
+/// In the examples of its methods, `leader` and `follower` are handles of two members of a cluster
+/// of three. Their [`Replicated`](crate::Replicated) state is a counter: a command adds a number to
+/// its field `total`, and returns the sum.
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
     pub(crate) id: MemberId,
@@ -106,6 +110,17 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// Fails if [`Handle::barrier`] does, and with [`Rejection::Behind`] if the member has since
     /// begun to restore a snapshot.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// leader.propose(5).await?;
+    /// assert_eq!(follower.read(|counter| counter.total).await?, 5);
+    /// # Ok(()) }
+    /// ```
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Rejection> {
         self.barrier().await?;
         let state = self.view.loaded_state().ok_or(Rejection::Behind)?;
@@ -115,6 +130,18 @@ impl<S: StateMachine> Handle<S> {
     /// Reads this member's local state, which may lack the newest writes.
     ///
     /// `read` runs under a lock: writes wait for it, and a nested read can deadlock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, _, follower) = raftkv_log::testing::counter_cluster().await;
+    /// // A member has applied its own writes when they return. Other members may still lack them.
+    /// follower.propose(5).await?;
+    /// assert_eq!(follower.read_stale(|counter| counter.total), 5);
+    /// # Ok(()) }
+    /// ```
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         read(&self.view.state())
     }
@@ -158,6 +185,20 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// Fails if the member is overloaded or stopping, or cannot catch up with a leader within the
     /// request timeout.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// leader.propose(5).await?;
+    ///
+    /// // One barrier serves any number of local reads.
+    /// follower.barrier().await?;
+    /// assert_eq!(follower.read_stale(|counter| counter.total), 5);
+    /// # Ok(()) }
+    /// ```
     pub async fn barrier(&self) -> Result<(), Rejection> {
         let (reply, response) = oneshot::channel();
         let _in_flight = self.send_batched(Request::Read { reply })?;
@@ -167,6 +208,21 @@ impl<S: StateMachine> Handle<S> {
     /// Returns the cluster's time. A follower is behind the leader by the network's delay. After
     /// [`Handle::barrier`], the result is no earlier than any time that a member returned before
     /// that call.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, _) = raftkv_log::testing::counter_cluster().await;
+    /// let deadline = leader.now().after(1000);
+    /// assert!(leader.now().clock_millis < deadline.clock_millis);
+    ///
+    /// tokio::time::sleep(Duration::from_secs(2)).await;
+    /// assert!(leader.now().clock_millis > deadline.clock_millis);
+    /// # Ok(()) }
+    /// ```
     pub fn now(&self) -> Timestamp {
         self.view.clock.now()
     }
@@ -183,6 +239,22 @@ impl<S: StateMachine> Handle<S> {
     }
 
     /// Returns a receiver that sees a change after each batch of writes that was applied here.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// let mut changes = follower.watch_state();
+    /// leader.propose(5).await?;
+    ///
+    /// while follower.read_stale(|counter| counter.total) == 0 {
+    ///     changes.changed().await?;
+    /// }
+    /// assert_eq!(follower.read_stale(|counter| counter.total), 5);
+    /// # Ok(()) }
+    /// ```
     pub fn watch_state(&self) -> watch::Receiver<()> {
         self.view.changes()
     }
@@ -193,6 +265,20 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// After [`ChangeFailure::Unknown`], the change may still take effect. Any other failure means
     /// that it was not applied.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_log::ClusterChange;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// leader.reconfigure(ClusterChange::Remove(follower.id())).await?;
+    ///
+    /// let members = leader.status().await?.members;
+    /// assert!(members.iter().all(|member| member.id != follower.id()));
+    /// # Ok(()) }
+    /// ```
     pub async fn reconfigure(&self, change: ClusterChange) -> Result<MemberId, ChangeFailure> {
         let (reply, response) = oneshot::channel();
         self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
@@ -219,6 +305,19 @@ impl<S: StateMachine> Handle<S> {
     /// # Errors
     ///
     /// Fails if the member is overloaded or stopping.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_log::status::RaftRole;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, _, follower) = raftkv_log::testing::counter_cluster().await;
+    /// let status = follower.status().await?;
+    /// assert_eq!(status.role, RaftRole::Follower);
+    /// assert_eq!((status.members.len(), status.quorum()), (3, 2));
+    /// # Ok(()) }
+    /// ```
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
         let mut status = self.ask(|reply| Request::Status { reply }).await?;
         // The node knows nothing about TLS, so add the URL schemes and the secrets' fingerprints.
@@ -271,6 +370,22 @@ impl<S: StateMachine> Handle<S> {
     }
 
     /// Returns term and leader as this member knows them.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_log::ClusterChange;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// let before = leader.leadership();
+    /// leader.reconfigure(ClusterChange::Lead(follower.id())).await?;
+    ///
+    /// let after = follower.leadership();
+    /// assert_ne!(after.leader, before.leader);
+    /// assert!(after.term > before.term);
+    /// # Ok(()) }
+    /// ```
     pub fn leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
@@ -286,6 +401,25 @@ impl<S: StateMachine> Handle<S> {
     /// leadership. It may therefore overlap with the next leader's task. To fence it, put the term
     /// into its commands and compare it in [`StateMachine::apply`]. The future completes when the
     /// member stops.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_log::ClusterChange;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// let (started, mut terms) = tokio::sync::mpsc::channel(1);
+    /// tokio::spawn(follower.while_leading(move |term| {
+    ///     let started = started.clone();
+    ///     async move { started.send(term).await.expect("the receiver exists") }
+    /// }));
+    ///
+    /// // The task starts when its member becomes the leader.
+    /// leader.reconfigure(ClusterChange::Lead(follower.id())).await?;
+    /// assert_eq!(terms.recv().await, Some(follower.leadership().term));
+    /// # Ok(()) }
+    /// ```
     pub fn while_leading<T, F>(&self, mut task: T) -> impl Future<Output = ()> + use<S, T, F>
     where
         T: FnMut(u64) -> F,

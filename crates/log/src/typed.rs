@@ -150,6 +150,19 @@ impl<T: Replicated> Handle<Typed<T>> {
     /// As for [`Handle::write`]: after [`Failure::Rejected`], the command is not applied, and after
     /// [`Failure::Unknown`], it may still be. A command that serde cannot write and read back gets
     /// [`Rejection::NotSerializable`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), raftkv_log::Error> {
+    /// # let (_cluster, leader, follower) = raftkv_log::testing::counter_cluster().await;
+    /// assert_eq!(leader.propose(5).await?, 5);
+    ///
+    /// // A follower forwards the command to the leader.
+    /// assert_eq!(follower.propose(2).await?, 7);
+    /// # Ok(()) }
+    /// ```
     pub async fn propose(&self, command: T::Command) -> Result<T::Output, Failure> {
         let bytes = encode_command::<T>(command).map_err(|error| {
             error!(%error, "a command cannot be serialized and deserialized; check its serde attributes");

@@ -42,6 +42,8 @@ static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout"
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// A client for one cluster. Clones share their connections.
+///
+/// In the examples of its methods, `client` is connected to an empty store.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) pool: Pool,

@@ -18,6 +18,26 @@ impl Client {
     /// # Errors
     ///
     /// Fails like [`Client::renew`] if the first renewal fails. The future returns later errors.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// let lease = client.grant(Duration::from_secs(60)).await?;
+    /// let lost = client.keep_alive(lease).await?;
+    /// let work = async { client.put("workers/1", "busy").lease(lease).await };
+    ///
+    /// // The renewals run only while `lost` is polled. If the lease is lost, the work stops.
+    /// tokio::select! {
+    ///     error = lost => return Err(error.into()),
+    ///     done = work => done?,
+    /// };
+    /// assert_eq!(client.lease(lease).await?.keys.len(), 1);
+    /// # Ok(()) }
+    /// ```
     pub async fn keep_alive(&self, lease: u64) -> Result<impl Future<Output = Error>, Error> {
         let keep_alive = KeepAlive::start(self.renew(lease)).await?;
         let renew = move |timeout| async move { self.clone().timeout(timeout).on_retry(|_| {}).renew(lease).await };

@@ -100,6 +100,22 @@ impl Client {
     /// - [`Error::NotFound`] if the lease of [`Put::lease`] does not exist.
     /// - [`Error::Rejected`] if the value is too large, or has both a TTL and a lease.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_client::{Condition, Error};
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// let revision = client.put("color", "blue").await?;
+    ///
+    /// // Of two writers that have seen the same revision, only the first succeeds.
+    /// client.put("color", "red").when(Condition::Revision(revision)).await?;
+    /// let second = client.put("color", "green").when(Condition::Revision(revision)).await;
+    /// assert!(matches!(second, Err(Error::Condition(_))));
+    /// # Ok(()) }
+    /// ```
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put<'_> {
         Put { client: self, request: ClientRequest::key(Method::PUT, key.as_ref()).body(value.into()) }
     }
@@ -109,6 +125,21 @@ impl Client {
     /// # Errors
     ///
     /// Only the [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// assert_eq!(client.get("color").await?, None);
+    ///
+    /// let revision = client.put("color", "blue").await?;
+    /// let found = client.get("color").await?.expect("the key exists");
+    /// assert_eq!(found.value, "blue");
+    /// assert_eq!(found.revision, revision);
+    /// # Ok(()) }
+    /// ```
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
         self.read(ClientRequest::key(Method::GET, key.as_ref())).await
     }
@@ -148,6 +179,18 @@ impl Client {
     ///
     /// - [`Error::Condition`] if the condition does not hold.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// client.put("color", "blue").await?;
+    /// assert!(client.delete("color", None).await?);
+    /// assert!(!client.delete("color", None).await?);
+    /// # Ok(()) }
+    /// ```
     pub async fn delete(&self, key: impl AsRef<[u8]>, condition: Option<Condition>) -> Result<bool, Error> {
         let mut request = ClientRequest::key(Method::DELETE, key.as_ref());
         if let Some(condition) = condition {
@@ -205,6 +248,21 @@ impl Client {
     ///
     /// - [`Error::Rejected`] if the value is not an integer, or the sum overflows.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// assert_eq!(client.add("stock", 5).await?, 5);
+    /// assert_eq!(client.add("stock", -2).await?, 3);
+    ///
+    /// client.put("color", "blue").await?;
+    /// let error = client.add("color", 1).await.unwrap_err();
+    /// assert_eq!(error.code(), Some("conflict"));
+    /// # Ok(()) }
+    /// ```
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let response =
             self.send(ClientRequest::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
@@ -221,6 +279,27 @@ impl Client {
     /// - [`Error::Compacted`] if the history no longer has `at`, or the revision of the first page.
     /// - [`Error::Rejected`] if `limit` is 0, or `at` or `cursor` is invalid.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_client::Range;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// for key in ["users/ann", "users/bob", "users/eve", "version"] {
+    ///     client.put(key, "1").await?;
+    /// }
+    ///
+    /// let users = Range::Prefix("users/".into());
+    /// let first = client.list(&users, false, None, 2, None).await?;
+    /// assert_eq!((first.kvs.len(), first.count), (2, 3));
+    ///
+    /// let last = client.list(&users, false, None, 2, first.cursor.as_deref()).await?;
+    /// assert_eq!(last.kvs[0].key, b"users/eve");
+    /// assert_eq!(last.cursor, None);
+    /// # Ok(()) }
+    /// ```
     pub async fn list(
         &self,
         range: &Range,
@@ -272,6 +351,24 @@ impl Client {
     ///   false condition is not an error: [`TxnResult::succeeded`] is then false.
     /// - [`Error::NotFound`] if a put names a lease that does not exist.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_client::{Compare, Op, Txn};
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// client.put("stock", "1").await?;
+    ///
+    /// let sell_last_item = Txn::new()
+    ///     .when(Compare::value("stock", "1"))
+    ///     .then(Op::delete("stock"))
+    ///     .then(Op::put("order/7", "sold"));
+    /// assert!(client.txn(&sell_last_item).await?.succeeded);
+    /// assert!(!client.txn(&sell_last_item).await?.succeeded);
+    /// # Ok(()) }
+    /// ```
     pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Error> {
         self.fetch(ClientRequest::new(Method::POST, "/v1/txn").json(txn)).await
     }

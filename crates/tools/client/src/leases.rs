@@ -16,6 +16,22 @@ impl Client {
     ///
     /// - [`Error::Rejected`] if `ttl` is below 1 ms or above 3660 days.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// let lease = client.grant(Duration::from_secs(60)).await?;
+    /// client.put("workers/1", "10.0.0.1").lease(lease).await?;
+    ///
+    /// // The key ends with its lease.
+    /// client.revoke(lease).await?;
+    /// assert_eq!(client.get("workers/1").await?, None);
+    /// # Ok(()) }
+    /// ```
     pub async fn grant(&self, ttl: Duration) -> Result<u64, Error> {
         Ok(self.fetch::<LeaseTtl>(ClientRequest::new(Method::POST, "/v1/leases").ttl(ttl)).await?.lease)
     }

@@ -29,6 +29,26 @@ impl Client {
     /// - [`Error::Unknown`] if the cluster is unavailable at the end of the wait, and the lease may
     ///   be in the queue. The call is safe to repeat.
     /// - The [common errors](Error#common-errors).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// let ann = client.grant(Duration::from_secs(60)).await?;
+    /// let bob = client.grant(Duration::from_secs(60)).await?;
+    ///
+    /// let first = client.lock("report", ann, "ann", Duration::ZERO).await?.expect("it is free");
+    /// assert!(client.lock("report", bob, "bob", Duration::ZERO).await?.is_none());
+    ///
+    /// // Revoking the lease releases the lock. The next holder gets a higher fencing token.
+    /// client.revoke(ann).await?;
+    /// let second = client.lock("report", bob, "bob", Duration::ZERO).await?.expect("it is free");
+    /// assert!(second.token > first.token);
+    /// # Ok(()) }
+    /// ```
     pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
         let request = || {
             let request = ClientRequest::new(Method::POST, &format!("/v1/locks/{}", encode(name)));

@@ -39,6 +39,22 @@ impl Client {
     /// # Errors
     ///
     /// Fails as [`Watch::next`] does.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use raftkv_client::Range;
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = raftkv::Server::start(raftkv::Config::temporary()).await?;
+    /// # let client = raftkv_client::Client::new(&server.addresses().client_url)?;
+    /// let mut watch = client.watch(Range::Prefix("config/".into()), None).await?;
+    /// let revision = client.put("config/color", "blue").await?;
+    ///
+    /// let update = watch.next().await?;
+    /// assert_eq!(update.revision, revision);
+    /// assert_eq!(update.events[0].key, b"config/color");
+    /// # Ok(()) }
+    /// ```
     pub async fn watch(&self, range: Range, revision: Option<u64>) -> Result<Watch, Error> {
         let source =
             EventSource::open(self, range, revision.map_or(WatchStart::NextChange, WatchStart::Revision)).await?;
