@@ -118,6 +118,7 @@ impl<S: StateMachine> Opened<S> {
 }
 
 /// The state that can be recovered from a data directory.
+#[derive(Debug)]
 pub struct Salvaged<S> {
     pub(super) meta: Meta,
     /// The state after the last readable entry, committed or not.

@@ -114,7 +114,7 @@
 // A debug build exports private parts to the tests, so these lints run only in a release build.
 #![cfg_attr(
     not(any(debug_assertions, feature = "testing")),
-    warn(missing_docs, missing_debug_implementations, unnameable_types, clippy::missing_errors_doc)
+    warn(missing_docs, unnameable_types, clippy::missing_errors_doc)
 )]
 #![warn(clippy::disallowed_types)]
 
