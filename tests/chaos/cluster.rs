@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::disk::Disk;
 use crate::harness::{Node, Response, free_port, must_run, write_private};
 use crate::network::Network;
+use crate::options::Options;
 use crate::random::Random;
 use crate::run::{Endpoint, Run, poll, send_request, status};
 use crate::tools::Tools;
@@ -106,6 +107,7 @@ pub struct Cluster<'a> {
     pub network: &'a Network,
     home: &'a Path,
     has_disks: bool,
+    worker_threads: usize,
     /// URLs of all current and former members, in the order of their IDs. So new members get an
     /// outdated list, as in practice.
     urls: Vec<String>,
@@ -114,19 +116,27 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts a cluster of `count` members and waits until they are ready.
+    /// Starts the initial members and waits until they are ready.
     pub fn new(
-        count: u64,
+        options: &Options,
         home: &'a Path,
         run: &'a Run,
         network: &'a Network,
         tools: Tools,
         has_disks: bool,
     ) -> anyhow::Result<Self> {
-        let members = Vec::new();
-        let mut cluster =
-            Cluster { members, run, tools, network, home, has_disks, urls: Vec::new(), removed_logs: Vec::new() };
-        let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
+        let mut cluster = Cluster {
+            members: Vec::new(),
+            run,
+            tools,
+            network,
+            home,
+            has_disks,
+            worker_threads: options.worker_threads(),
+            urls: Vec::new(),
+            removed_logs: Vec::new(),
+        };
+        let ports: Vec<u16> = (0..options.nodes).map(|_| free_port()).collect();
         cluster.urls = ports.iter().map(|port| peer_url(*port)).collect();
         for (id, port) in (1..).zip(&ports) {
             let member = cluster.new_member(id, *port, &FirstStart::Bootstrap)?;
@@ -147,6 +157,7 @@ impl<'a> Cluster<'a> {
         let disk = if self.has_disks { Some(Disk::new(home.with_extension("img"), &home)?) } else { None };
         fs::create_dir_all(&home)?;
         let mut flags: Vec<String> = FLAGS.iter().map(ToString::to_string).collect();
+        flags.push(format!("--worker-threads={}", self.worker_threads));
         flags.push(format!("--listen-redis=127.0.0.1:{redis_port}"));
         flags.push(format!("--listen-peer={listen}"));
         let url = self.urls[id as usize - 1].clone();

@@ -68,6 +68,7 @@ fn main() -> ExitCode {
     let home = records::home(options.seed);
     // Print the command at the start too, because a run may be interrupted.
     println!("chaos: {}", options.command());
+    println!("chaos: the members run with --worker-threads {}", options.worker_threads());
     match run_test(&options, &faults, &home) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -98,7 +99,7 @@ fn run_with_faults(options: &Options, faults: &[Fault], home: &Path) -> anyhow::
     let network = Network::new(options.seed, faults.contains(&Fault::Packets))?;
     let tools = Tools::build(home, faults, options.binary.clone())?;
     let has_disks = faults.iter().any(|fault| fault.needs_disks());
-    let mut cluster = Cluster::new(options.nodes, home, &run, &network, tools, has_disks)?;
+    let mut cluster = Cluster::new(options, home, &run, &network, tools, has_disks)?;
     let started = Instant::now();
     let result = load::during(&run, options, || {
         inject_faults(&mut cluster, options, faults)?;

@@ -111,8 +111,8 @@ pub struct Options {
     /// Number of initial members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub nodes: u64,
-    /// Seed for the faults and requests; reproduces a run as far as timing allows [default: random
-    /// with scripts/chaos, 1 with scripts/e2e]
+    /// Seed for the faults, the requests and the number of worker threads; reproduces a run as far
+    /// as timing allows [default: random with scripts/chaos, 1 with scripts/e2e]
     #[arg(long, default_value_t = 1, hide_default_value = true)]
     pub seed: u64,
     /// Duration, or the maximum duration with --kills or --partitions [default: 0.3, or 24 hours
@@ -234,6 +234,11 @@ impl Options {
             )
             .filter(|fault| !self.without.contains(fault) && self.nodes >= fault.nodes_min())
             .collect()
+    }
+
+    /// Returns the number of worker threads of each member.
+    pub fn worker_threads(&self) -> usize {
+        [1, 4, 8][(self.seed % 3) as usize]
     }
 
     /// Returns the maximum duration. A run with --kills or --partitions usually ends earlier.

@@ -29,9 +29,11 @@ fn must(method: &str, port: u16, target: &str, body: &str) -> Response {
     response
 }
 
+/// The members have a single worker thread, as on a machine with two CPUs.
 #[test]
 fn operations_work_everywhere_and_after_failover() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::with_flags(3, &["--worker-threads=1"]);
+    cluster.start_all();
     for round in 0..2 {
         for node in cluster.nodes.iter_mut() {
             if !node.is_running() {

@@ -19,6 +19,9 @@ use tempfile::TempDir;
 /// Far longer than any step takes, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
+/// On a machine with two CPUs, a member would have one worker thread, and no races between workers.
+const WORKER_THREADS: usize = 4;
+
 /// The first pause between two polls of one member.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 /// The pause grows up to this. A status costs a member 2 ms, which adds up in a long wait.
@@ -252,7 +255,8 @@ pub fn raftkv(args: &[&str]) -> Command {
     command
 }
 
-/// Returns a command without stdin and without the environment variables that configure `raftkv`.
+/// Returns a command without stdin and without the caller's variables that configure `raftkv`. The
+/// members that it starts have several worker threads, unless a flag overrides that.
 pub fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());
@@ -261,6 +265,7 @@ pub fn command(program: &str) -> Command {
             command.env_remove(name);
         }
     }
+    command.env("RAFTKV_WORKER_THREADS", WORKER_THREADS.to_string());
     command
 }
 

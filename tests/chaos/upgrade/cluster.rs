@@ -43,6 +43,7 @@ pub struct Cluster {
     /// Whether the new binary acts as a later version. See `crates/store/src/command/format.rs`.
     has_test_format: bool,
     uses_etcd_flags: bool,
+    worker_threads: usize,
 }
 
 impl Cluster {
@@ -58,6 +59,7 @@ impl Cluster {
             old_format: 0,
             has_test_format: options.test_format,
             uses_etcd_flags: options.etcd_flags,
+            worker_threads: options.worker_threads(),
         };
         write_private(&home.join("secret"), &cluster.cli(Version::Old, "secret new")?);
         for id in IDS {
@@ -141,6 +143,7 @@ impl Cluster {
         let mut server = self.raftkv(version);
         server.args(if self.uses_etcd_flags { self.etcd_arguments(id) } else { self.serve_arguments(id) });
         server.envs(VARIABLES).env("RAFTKV_BACKUP_TO", self.home.join(BACKUP_TARGET));
+        server.env("RAFTKV_WORKER_THREADS", self.worker_threads.to_string());
 
         let member = self.member_mut(id);
         server.arg("--data-dir").arg(&member.node.dir);

@@ -42,10 +42,21 @@ check_robustness() {
             --snapshot-count 50 --snapshot-catchup-entries 20"
     fi
     go build -C "$repository/tests/compatibility/robustness" -o "$RAFTKV_TOOLS/go/" .
-    robustness -member "$member" -profile etcd -falsify
-    robustness -member "$member" -profile etcd-delete
-    robustness -member "$member" -profile kubernetes
-    robustness -member "$member" -profile kubernetes-delete
+    local seed=${SEED:-$RANDOM}
+    echo "SEED=$seed"
+    run_robustness "$seed" etcd -member "$member" -falsify
+    run_robustness $((seed + 1)) etcd-delete -member "$member"
+    run_robustness $((seed + 2)) kubernetes -member "$member"
+    run_robustness $((seed + 3)) kubernetes-delete -member "$member"
+}
+
+# `run_robustness SEED PROFILE FLAG...` runs one profile. The seed chooses only the number of worker
+# threads, because etcd's traffic takes no seed.
+run_robustness() {
+    local choices=(1 4 8)
+    local threads=${choices[$1 % 3]}
+    $against_etcd || echo "$2: the members run with --worker-threads $threads"
+    RAFTKV_WORKER_THREADS=$threads robustness -profile "${@:2}"
 }
 
 check_etcd_suites() {

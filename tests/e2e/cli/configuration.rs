@@ -12,6 +12,7 @@ fn config(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> Result<Stri
     let directory = TempDir::new().unwrap();
     fs::write(directory.path().join("kv.toml"), file).unwrap();
     let mut command = raftkv(&["config", "--config", "kv.toml"]);
+    command.env_remove("RAFTKV_WORKER_THREADS");
     let output = command.args(flags).envs(variables.iter().copied()).current_dir(&directory).output().unwrap();
     if output.status.success() {
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ") + "\n";

@@ -140,7 +140,8 @@ fn script_reads_the_write_of_another_member() {
 
 #[test]
 fn runaway_script_applies_nothing_and_stalls_none() {
-    let (_cluster, ports) = start(1);
+    // A second worker would hide a script that blocks the first.
+    let (_cluster, ports) = start_with_flags(1, &["--worker-threads=1"]);
     let commands = [
         "EVAL redis.call('SET','a',1);repeat(tostring)(1)until(false) 0",
         "EVAL redis.call('SET','a',1);return(('x'):rep(2^30)) 0",
