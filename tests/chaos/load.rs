@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::clients::caches::Caches;
 use crate::clients::{self, Client, Command, Protocol, scripts, transactions};
 use crate::history::Call;
 use crate::options::Options;
@@ -13,18 +14,22 @@ use crate::run::{Run, combine};
 pub fn during(run: &Run, options: &Options, scenario: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let seed = options.seed;
     let pace = Duration::from_secs(options.clients).div_f64(options.rate as f64);
+    let mut caches = Caches::new(run, seed);
+    let mut exchanges = Vec::new();
     std::thread::scope(|scope| {
         let stop_clients = run.stop_clients.send_on_drop();
         for id in 0..options.clients {
             scope.spawn(move || Client::new(run, id).generate_load(pace, Random::new(seed, 100 + id)));
         }
-        let transactions = scope.spawn(|| transactions::run_and_check(run, seed));
+        let transactions = scope.spawn(|| transactions::run_and_check(run, seed).map(|sent| exchanges = sent));
+        let watches = scope.spawn(|| caches.follow());
         let scripts = scripts::HAS_REDIS_PY.then(|| scope.spawn(|| scripts::run_and_check(run)));
         let result = scenario();
         drop(stop_clients);
-        let checks = scripts.into_iter().chain([transactions]);
+        let checks = scripts.into_iter().chain([transactions, watches]);
         checks.map(|check| check.join().expect("a client thread panicked")).fold(result, combine)
-    })
+    })?;
+    caches.check(exchanges)
 }
 
 /// Returns the names of the counters for each protocol's completed reads and writes.

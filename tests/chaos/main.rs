@@ -35,6 +35,7 @@ use clap::Parser as _;
 use raftkv_history as history;
 use raftkv_test_support::{harness, requirements};
 
+use crate::clients::caches;
 use crate::cluster::Cluster;
 use crate::network::Network;
 use crate::options::{Fault, Options};
@@ -134,10 +135,10 @@ fn inject_faults(cluster: &mut Cluster<'_>, options: &Options, faults: &[Fault])
     })
 }
 
-/// Waits until every protocol has completed reads and writes. A history of failed requests would be
-/// linearizable, too.
+/// Waits until every protocol has completed reads and writes, and has updated a cache. A history of
+/// failed requests would be linearizable, too.
 fn wait_for_all_protocols(run: &Run) -> anyhow::Result<()> {
-    for counter in load::protocol_counters() {
+    for counter in load::protocol_counters().into_iter().chain(caches::counters()) {
         run::poll(&format!("{counter} complete"), cluster::TIMEOUT, || (run.counted(&counter) > 0).then_some(()))?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub type Changes = BTreeMap<u64, BTreeMap<String, Option<String>>>;
 
 /// A key's value and the revision of its last write.
-type State = BTreeMap<String, (u64, String)>;
+pub type State = BTreeMap<String, (u64, String)>;
 
 /// Operations on different keys, applied atomically if all conditions hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,13 +52,27 @@ pub enum TxnOutcome {
 
 impl Exchange {
     /// Whether the request made the change of its revision.
-    fn writes(&self) -> bool {
+    pub fn writes(&self) -> bool {
         let TxnOutcome::Done(results) = &self.outcome else { return false };
         self.request.operations.iter().zip(results).any(|(operation, result)| match operation {
             Operation::Get(_) => false,
             Operation::Put(..) | Operation::Add(..) => true,
             Operation::Delete(_) => result.as_deref() != Some("0"),
         })
+    }
+}
+
+/// What a client believed that the store held at one revision.
+#[derive(Debug)]
+pub struct View {
+    revision: u64,
+    /// A long run has many views, and text takes less memory than a map.
+    keys: String,
+}
+
+impl View {
+    pub fn new(revision: u64, keys: &State) -> Self {
+        View { revision, keys: format!("{keys:?}") }
     }
 }
 
@@ -85,15 +99,41 @@ pub fn check(exchanges: &[Exchange], changes: &Changes) -> Result<(), String> {
             if change != Some(&expected_change) {
                 return Err(format!("this write changed {change:?}: {one:?}"));
             }
-            for (key, value) in expected_change {
-                match value {
-                    Some(value) => drop(state.insert(key, (one.revision, value))),
-                    None => drop(state.remove(&key)),
-                }
-            }
+            apply(expected_change, one.revision, &mut state);
         }
     }
     changes.next().map_or(Ok(()), |change| Err(format!("no request made this change: {change:?}")))
+}
+
+/// Checks that each view equals the result of the writes up to its revision. The error names the
+/// first view that differs.
+pub fn check_views(exchanges: &[Exchange], views: &[View]) -> Result<(), String> {
+    let mut writes = Vec::from_iter(exchanges.iter().filter(|one| one.writes()));
+    writes.sort_by_key(|one| one.revision);
+    let mut writes = writes.into_iter().peekable();
+    let mut views = Vec::from_iter(views);
+    views.sort_by_key(|view| view.revision);
+
+    let mut state = State::new();
+    for View { revision, keys } in views {
+        while let Some(one) = writes.next_if(|one| one.revision <= *revision) {
+            let (_, change) = run(&one.request, &state);
+            apply(change, one.revision, &mut state);
+        }
+        if *keys != View::new(*revision, &state).keys {
+            return Err(format!("at revision {revision}, the client had {keys}\nThe store had {state:?}"));
+        }
+    }
+    Ok(())
+}
+
+fn apply(change: BTreeMap<String, Option<String>>, revision: u64, state: &mut State) {
+    for (key, value) in change {
+        match value {
+            Some(value) => drop(state.insert(key, (revision, value))),
+            None => drop(state.remove(&key)),
+        }
+    }
 }
 
 /// A request must see every request that completed before it began.

@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 
+use anyhow::bail;
 use prost::Message;
 use raftkv_test_support::grpc::{Client, Error};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
+use tonic::Code;
 
 use super::{Failure, TIMEOUT, etcd};
 use crate::run::Login;
@@ -48,4 +50,14 @@ pub async fn connect(port: u16, login: Option<&Login>) -> Result<Client, Error> 
         Some(login) => client.with_header("token", &login.token),
         None => client,
     })
+}
+
+/// Returns `None` for the errors after which etcd's clients resume a watch.
+pub fn unless_unavailable<T>(result: Result<T, Error>) -> anyhow::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(Error::Connection(_)) => Ok(None),
+        Err(Error::Status(code, _)) if code == Code::Unavailable as u8 => Ok(None),
+        Err(Error::Status(code, message)) => bail!("an etcd watch ended with the code {code}: {message}"),
+    }
 }

@@ -5,6 +5,7 @@
 //! contention and stays short enough to check. Clients also read old keys, because acknowledged
 //! writes must persist.
 
+pub mod caches;
 mod etcd;
 pub mod grpc;
 mod http;

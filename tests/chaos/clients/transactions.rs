@@ -20,7 +20,9 @@ use crate::run::{Endpoint, Run, agent, poll};
 /// The counters of completed requests and of the changes that the watcher has seen.
 pub const COUNTERS: [&str; 2] = ["transactions", "watched changes"];
 /// The prefix of all keys that these clients use.
-const PREFIX: &str = "all/";
+pub const PREFIX: &str = "all/";
+/// The first key after the prefix.
+pub const PREFIX_END: &str = "all0";
 const CLIENTS: u64 = 3;
 const KEYS: [&str; 4] = ["all/a", "all/b", "all/c", "all/d"];
 const NUMBERS: [&str; 2] = ["all/m", "all/n"];
@@ -28,13 +30,16 @@ const NUMBERS: [&str; 2] = ["all/m", "all/n"];
 const END: &str = "all/z";
 /// Average time between two requests of one client.
 const PACE_MILLIS: u64 = 20;
+/// Requests of one client in a burst.
+const BURST_REQUESTS: usize = 3;
 /// Longer than any fault, but shorter than the 60 s for which members keep an idempotency key.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time until the watcher moves to another member.
 const WATCH: Duration = Duration::from_secs(2);
 
-/// Runs the clients and the watcher until `stop_clients`. Then checks all responses.
-pub fn run_and_check(run: &Run, seed: u64) -> anyhow::Result<()> {
+/// Runs the clients and the watcher until `stop_clients`. Then checks all responses, and returns
+/// them.
+pub fn run_and_check(run: &Run, seed: u64) -> anyhow::Result<Vec<Exchange>> {
     std::thread::scope(|scope| {
         let watcher = scope.spawn(|| watch(run, Random::new(seed, 200)));
         let clients: Vec<_> = (0..CLIENTS)
@@ -47,7 +52,34 @@ pub fn run_and_check(run: &Run, seed: u64) -> anyhow::Result<()> {
         let end = Request { conditions: Vec::new(), operations: vec![Operation::Put(END.into(), "end".into())] };
         exchanges.push(send_with_retries(run, CLIENTS, "end", end, &mut Random::new(seed, 300))?);
         let changes = watcher.join().expect("the watcher thread panicked")?;
-        history::revisions::check(&exchanges, &changes).map_err(anyhow::Error::msg)
+        history::revisions::check(&exchanges, &changes).map_err(anyhow::Error::msg)?;
+        Ok(exchanges)
+    })
+}
+
+/// Lets all clients send a few requests without a pause, and adds them to `exchanges`. Returns the
+/// revision of the last write.
+pub fn burst(run: &Run, exchanges: &mut Vec<Exchange>, random: &mut Random) -> anyhow::Result<u64> {
+    let earlier = exchanges.len();
+    let send_all = |client: u64, mut random: Random| {
+        let mut sent = Vec::new();
+        for number in 0..BURST_REQUESTS {
+            let id = format!("burst-{earlier}-{client}-{number}");
+            let request = choose(&id, &sent, &mut random);
+            sent.push(send_with_retries(run, client, &id, request, &mut random)?);
+        }
+        anyhow::Ok(sent)
+    };
+    std::thread::scope(|scope| {
+        let mut clients = Vec::new();
+        for client in 0..CLIENTS {
+            let random = Random::new(random.next(), 0);
+            clients.push(scope.spawn(move || send_all(client, random)));
+        }
+        for client in clients {
+            exchanges.extend(client.join().expect("a client thread panicked")?);
+        }
+        exchanges.iter().filter(|one| one.writes()).map(|one| one.revision).max().context("no write has succeeded")
     })
 }
 

@@ -8,6 +8,7 @@ use super::member::{Startup, Version};
 use super::restore::Backups;
 use super::users::Users;
 use super::watchers;
+use crate::clients::caches;
 use crate::cluster::TIMEOUT;
 use crate::harness::block_on;
 use crate::load;
@@ -137,6 +138,7 @@ impl Operator<'_> {
         let mut counters = load::progress_counters();
         counters.push(locks::COUNTER.to_owned());
         counters.extend(watchers::counters(run));
+        counters.extend(caches::counters());
         let targets: Vec<u64> = counters.iter().map(|counter| run.counted(counter) + PROGRESS_MIN).collect();
         for (counter, target) in counters.iter().zip(targets) {
             let is_over = || run.counted(counter) >= target || run.stop_clients.is_sent();

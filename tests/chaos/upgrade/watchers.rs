@@ -6,17 +6,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use futures_util::future::{try_join, try_join_all};
 use raftkv_client::{Client, Range};
 use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use raftkv_test_support::grpc::{Error, Responses};
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 use super::locks::NUMBER_KEY;
-use crate::clients::grpc;
+use crate::clients::grpc::{self, unless_unavailable};
 use crate::run::{Endpoint, Run};
 
 const HTTP_COUNTER: &str = "HTTP events";
@@ -92,14 +91,4 @@ async fn open(run: &Run, member: Endpoint, start_revision: i64) -> Result<Respon
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let client = grpc::connect(member.port, run.login.as_ref()).await?;
     client.open("/etcdserverpb.Watch/Watch", &[request]).await
-}
-
-/// Returns `None` for the errors after which etcd's clients resume a watch.
-fn unless_unavailable<T>(result: Result<T, Error>) -> anyhow::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(Error::Connection(_)) => Ok(None),
-        Err(Error::Status(code, _)) if code == Code::Unavailable as u8 => Ok(None),
-        Err(Error::Status(code, message)) => bail!("an etcd watch ended with the code {code}: {message}"),
-    }
 }

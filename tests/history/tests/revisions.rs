@@ -1,6 +1,6 @@
 //! Checks small histories of requests whose responses include a revision.
 
-use crate::revisions::{Changes, Exchange, Operation, Request, TxnOutcome, check};
+use crate::revisions::{Changes, Exchange, Operation, Request, State, TxnOutcome, View, check, check_views};
 
 /// Returns a request with one operation, and its only result.
 fn one(operation: Operation, result: Option<&str>, revision: u64, invoked: u64, at: u64) -> Exchange {
@@ -91,4 +91,17 @@ fn wrong_results_are_found() {
 fn reordered_writes_are_found() {
     let made = changes(&[(2, "a", Some("1")), (3, "a", Some("2"))]);
     fails(&[put("2", 3, 0, 1), put("1", 2, 2, 3)], &made, "which misses it");
+}
+
+#[test]
+fn view_must_equal_the_writes_up_to_its_revision() {
+    let exchanges = [put("new", 4, 2, 3), put("old", 2, 0, 1)];
+    let view =
+        |revision, written, value: &str| View::new(revision, &State::from([("a".into(), (written, value.into()))]));
+    let empty = |revision| View::new(revision, &State::new());
+    assert_eq!(check_views(&exchanges, &[view(5, 4, "new"), empty(1), view(2, 2, "old"), view(3, 2, "old")]), Ok(()));
+
+    for wrong in [empty(2), view(4, 2, "old"), view(3, 4, "new"), view(4, 2, "new")] {
+        assert!(check_views(&exchanges, &[wrong]).is_err());
+    }
 }
