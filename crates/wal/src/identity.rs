@@ -10,6 +10,7 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftkv_base::FileLock;
 use raftkv_cluster::{ClusterId, MemberId, format_cluster_ids, parse_cluster_ids};
 use rustix::fs::OFlags;
 
@@ -35,7 +36,8 @@ pub const SNAPSHOT_DIR: &str = "snap";
 pub struct DirectoryLock {
     /// The open directory. It stays the same even if a volume is later mounted at its path.
     pub(crate) dir: Arc<File>,
-    _file: File,
+    _dir_lock: Option<FileLock>,
+    _file_lock: FileLock,
 }
 
 impl DirectoryLock {
@@ -43,16 +45,18 @@ impl DirectoryLock {
     /// system.
     pub fn take(data_dir: &Path) -> Result<DirectoryLock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
-        let dir = File::open(data_dir).map_err(failed("open", data_dir))?;
+        let dir = Arc::new(File::open(data_dir).map_err(failed("open", data_dir))?);
         // Lock both the directory and the file. The directory's lock survives `rm DIR/*`. But NFS
         // cannot lock a directory.
-        if let Err(TryLockError::WouldBlock) = dir.try_lock() {
-            return Err(Error::Locked(data_dir.to_owned()));
-        }
+        let _dir_lock = match FileLock::exclusive(dir.clone()) {
+            Ok(lock) => Some(lock),
+            Err(TryLockError::WouldBlock) => return Err(Error::Locked(data_dir.to_owned())),
+            Err(TryLockError::Error(_)) => None,
+        };
         let path = data_dir.join(LOCK);
         let file = open_at(&dir, LOCK.as_ref(), OFlags::WRONLY | OFlags::CREATE).map_err(failed("open", &path))?;
-        match file.try_lock() {
-            Ok(()) => Ok(DirectoryLock { dir: Arc::new(dir), _file: file }),
+        match FileLock::exclusive(file.into()) {
+            Ok(_file_lock) => Ok(DirectoryLock { dir, _dir_lock, _file_lock }),
             Err(TryLockError::WouldBlock) => Err(Error::Locked(data_dir.to_owned())),
             Err(TryLockError::Error(source)) => Err(failed("lock", &path)(source).into()),
         }
@@ -63,7 +67,7 @@ impl DirectoryLock {
     /// It checks only the lock on the directory itself, which NFS lacks.
     pub fn is_held(data_dir: &Path) -> bool {
         let Ok(dir) = File::open(data_dir) else { return false };
-        matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock))
+        matches!(FileLock::shared(dir.into()), Err(TryLockError::WouldBlock))
     }
 }
 
@@ -302,6 +306,16 @@ mod tests {
         let error = DirectoryLock::take(dir.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another process"), "{error}");
         drop(first);
+        DirectoryLock::take(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn lock_ends_although_a_child_has_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = DirectoryLock::take(dir.path()).unwrap();
+        let _copy_in_child = lock.dir.try_clone().unwrap();
+        drop(lock);
+        assert!(!DirectoryLock::is_held(dir.path()));
         DirectoryLock::take(dir.path()).unwrap();
     }
 

@@ -2,6 +2,7 @@
 //!
 //! - [`Backoff`] computes the delays between retries.
 //! - [`counted()`] writes a count with its noun, for messages.
+//! - [`FileLock`] locks a file until it is dropped.
 //! - [`KeyedLocks`] serializes the tasks that have the same key.
 //! - [`LogThrottle`] limits the rate of a log message.
 //! - [`hex()`] encodes bytes as text.
@@ -12,6 +13,7 @@
 mod backoff;
 pub mod blocking;
 mod counted;
+mod file_lock;
 mod hex;
 mod keyed_locks;
 mod log_throttle;
@@ -20,6 +22,7 @@ pub mod window;
 
 pub use self::backoff::Backoff;
 pub use self::counted::counted;
+pub use self::file_lock::FileLock;
 pub use self::hex::hex;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::log_throttle::LogThrottle;

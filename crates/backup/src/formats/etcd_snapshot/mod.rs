@@ -32,6 +32,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use prost::Message;
+use raftkv_base::FileLock;
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_store::backup::{Bounds, State};
 use sha2::{Digest, Sha256};
@@ -116,6 +117,7 @@ pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Snapsh
 struct EtcdSnapshot {
     database: BoltDatabase,
     has_checksum: bool,
+    _lock: Option<FileLock>,
 }
 
 impl EtcdSnapshot {
@@ -124,12 +126,13 @@ impl EtcdSnapshot {
         let size = file.metadata()?.len();
         // The size of the database is a multiple of 512 bytes, so the remainder shows whether a
         // SHA-256 follows it.
+        let mut _lock = None;
         match size % 512 {
-            0 => lock(&file)?,
+            0 => _lock = Some(lock(file.try_clone()?)?),
             SHA256_BYTES => verify(&file, size - SHA256_BYTES)?,
             _ => return Err(corrupt("it is truncated, or has extra bytes at its end; use another copy")),
         }
-        Ok(EtcdSnapshot { database: BoltDatabase::open(file)?, has_checksum: size % 512 == SHA256_BYTES })
+        Ok(EtcdSnapshot { database: BoltDatabase::open(file)?, has_checksum: size % 512 == SHA256_BYTES, _lock })
     }
 
     /// Returns the revision of the last compaction, finished or not, or 0.
@@ -208,9 +211,9 @@ fn leading_number(bytes: &[u8]) -> io::Result<u64> {
     revision.ok_or_else(|| corrupt("it is corrupt: a revision is invalid"))
 }
 
-/// Fails if etcd has the database open, and keeps it from starting while the file is open here.
-pub fn lock(file: &File) -> io::Result<()> {
-    file.try_lock_shared().map_err(|error| match error {
+/// Fails if etcd has the database open, and keeps it from starting until the lock is dropped.
+pub fn lock(file: File) -> io::Result<FileLock> {
+    FileLock::shared(file.into()).map_err(|error| match error {
         TryLockError::WouldBlock => io::Error::other("etcd is still running; stop it first"),
         TryLockError::Error(error) => error,
     })

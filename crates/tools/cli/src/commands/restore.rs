@@ -10,6 +10,7 @@ use raftkv_backup::etcd_directory::{MEMBER, OLD, RENAMED};
 use raftkv_backup::etcd_snapshot::{self, LoadedSnapshot};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, LocalChain, Location, etcd_directory, member_directory};
+use raftkv_base::FileLock;
 use raftkv_config::CLUSTER_DEFAULT;
 use raftkv_log::{Member, MemberId, PeerUrl};
 use raftkv_store::backup::State;
@@ -190,13 +191,13 @@ impl Restore {
     }
 
     /// Fails if etcd runs in the data directory, and keeps it from starting there meanwhile.
-    fn lock_etcd_database(&self) -> Result<Option<File>> {
+    fn lock_etcd_database(&self) -> Result<Option<FileLock>> {
         let database = self.etcd_database();
         if database.is_dir() {
             return Ok(None);
         }
-        match File::open(&database).and_then(|file| etcd_snapshot::lock(&file).map(|()| file)) {
-            Ok(file) => Ok(Some(file)),
+        match File::open(&database).and_then(etcd_snapshot::lock) {
+            Ok(lock) => Ok(Some(lock)),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
             Err(error) => Err(CommandError::Failed(format!("cannot lock {}: {error}", database.display()))),
         }
