@@ -12,7 +12,6 @@ use raftkv_front_end::Api;
 use raftkv_front_end::http::options::Options;
 use raftkv_log::{PeerUrl, Startup};
 use raftkv_net::{Listener, Tls, duplicate};
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -102,11 +101,11 @@ fn is_local(urls: &[PeerUrl]) -> bool {
 
 /// Client ports that are bound but not yet served.
 pub struct Ports {
-    http: Vec<TcpListener>,
+    http: Vec<Listener>,
     /// More addresses of the HTTP port, without TLS.
-    plain: Vec<TcpListener>,
-    metrics: Vec<TcpListener>,
-    redis: Option<TcpListener>,
+    plain: Vec<Listener>,
+    metrics: Vec<Listener>,
+    redis: Option<Listener>,
 }
 
 impl Ports {
@@ -136,20 +135,20 @@ impl Ports {
     }
 
     pub fn http_addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        self.http.iter().map(TcpListener::local_addr).collect()
+        self.http.iter().map(|listener| listener.local_addr()).collect()
     }
 
     pub fn plain_addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        self.plain.iter().map(TcpListener::local_addr).collect()
+        self.plain.iter().map(|listener| listener.local_addr()).collect()
     }
 
     pub fn redis_address(&self) -> io::Result<Option<SocketAddr>> {
-        self.redis.as_ref().map(TcpListener::local_addr).transpose()
+        self.redis.as_ref().map(|listener| listener.local_addr()).transpose()
     }
 
     /// Returns the addresses of the HTTP and Redis ports.
     pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        self.http.iter().chain(&self.redis).map(TcpListener::local_addr).collect()
+        self.http.iter().chain(&self.redis).map(|listener| listener.local_addr()).collect()
     }
 
     /// Starts the front ends in one task.
@@ -174,9 +173,9 @@ impl Ports {
 }
 
 /// Combines the sockets of the HTTP port. The `plain` ones are exempt from TLS.
-fn listeners(ordinary: Vec<TcpListener>, plain: Vec<TcpListener>) -> Vec<Listener> {
-    let plain = plain.into_iter().map(|socket| Listener { socket, is_exempt: true });
-    ordinary.into_iter().map(Listener::from).chain(plain).collect()
+fn listeners(ordinary: Vec<Listener>, plain: Vec<Listener>) -> Vec<Listener> {
+    let plain = plain.into_iter().map(Listener::exempt_from_tls);
+    ordinary.into_iter().chain(plain).collect()
 }
 
 /// The task that serves clients.
@@ -201,7 +200,7 @@ impl Clients {
 }
 
 /// Binds the HTTP port, on loopback only if all of this member's peer URLs are on loopback.
-async fn http(config: &Config, is_local: bool) -> Result<Vec<TcpListener>, Error> {
+async fn http(config: &Config, is_local: bool) -> Result<Vec<Listener>, Error> {
     if let Some(addresses) = &config.listen {
         return bind_each("--listen", addresses).await;
     }
@@ -214,7 +213,7 @@ async fn http(config: &Config, is_local: bool) -> Result<Vec<TcpListener>, Error
 }
 
 /// Binds a port at 127.0.0.1 and, on a machine with IPv6, at ::1.
-async fn loopback(port: u16) -> Result<Vec<TcpListener>, Error> {
+async fn loopback(port: u16) -> Result<Vec<Listener>, Error> {
     loop {
         let ipv4 = bind_loopback(&format!("127.0.0.1:{port}")).await?;
         let bound = ipv4.local_addr().map_err(Error::Runtime)?.port();
@@ -229,12 +228,12 @@ async fn loopback(port: u16) -> Result<Vec<TcpListener>, Error> {
     }
 }
 
-async fn bind_loopback(address: &str) -> Result<TcpListener, Error> {
+async fn bind_loopback(address: &str) -> Result<Listener, Error> {
     let bound = raftkv_net::bind(address).await;
     bound.map_err(|source| Error::Bind { flag: "--port", address: address.to_owned(), source })
 }
 
-async fn bind_each(flag: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, Error> {
+async fn bind_each(flag: &'static str, addresses: &[String]) -> Result<Vec<Listener>, Error> {
     let mut listeners = Vec::new();
     for address in addresses {
         listeners.push(bind(flag, address).await?);
@@ -243,7 +242,7 @@ async fn bind_each(flag: &'static str, addresses: &[String]) -> Result<Vec<TcpLi
 }
 
 /// Binds the address in a flag, and waits for it if necessary.
-async fn bind(flag: &'static str, address: &str) -> Result<TcpListener, Error> {
+async fn bind(flag: &'static str, address: &str) -> Result<Listener, Error> {
     let bound = raftkv_net::bind_when_available(address).await;
     bound.map_err(|source| Error::Bind { flag, address: address.to_owned(), source })
 }

@@ -5,9 +5,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::{env, io};
+use std::time::Instant;
+use std::{env, io, thread};
 
 use raftkv_log::{Options, PeerUrl};
+use raftkv_net::{RETRY_INTERVAL, RETRY_TIMEOUT};
 use raftkv_process::Watchdog;
 use tempfile::TempDir;
 use tracing::info;
@@ -44,10 +46,13 @@ impl TemporaryDir {
     }
 
     pub fn delete(self) -> Result<(), Error> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match fs::remove_dir_all(self.path()) {
                 // After an abort, the log's threads may still create a last file.
-                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && Instant::now() < deadline => {
+                    thread::sleep(RETRY_INTERVAL)
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 deleted => {
                     return deleted.map_err(|source| Error::DeleteTemporary { path: self.path().into(), source });
@@ -57,26 +62,33 @@ impl TemporaryDir {
     }
 }
 
-/// Binds the peer port and advertises its address, unless the options have a URL for this member.
-/// The default is a free port on loopback.
+/// Advertises the address of the peer port, unless the options have a URL for this member. The
+/// default is a free port on loopback.
 ///
-/// The socket stays open, so no other process can take the port before the log serves it.
+/// A free port is bound here, and stays open, so that no other process can take it before the log
+/// serves it. The log binds any other port itself, and retries if it is still in use.
 pub fn bind_peer_port(options: &mut Options) -> Result<(), Error> {
     let startup = &mut options.startup;
     let address = match startup.listen.as_deref() {
-        None => "127.0.0.1:0".to_owned(),
-        Some([address]) => address.clone(),
+        None => "127.0.0.1:0",
+        Some([address]) => address,
         // The log binds several addresses itself.
         Some(_) => return Ok(()),
     };
     // A wildcard or a host name does not tell how peers reach this member.
-    let is_reachable = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_unspecified());
-    if startup.members.is_empty() && startup.advertise.is_none() && is_reachable {
-        let failed = |source| Error::Bind { flag: "--listen-peer", address: address.clone(), source };
-        let listener = TcpListener::bind(&address).map_err(failed)?;
-        let url = PeerUrl::parse(&format!("http://{}", listener.local_addr().map_err(failed)?));
+    let reachable = address.parse::<SocketAddr>().ok().filter(|address| !address.ip().is_unspecified());
+    if let Some(mut address) = reachable
+        && startup.members.is_empty()
+        && startup.advertise.is_none()
+    {
+        if address.port() == 0 {
+            let failed = move |source| Error::Bind { flag: "--listen-peer", address: address.to_string(), source };
+            let listener = TcpListener::bind(address).map_err(failed)?;
+            address = listener.local_addr().map_err(failed)?;
+            options.peer_listener = Some(Arc::new(listener));
+        }
+        let url = PeerUrl::parse(&format!("http://{address}"));
         startup.advertise = Some(vec![url.map_err(|invalid| Error::Usage(invalid.to_string()))?]);
-        options.peer_listener = Some(Arc::new(listener));
     }
     Ok(())
 }

@@ -34,8 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftkv_front_end::Api;
-use raftkv_net::{Connection, ConnectionRejection, Port, Protocol, Tls};
-use tokio::net::TcpListener;
+use raftkv_net::{Connection, ConnectionRejection, Listener, Port, Protocol, Tls};
 use tokio_util::sync::CancellationToken;
 
 use self::client::ClientState;
@@ -48,7 +47,7 @@ use self::sentinel::{Endpoint, Sentinel};
 /// Serves clients until `stop` is canceled. Returns when the commands in flight have finished.
 ///
 /// Clients reach this port at `advertised`, which is `HOST:PORT`.
-pub async fn serve(api: Arc<Api>, listener: TcpListener, advertised: String, tls: Tls, stop: CancellationToken) {
+pub async fn serve(api: Arc<Api>, listener: Listener, advertised: String, tls: Tls, stop: CancellationToken) {
     if let Ok(address) = listener.local_addr() {
         api.redis_port.get_or_init(|| address.port());
     }

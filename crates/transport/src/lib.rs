@@ -58,8 +58,7 @@ use raft::eraftpb::Message;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl, Process};
-use raftkv_net::Tls;
-use tokio::net::TcpListener;
+use raftkv_net::{Listener, Tls};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -114,7 +113,7 @@ impl Transport {
     /// `peers` may contain this member, which is ignored.
     pub fn start(
         settings: Settings,
-        listeners: Vec<TcpListener>,
+        listeners: Vec<Listener>,
         peers: Vec<Member>,
         events: mpsc::Sender<PeerEvent>,
         shutdown: CancellationToken,

@@ -13,8 +13,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raftkv_front_end::Api;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
-use tokio::net::TcpListener;
+use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -25,7 +24,7 @@ const CONNECTIONS_MAX: usize = 64;
 const BUFFER_BYTES_MAX: usize = 16 << 10;
 
 /// Serves `/metrics`, `/health`, `/livez`, `/readyz` and `/version` until `stop` is cancelled.
-pub async fn serve_metrics(api: Arc<Api>, listeners: Vec<TcpListener>, stop: CancellationToken) {
+pub async fn serve_metrics(api: Arc<Api>, listeners: Vec<Listener>, stop: CancellationToken) {
     let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
     raftkv_net::serve(listeners, Tls::default(), MetricsPort(api), limits, Default::default(), stop).await;
 }

@@ -11,10 +11,9 @@ use parking_lot::Mutex;
 use raftkv_channels::{ChangeFailure, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
-use raftkv_net::Tls;
+use raftkv_net::{Listener, Tls};
 use raftkv_transport as transport;
 use raftkv_transport::{InboundPeers, StartupPort};
-use tokio::net::TcpListener;
 use tracing::debug;
 
 use super::address::Machine;
@@ -99,7 +98,7 @@ impl RealEnvironment {
     }
 
     /// Passes the peer port on to the transport.
-    pub fn take_listeners(&self) -> Vec<TcpListener> {
+    pub fn take_listeners(&self) -> Vec<Listener> {
         self.tls.peer_names.set_accepts_all(false);
         self.bound.lock().take().expect("startup has bound the peer port").port.into_listeners()
     }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use raftkv_cluster::PeerUrl;
-use raftkv_net::{resolve, source_address};
+use raftkv_net::{Listener, resolve, source_address};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -24,7 +24,7 @@ const PORTS_TRIED_MAX: usize = 100;
 /// For a URL with a host name, the member listens on all interfaces, because the name's address may
 /// change while it runs. The name may also be unknown until a pod has started, or resolve to a NAT
 /// gateway or to 127.0.1.1.
-pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, StartError> {
+pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Result<Vec<Listener>, StartError> {
     let mut listeners = Vec::new();
     if let Some(addresses) = addresses {
         for address in addresses {
@@ -58,9 +58,9 @@ pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Resul
 }
 
 /// Registers a socket that is already bound with the current runtime.
-pub fn adopt(listener: &std::net::TcpListener) -> io::Result<TcpListener> {
+pub fn adopt(listener: &std::net::TcpListener) -> io::Result<Listener> {
     listener.set_nonblocking(true)?;
-    TcpListener::from_std(listener.try_clone()?)
+    TcpListener::from_std(listener.try_clone()?).map(Listener::from)
 }
 
 /// Returns the addresses of a URL, or none if the lookup fails.
@@ -123,7 +123,7 @@ pub async fn routed_url(join: &[PeerUrl]) -> Option<PeerUrl> {
 }
 
 /// Whether one of the listeners is at this address, perhaps under another name.
-async fn is_served(address: &str, listeners: &[TcpListener]) -> bool {
+async fn is_served(address: &str, listeners: &[Listener]) -> bool {
     // If the name cannot be resolved, binding reports the error.
     let mut found = lookup_host(address).await.into_iter().flatten();
     found.any(|resolved| {

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tokio::net::{TcpSocket, lookup_host};
 use tracing::warn;
+
+use super::listener::Listener;
 
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: u32 = 1024;
@@ -21,13 +22,13 @@ const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Binds `HOST:PORT`. If the port is in use, it retries for [`RETRY_TIMEOUT`].
-pub async fn bind(address: &str) -> io::Result<TcpListener> {
+pub async fn bind(address: &str) -> io::Result<Listener> {
     bind_any(lookup_host(address).await?.collect()).await
 }
 
 /// Binds `HOST:PORT` like [`bind`], but waits until the name resolves and the machine has the
 /// address. At boot, DHCP and DNS may be slower than the service manager.
-pub async fn bind_when_available(address: &str) -> io::Result<TcpListener> {
+pub async fn bind_when_available(address: &str) -> io::Result<Listener> {
     let mut log_at = Instant::now();
     loop {
         let error = match lookup_host(address).await {
@@ -47,7 +48,7 @@ pub async fn bind_when_available(address: &str) -> io::Result<TcpListener> {
 }
 
 /// Binds the first address that works.
-async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<TcpListener> {
+async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<Listener> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let mut failure =
@@ -68,7 +69,7 @@ async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<TcpListener> {
 }
 
 /// Binds a port on all interfaces.
-pub async fn bind_all(port: u16) -> io::Result<TcpListener> {
+pub async fn bind_all(port: u16) -> io::Result<Listener> {
     // An IPv6 socket also accepts IPv4 connections. Fall back to IPv4 if there is no IPv6.
     match bind(&format!("[::]:{port}")).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(&format!("0.0.0.0:{port}")).await,
@@ -76,21 +77,29 @@ pub async fn bind_all(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-/// Returns more handles for the same sockets. A port stays bound until all its handles are dropped.
-pub fn duplicate(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>> {
-    let mut duplicates = Vec::new();
-    for listener in listeners {
-        let descriptor = listener.as_fd().try_clone_to_owned()?;
-        duplicates.push(TcpListener::from_std(descriptor.into())?);
-    }
-    Ok(duplicates)
-}
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // A restart need not wait until old connections have timed out. SO_REUSEPORT is never set: a
     // second process could bind.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(BACKLOG).map(Listener::owning)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    #[cfg_attr(not(target_os = "linux"), ignore = "only Linux can shut down a listening socket")]
+    #[tokio::test]
+    async fn port_is_free_although_a_child_has_the_socket() {
+        // Other tests use 127.0.0.1, so none of them can take the port in between.
+        let listener = bind("127.0.0.77:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let _copy_in_child = listener.as_fd().try_clone_to_owned().unwrap();
+        drop(listener);
+        listen(address).unwrap();
+    }
 }

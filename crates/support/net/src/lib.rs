@@ -10,6 +10,7 @@ mod bind;
 mod connection;
 mod encrypted;
 mod limits;
+mod listener;
 mod open_connections;
 mod peer_address;
 mod protocol;
@@ -26,11 +27,12 @@ pub use raftkv_tls::{
     Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, TlsSources, explain, is_other_protocol,
 };
 
-pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
+pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available};
 pub use self::connection::Connection;
 pub use self::limits::PortLimits;
+pub use self::listener::{Listener, duplicate};
 pub use self::protocol::{ConnectionRejection, Protocol};
 pub use self::resolve::resolve;
 pub use self::route::source_address;
-pub use self::serve::{Listener, serve};
+pub use self::serve::serve;
 pub use self::tls::{DialError, PlainConnections, TLS_FIRST_BYTE, Tls};

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +16,7 @@ use tracing::{error, info, warn};
 
 use super::acceptor::Acceptor;
 use super::limits::PortLimits;
+use super::listener::Listener;
 use super::open_connections::OpenConnections;
 use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
@@ -27,20 +28,6 @@ const REJECTIONS_MAX: usize = 128;
 
 /// The delay after a failed accept, usually because file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// A listening socket of a port.
-#[derive(Debug)]
-pub struct Listener {
-    pub socket: TcpListener,
-    /// Whether the operator has exempted this address from the port's TLS.
-    pub is_exempt: bool,
-}
-
-impl From<TcpListener> for Listener {
-    fn from(socket: TcpListener) -> Self {
-        Listener { socket, is_exempt: false }
-    }
-}
 
 /// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
 /// finish, and returns when the last connection has ended. Dropping the future ends all connections
@@ -191,7 +178,7 @@ impl<P: Protocol> Connections<P> {
 async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, bool)> {
     poll_fn(|cx| {
         for listener in listeners {
-            if let Poll::Ready(accepted) = listener.socket.poll_accept(cx) {
+            if let Poll::Ready(accepted) = listener.poll_accept(cx) {
                 return Poll::Ready(accepted.map(|(stream, _)| (stream, listener.is_exempt)));
             }
         }
@@ -209,6 +196,7 @@ fn is_client_error(error: &io::Error) -> bool {
 mod tests {
     use std::collections::BTreeSet;
     use std::net::SocketAddr;
+    use tokio::net::TcpListener;
 
     use raftkv_tls::{ClientConfig, ClientSettings, Keyring, Port, Secret, SecretSource, TlsSources};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};

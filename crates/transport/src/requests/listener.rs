@@ -18,8 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raftkv_cluster::discovery::{ClusterView, Report};
-use raftkv_net::{Connection, ConnectionRejection, Protocol};
-use tokio::net::TcpListener;
+use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -51,7 +50,7 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 const CONNECTIONS_MAX: usize = 256;
 
 /// Serves peers until the transport closes.
-pub async fn serve(supervisor: Arc<PeerSupervisor>, listeners: Vec<TcpListener>) {
+pub async fn serve(supervisor: Arc<PeerSupervisor>, listeners: Vec<Listener>) {
     let limits = raftkv_net::PortLimits { connections_max: CONNECTIONS_MAX, ..raftkv_net::PortLimits::default() };
     let open = supervisor.shared.connections.clone();
     let stop = supervisor.shared.tasks.stop.clone();

@@ -15,8 +15,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raftkv_cluster::discovery::Report;
-use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
-use tokio::net::TcpListener;
+use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -32,19 +31,14 @@ const CONNECTIONS_MAX: usize = 256;
 
 /// The bound peer port of a member that is starting.
 pub struct StartupPort {
-    listeners: Vec<TcpListener>,
+    listeners: Vec<Listener>,
     report: watch::Sender<Report>,
     _stop: DropGuard,
 }
 
 impl StartupPort {
     /// Serves `report` on the listeners.
-    pub fn serve(
-        listeners: Vec<TcpListener>,
-        tls: Tls,
-        report: Report,
-        inbound_peers: InboundPeers,
-    ) -> io::Result<Self> {
+    pub fn serve(listeners: Vec<Listener>, tls: Tls, report: Report, inbound_peers: InboundPeers) -> io::Result<Self> {
         // The task uses duplicates, so that the port stays bound when the transport takes over.
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let report = watch::Sender::new(report);
@@ -60,7 +54,7 @@ impl StartupPort {
     }
 
     /// Stops serving, and returns the listeners for the transport.
-    pub fn into_listeners(self) -> Vec<TcpListener> {
+    pub fn into_listeners(self) -> Vec<Listener> {
         self.listeners
     }
 }

@@ -79,9 +79,9 @@ fn reserve_port() -> (TcpSocket, PeerUrl) {
     }
 }
 
-fn listen() -> (TcpListener, PeerUrl) {
+fn listen() -> (Listener, PeerUrl) {
     let (socket, url) = reserve_port();
-    (socket.listen(1024).unwrap(), url)
+    (socket.listen(1024).unwrap().into(), url)
 }
 
 /// Returns a URL that refuses connections. Port 1 is below the ephemeral range, so no test gets it.
@@ -94,14 +94,14 @@ fn member(id: u64, url: &PeerUrl) -> Member {
 }
 
 impl Node {
-    fn start(id: u64, boot: u64, listener: TcpListener, url: &PeerUrl, peers: Vec<Member>) -> Node {
+    fn start(id: u64, boot: u64, listener: Listener, url: &PeerUrl, peers: Vec<Member>) -> Node {
         Node::start_with(id, boot, listener, url, peers, Arc::new(NoSnapshots))
     }
 
     fn start_with(
         id: u64,
         boot: u64,
-        listener: TcpListener,
+        listener: Listener,
         url: &PeerUrl,
         peers: Vec<Member>,
         snapshots: Arc<dyn SnapshotFiles>,

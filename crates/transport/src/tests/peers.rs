@@ -14,7 +14,7 @@ async fn last_member_to_start_connects_to_all_peers() {
     early[0].connected(2).await;
     early[1].connected(1).await;
     let start = std::time::Instant::now();
-    let listener = late.listen(1024).unwrap();
+    let listener = late.listen(1024).unwrap().into();
     let mut late = Node::start(3, 1, listener, &late_url, members);
     let (mut accepted, mut attached) = (0, 0);
     late.event("the streams from and to both others", |event| {
@@ -66,10 +66,10 @@ async fn dead_urls_are_tried_last() {
 
 #[tokio::test]
 async fn restarted_peer_reconnects() {
-    let ((first, one_url), (second, url)) = (listen(), listen());
+    let ((first, one_url), (second, url)) = (listen(), reserve_port());
     // The test keeps the socket open, so that no other process gets the port during the restart.
-    let socket = second.into_std().unwrap();
-    let reopen = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let socket = second.listen(1024).unwrap().into_std().unwrap();
+    let reopen = || tokio::net::TcpListener::from_std(socket.try_clone().unwrap()).unwrap().into();
     let mut one = Node::start(1, 1, first, &one_url, vec![member(2, &url)]);
     let mut two = Node::start(2, 1, reopen(), &url, vec![member(1, &one_url)]);
     one.connected(2).await;

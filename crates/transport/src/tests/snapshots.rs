@@ -169,10 +169,10 @@ async fn pair(files: &Arc<Files>) -> (Node, Node, Arc<Mutex<Fault>>) {
 }
 
 /// Listens with small receive buffers. The default ones could hold half of a large file.
-fn listen_with_small_buffers() -> (TcpListener, PeerUrl) {
+fn listen_with_small_buffers() -> (Listener, PeerUrl) {
     let (socket, url) = reserve_port();
     socket.set_recv_buffer_size(256 << 10).unwrap();
-    (socket.listen(1024).unwrap(), url)
+    (socket.listen(1024).unwrap().into(), url)
 }
 
 /// What the proxy does to a connection after its first MiB.
