@@ -11,12 +11,11 @@ use std::collections::BTreeSet;
 use std::future;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use raftkv_channels::{ChangeReply, ClusterChange};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::{LogSummary, MemberId, PeerUrl, Process};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::IO_TIMEOUT;
@@ -108,13 +107,12 @@ pub type PeerCheck = Result<(), PeerRejection>;
 pub struct EventSender {
     events: mpsc::Sender<PeerEvent>,
     /// Peers whose [`PeerEvent::Unreachable`] waits for capacity in the channel.
-    unreachable: Mutex<BTreeSet<MemberId>>,
-    unreachable_added: Notify,
+    unreachable: watch::Sender<BTreeSet<MemberId>>,
 }
 
 impl EventSender {
     pub fn new(events: mpsc::Sender<PeerEvent>) -> Self {
-        EventSender { events, unreachable: Mutex::default(), unreachable_added: Notify::new() }
+        EventSender { events, unreachable: watch::Sender::default() }
     }
 
     /// Sends an event. Waits while the channel is full.
@@ -141,22 +139,22 @@ impl EventSender {
     ///
     /// [`EventSender::send_unreachable`] sends the event.
     pub fn report_unreachable(&self, peer: MemberId) {
-        if self.unreachable.lock().insert(peer) {
-            self.unreachable_added.notify_one();
-        }
+        self.unreachable.send_if_modified(|peers| peers.insert(peer));
     }
 
     /// Sends the event for each reported peer, until the task is cancelled.
     pub async fn send_unreachable(&self) {
-        loop {
-            self.unreachable_added.notified().await;
-            while let Some(peer) = self.next_unreachable() {
+        let mut reported = self.unreachable.subscribe();
+        while reported.wait_for(|peers| !peers.is_empty()).await.is_ok() {
+            if let Some(peer) = self.next_unreachable() {
                 self.send(PeerEvent::Unreachable { peer }).await;
             }
         }
     }
 
     fn next_unreachable(&self) -> Option<MemberId> {
-        self.unreachable.lock().pop_first()
+        let mut next = None;
+        self.unreachable.send_modify(|peers| next = peers.pop_first());
+        next
     }
 }

@@ -6,27 +6,24 @@
 
 use std::task::{Context, Waker};
 
-use parking_lot::Mutex;
 use raftkv_net::Connection;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 /// Holds at most one unused connection.
 #[derive(Default)]
 pub struct ReverseSlot {
-    connection: Mutex<Option<Connection>>,
-    arrived: Notify,
+    connection: watch::Sender<Option<Connection>>,
 }
 
 impl ReverseSlot {
     /// Stores a connection, and closes the previous one.
     pub fn put(&self, connection: Connection) {
-        *self.connection.lock() = Some(connection);
-        self.arrived.notify_one();
+        self.connection.send_replace(Some(connection));
     }
 
     /// Takes the connection, unless the peer has closed it. The peer then opens the next one.
     pub fn take(&self) -> Option<Connection> {
-        let mut connection = self.connection.lock().take()?;
+        let mut connection = self.connection.send_replace(None)?;
         // Poll once, without waiting.
         let is_closed = connection.poll_closed(&mut Context::from_waker(Waker::noop())).is_ready();
         if is_closed { None } else { Some(connection) }
@@ -34,10 +31,11 @@ impl ReverseSlot {
 
     /// Waits for a connection, and takes it.
     pub async fn next(&self) -> Connection {
+        let mut slot = self.connection.subscribe();
         loop {
-            match self.take() {
-                Some(connection) => return connection,
-                None => self.arrived.notified().await,
+            drop(slot.wait_for(Option::is_some).await.expect("this value has the sender"));
+            if let Some(connection) = self.take() {
+                return connection;
             }
         }
     }

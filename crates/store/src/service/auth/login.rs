@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Handle;
 use sha2::{Digest, Sha256};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -55,13 +55,13 @@ pub(crate) struct Logins {
     /// The tokens that a request has used since their last renewal, or that an open stream holds.
     tokens: Mutex<BTreeMap<TokenHash, Arc<Login>>>,
     /// Wakes the idle streams when a login may have ended.
-    revoked: Notify,
+    revoked: watch::Sender<()>,
 }
 
 impl Logins {
     pub fn new(LoginPolicy { hasher, token_ttl }: LoginPolicy, hashing_bytes: u64) -> Arc<Self> {
         let passwords = Passwords::new(hasher, hashing_bytes);
-        Arc::new(Logins { passwords, token_ttl, tokens: Mutex::default(), revoked: Notify::new() })
+        Arc::new(Logins { passwords, token_ttl, tokens: Mutex::default(), revoked: watch::Sender::default() })
     }
 
     /// Wakes the idle streams whose login may have ended. Busy ones check it with each message.
@@ -89,7 +89,7 @@ impl Logins {
             }
             if !ended.is_empty() || auth.version() != known_version {
                 known_version = auth.version();
-                self.revoked.notify_waiters();
+                self.revoked.send_replace(());
             }
         }
     }
@@ -192,12 +192,12 @@ impl Session<'_> {
     /// Waits until the caller's login has ended, and returns the denial. That takes up to 1 s after
     /// this member has applied the revocation.
     pub async fn until_revoked(&self) -> Error {
+        let mut revoked = self.service.logins.revoked.subscribe();
         loop {
-            let revoked = self.service.logins.revoked.notified();
             if let Err(denial) = self.check(Requirement::User) {
                 return Error::Apply(denial.into());
             }
-            revoked.await;
+            revoked.changed().await.expect("the service has the sender");
         }
     }
 

@@ -13,11 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use raftkv_log::internal::{Memory, request_timeout};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle, Rejection, Space};
 use raftkv_memory_budget::Charge;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::results;
@@ -40,9 +39,8 @@ pub struct LargeWrites {
     log: Handle<Store>,
     /// Keeps the waiting writes in arrival order. The clients' memory budget bounds their number.
     turn: tokio::sync::Mutex<()>,
-    window: Mutex<WriteWindow>,
-    /// Wakes the write whose turn it is.
-    finished: Notify,
+    /// A finished write wakes the one whose turn it is.
+    window: watch::Sender<WriteWindow>,
 }
 
 impl LargeWrites {
@@ -52,7 +50,7 @@ impl LargeWrites {
             drain_time: DRAIN_TIME_MAX.min(request_timeout(&log) / SHARE_DIVISOR),
             ..WriteWindow::default()
         };
-        LargeWrites { log, turn: Default::default(), window: Mutex::new(window), finished: Notify::new() }
+        LargeWrites { log, turn: Default::default(), window: watch::Sender::new(window) }
     }
 
     /// Writes an envelope to the log once it fits into the window. Rejects it if that takes longer
@@ -67,8 +65,7 @@ impl LargeWrites {
         // If the client leaves, the write stays in the log, so it must stay in the window, too.
         let task = tokio::spawn(async move {
             let written = self.log.write(encoded).await;
-            self.window.lock().finish(bytes, written.is_ok(), Instant::now());
-            self.finished.notify_one();
+            self.window.send_modify(|window| window.finish(bytes, written.is_ok(), Instant::now()));
             let mut applied = written?;
             if let Some(reservation) = reservation {
                 results::attach(reservation, &mut applied.output);
@@ -80,8 +77,9 @@ impl LargeWrites {
 
     async fn admit(&self, bytes: usize) {
         let _turn = self.turn.lock().await;
-        while !self.window.lock().try_admit(bytes, Instant::now()) {
-            self.finished.notified().await;
+        let mut finished = self.window.subscribe();
+        while !self.window.send_if_modified(|window| window.try_admit(bytes, Instant::now())) {
+            finished.changed().await.expect("this value has the sender");
         }
     }
 }
