@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use raftkv_base::Preemptible;
 
 use crate::WriteSnapshot;
 
@@ -24,10 +25,11 @@ pub struct StateChecks {
     recent: Mutex<RecentHashes>,
     /// Writing a snapshot or a backup has found the state corrupt, so the node must verify it.
     pub needs_verification: AtomicBool,
-    /// The member has just restarted, and no leader has compared its log yet.
-    pub is_unconfirmed: AtomicBool,
+    /// The member has just restarted, and no leader has compared its log yet. Clearing it publishes
+    /// the result in `has_diverged`, so that needs `Release`, and reading it `Acquire`.
+    pub is_unconfirmed: Preemptible<AtomicBool>,
     /// The state contradicts the cluster's, so that no client may see it.
-    pub has_diverged: AtomicBool,
+    pub has_diverged: Preemptible<AtomicBool>,
     /// The directories with files that the member has set aside.
     pub set_aside: Mutex<Vec<PathBuf>>,
     /// The path of an open directory that was moved or unmounted, and now holds no store.

@@ -25,6 +25,7 @@ mod lock;
 mod maintenance;
 mod methods;
 mod metrics;
+mod ready_queue;
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub mod testing;
 mod txn;

@@ -9,9 +9,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Waker};
 
 use futures_util::stream::{StreamExt, try_unfold};
 use raftkv_etcd_proto::etcdserverpb::watch_create_request::FilterType;
@@ -20,12 +18,12 @@ use raftkv_etcd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchR
 use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
 use raftkv_store::{self as store, ApplyError, Denial, KeyEntry, Rejection, WatchPosition, Watcher};
-use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::coop;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::convert::{key_value, keys};
+use crate::ready_queue::ReadyQueue;
 use crate::{EtcdServices, Messages, Queued, error};
 
 /// How often per progress interval a stream looks for idle watchers.
@@ -46,15 +44,13 @@ const NO_WATCH_ID: i64 = -1;
 
 impl EtcdServices {
     pub fn watch(self, requests: Messages<Queued<WatchRequest>>) -> Messages<WatchResponse> {
-        let (ready_sender, ready) = mpsc::unbounded_channel();
         let stream = WatchStream {
             etcd: self,
             requests: Some(requests),
             watches: HashMap::new(),
             ended: HashSet::new(),
             next_id: 0,
-            ready_sender,
-            ready,
+            ready: ReadyQueue::new(),
             fragmented: None,
             progress: None,
             waiting_progress: 0,
@@ -74,9 +70,7 @@ struct WatchStream {
     /// Watchers that ended because of a compaction or a denial. A client may still cancel them.
     ended: HashSet<i64>,
     next_id: i64,
-    /// The IDs of the watchers that may have events. Each is in the queue at most once.
-    ready_sender: UnboundedSender<i64>,
-    ready: UnboundedReceiver<i64>,
+    ready: ReadyQueue,
     /// The watcher that has sent a fragment. It continues first, as clientv3 expects.
     fragmented: Option<i64>,
     /// The progress request that is being served.
@@ -104,23 +98,8 @@ struct Watch {
     /// The request, without its keys.
     options: WatchCreateRequest,
     last_sent: Instant,
-    wake: Arc<Enqueue>,
-}
-
-/// Puts a watcher into its stream's queue when it is woken.
-struct Enqueue {
-    id: i64,
-    is_queued: AtomicBool,
-    ready: UnboundedSender<i64>,
-}
-
-impl Wake for Enqueue {
-    fn wake(self: Arc<Self>) {
-        if !self.is_queued.swap(true, Ordering::AcqRel) {
-            // The stream may have ended.
-            self.ready.send(self.id).ok();
-        }
-    }
+    /// Puts the watcher into the stream's queue.
+    waker: Waker,
 }
 
 impl WatchStream {
@@ -167,8 +146,7 @@ impl WatchStream {
                 Some(queued) => return self.serve(queued).await,
                 None => self.requests = None,
             },
-            Some(id) = self.ready.recv() => if let Some(watch) = self.watches.get(&id) {
-                watch.wake.is_queued.store(false, Ordering::Release);
+            id = self.ready.next() => if self.watches.contains_key(&id) {
                 return self.read(id).await;
             },
             () = started, if self.waiting_progress > 0 => self.start_progress(),
@@ -236,11 +214,11 @@ impl WatchStream {
         if request.progress_notify {
             self.idle_check.get_or_insert(last_sent + self.etcd.api.limits.etcd_progress_interval);
         }
-        let wake = Arc::new(Enqueue { id, is_queued: AtomicBool::new(false), ready: self.ready_sender.clone() });
+        let waker = self.ready.waker(id);
         // Queues the first read, because the history may already have events.
-        wake.clone().wake();
+        waker.wake_by_ref();
         self.ended.remove(&id);
-        self.watches.insert(id, Watch { watcher, options: request, last_sent, wake });
+        self.watches.insert(id, Watch { watcher, options: request, last_sent, waker });
         Ok(WatchResponse { watch_id: id, ..created })
     }
 
@@ -412,9 +390,8 @@ impl WatchStream {
         }
 
         // Queues the watcher again: now if it has more events, and otherwise at its next change.
-        let waker = Waker::from(watch.wake.clone());
-        if watch.watcher.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
-            waker.wake();
+        if watch.watcher.poll_changed(&mut Context::from_waker(&watch.waker)).is_ready() {
+            watch.waker.wake_by_ref();
         }
         // The last fragment is sent even if it is empty, because the client waits for it.
         if events.is_empty() && !was_fragmented {

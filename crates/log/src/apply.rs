@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use parking_lot::Mutex;
-use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::{Preemptible, blocking};
 use raftkv_channels as channel;
 use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
@@ -33,7 +33,7 @@ pub type View<S> = Arc<SharedState<S>>;
 /// What the applier shares with the readers of the state.
 #[derive(Debug)]
 pub struct SharedState<S> {
-    state: RwLock<S>,
+    state: Preemptible<RwLock<S>>,
     /// Whether the state has freed its memory, because a snapshot is about to replace it. It
     /// changes only under the write lock.
     is_unloaded: AtomicBool,
@@ -104,7 +104,7 @@ pub struct Applier<S> {
     view: View<S>,
     /// The request IDs of the applied writes, to detect duplicates.
     seen: Mutex<SeenRequests>,
-    changed: watch::Sender<()>,
+    changed: Preemptible<watch::Sender<()>>,
 }
 
 impl<S: StateMachine> Applier<S> {
@@ -113,7 +113,7 @@ impl<S: StateMachine> Applier<S> {
         let clock = Arc::<Clock>::default();
         // The term of the last entry is unknown here. 0 counts as that of a former leader.
         clock.on_applied(0, state.last_entry_time());
-        let state = RwLock::new(state);
+        let state = Preemptible::new(RwLock::new(state));
         let is_joining = AtomicBool::new(false);
         let cluster_id = OnceLock::new();
         let view = Arc::new(SharedState {
@@ -127,7 +127,7 @@ impl<S: StateMachine> Applier<S> {
             usage: Arc::default(),
             advisor: Arc::default(),
         });
-        Applier { view, seen: Mutex::default(), changed }
+        Applier { view, seen: Mutex::default(), changed: Preemptible::new(changed) }
     }
 
     pub fn view(&self) -> View<S> {
@@ -137,7 +137,7 @@ impl<S: StateMachine> Applier<S> {
     /// Returns the state. No [`View`] of it may exist.
     pub(super) fn into_state(self) -> S {
         let view = Arc::into_inner(self.view).expect("the state has no readers");
-        view.state.into_inner().unwrap_or_else(PoisonError::into_inner)
+        view.state.into_inner().into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the cluster ID. Later calls have no effect.
@@ -427,6 +427,7 @@ mod tests {
     use raftkv_channels::RequestId;
     use raftkv_channels::clock::Timestamp;
     use raftkv_cluster::{LogPosition, MemberId};
+    use raftkv_interleavings::{block_on, explore, spawn};
 
     use super::*;
 
@@ -678,5 +679,42 @@ mod tests {
             Commit::Apply { position: LogPosition { index, term: 1 }, payload, replies: vec![reply] }
         });
         Applier::new(Referenced::initial(1)).apply(commits).unwrap();
+    }
+
+    /// Waits for a change of the number of commands, which `change` causes on another thread.
+    fn race_with_reader(change: impl Fn(&Applier<Large>) + Copy + Send + Sync + 'static) {
+        explore(move || {
+            let applier = Arc::new(Applier::new(Large { view: OnceLock::new(), commands: 7, applied: 1 }));
+            let mut changes = applier.view.changes();
+            let changing = applier.clone();
+            spawn(move || change(&changing));
+            while applier.view.state().commands == 7 {
+                block_on(changes.changed()).unwrap();
+            }
+        });
+    }
+
+    #[test]
+    fn race_with_write_wakes_the_reader() {
+        for command in ["short", "long"] {
+            race_with_reader(move |applier| {
+                let payload = Payload::one(RequestId { node: MemberId(1), boot: 1, counter: 1 }, command.into());
+                let commit =
+                    Commit::Apply { position: LogPosition { index: 2, term: 1 }, payload, replies: vec![None] };
+                // As in `run`. `apply` would notify once more at its end.
+                if let Some(slow) = applier.apply_fast([commit]).unwrap() {
+                    applier.apply_slow(slow).unwrap();
+                }
+            });
+        }
+    }
+
+    #[test]
+    fn race_with_restore_wakes_the_reader() {
+        race_with_reader(|applier| {
+            let mut snapshot = Vec::new();
+            SeenRequests::default().write(&mut snapshot).unwrap();
+            applier.restore(2, &mut &snapshot[..]).unwrap();
+        });
     }
 }

@@ -163,7 +163,7 @@ impl<S: StateMachine> Handle<S> {
         if self.is_joining() {
             return Err(Rejection::Behind);
         }
-        if checks.is_unconfirmed.load(Ordering::Relaxed) {
+        if checks.is_unconfirmed.load(Ordering::Acquire) {
             // The barrier waits for contact with a leader, which compares the logs. Without a
             // leader, the read goes ahead. The box keeps the future of the common case small.
             let waited = Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await;

@@ -188,7 +188,7 @@ impl<A: Send + 'static> Node<A> {
         if !released.is_empty() {
             // A leader has responded, so it has compared this member's log. Stale reads wait for
             // that after a restart.
-            self.integrity.checks.is_unconfirmed.store(false, Ordering::Relaxed);
+            self.integrity.checks.is_unconfirmed.store(false, Ordering::Release);
         }
         let is_loading = self.commits.is_loading();
         let mut replies = Vec::with_capacity(released.len());

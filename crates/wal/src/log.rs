@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use raft::eraftpb::HardState;
+use raftkv_base::Preemptible;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{LogPosition, Member, MemberId};
 
@@ -84,7 +85,7 @@ pub(crate) struct WalStats {
     pub(crate) segments: AtomicU64,
     pub(crate) segments_bytes: AtomicU64,
     pub(crate) active_bytes: AtomicU64,
-    pub(crate) active_available_bytes: AtomicU64,
+    pub(crate) active_available_bytes: Preemptible<AtomicU64>,
     pub(crate) syncs: AtomicU64,
     pub(crate) written_bytes: AtomicU64,
     pub(crate) cut_bytes: AtomicU64,

@@ -6,6 +6,7 @@ use std::task::{Context, Waker};
 
 use raftkv_channels::{ProposeReceiver, WriteSnapshot, propose_channel, respond};
 use raftkv_cluster::LogPosition;
+use raftkv_interleavings::{block_on, explore, spawn};
 use tokio::task::JoinSet;
 
 use super::*;
@@ -157,4 +158,23 @@ async fn batch_that_does_not_fit_is_rejected_as_busy() {
     let _all_room = handle.propose_channel.try_reserve_many(CHANNEL_CAPACITY - 1).unwrap();
     let outcome = timeout(Duration::from_secs(1), batched).await;
     assert_eq!(outcome, Ok(Err(Failure::Rejected(Rejection::Busy))));
+}
+
+/// A restarted member learns that it has diverged, while a client starts a stale read.
+#[test]
+fn race_with_log_comparison_rejects_stale_read() {
+    explore(|| {
+        let (sender, _node) = propose_channel(1);
+        // The channel is full, so a read that sends a barrier is rejected without the node's help.
+        sender.try_send(Request::Batch(Vec::new())).unwrap();
+        let (_, leadership) = watch::channel(Leadership::default());
+        let handle = Handle::new(sender, leadership, Applier::new(Empty).view(), Vec::new());
+        let checks = handle.view.checks.clone();
+        checks.is_unconfirmed.store(true, Ordering::Relaxed);
+        spawn(move || {
+            checks.has_diverged.store(true, Ordering::Relaxed);
+            checks.is_unconfirmed.store(false, Ordering::Release);
+        });
+        assert!(block_on(handle.check_stale_read()).is_err());
+    });
 }

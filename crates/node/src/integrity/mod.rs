@@ -23,7 +23,7 @@ mod reports;
 mod verifier;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
@@ -263,7 +263,7 @@ impl Integrity {
     ) -> Result<(), Stopped> {
         self.verify_if_suspect();
         if now.ticks_since_start() == UNCONFIRMED_TIMEOUTS * self.election_ticks {
-            self.checks.is_unconfirmed.store(false, Relaxed);
+            self.checks.is_unconfirmed.store(false, Release);
         }
 
         for response in self.reports.take_responses() {

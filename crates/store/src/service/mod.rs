@@ -34,6 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_base::Preemptible;
 pub use raftkv_json_types::{Hashes, MemoryStatus, Status};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
@@ -128,7 +129,7 @@ pub struct Service {
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
     /// Whether this member is new, and has yet to catch up with its cluster.
-    lacks_users: Arc<AtomicBool>,
+    lacks_users: Arc<Preemptible<AtomicBool>>,
     audit: Arc<Audit>,
     peer_reports: Arc<PeerReports>,
     server_problems: Arc<ServerProblems>,
@@ -197,7 +198,7 @@ impl Service {
     /// empty store, and may be off in the old states that it replays. So clients must wait until it
     /// has [caught up](Service::caught_up) once.
     pub fn lacks_users(self, lacks_users: bool) -> Self {
-        Service { lacks_users: Arc::new(lacks_users.into()), ..self }
+        Service { lacks_users: Arc::new(Preemptible::new(lacks_users.into())), ..self }
     }
 
     /// Wakes watchers, monitors the quota, renews tokens, and writes ticks while this member leads.

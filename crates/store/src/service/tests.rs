@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_channels::Request;
+use raftkv_interleavings::{block_on, explore, spawn};
 use raftkv_log::MemberId;
 use raftkv_memory_budget::SMALL_BYTES_MAX;
 use tokio::time::{Instant, sleep, timeout};
@@ -53,6 +54,23 @@ async fn new_member_admits_only_root_until_caught_up() {
         .await
         .expect("the cluster turns out to be open");
     assert_eq!(admitted(), [true; 3]);
+}
+
+/// The empty store of a new member admits everyone, unlike the store of its cluster.
+#[test]
+fn race_with_catching_up_admits_no_stranger() {
+    explore(|| {
+        let mut member = Member::start();
+        let service = member.service.clone().lacks_users(true);
+        let asked = service.clone();
+        let stranger = spawn(move || asked.session(&caller()).is_permitted(Requirement::User));
+        let caught_up = member.serve(service.caught_up(), |member, barrier| {
+            member.apply(2, Command::Auth(AuthChange::Bootstrap.into()));
+            member.commit(barrier);
+        });
+        block_on(caught_up).unwrap();
+        assert!(!stranger.join().unwrap());
+    });
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@
 //! - [`FileLock`] locks a file until it is dropped.
 //! - [`KeyedLocks`] serializes the tasks that have the same key.
 //! - [`LogThrottle`] limits the rate of a log message.
+//! - [`Preemptible`] lets a test switch threads before each access to a value.
 //! - [`hex()`] encodes bytes as text.
 //! - [`blocking`] keeps blocking work off the async threads.
 //! - [`rare_paths`] lets the simulation reach code that a real workload seldom runs.
@@ -17,6 +18,7 @@ mod file_lock;
 mod hex;
 mod keyed_locks;
 mod log_throttle;
+pub mod preemptible;
 pub mod rare_paths;
 pub mod window;
 
@@ -26,3 +28,4 @@ pub use self::file_lock::FileLock;
 pub use self::hex::hex;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::log_throttle::LogThrottle;
+pub use self::preemptible::Preemptible;

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftkv_base::blocking;
+use raftkv_base::{Preemptible, blocking};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -62,11 +62,11 @@ pub(super) struct AllocationQueue {
     /// Lets only the first allocation of each user try to get memory.
     turns: Turns,
     /// The number of waiting allocations.
-    len: AtomicUsize,
+    len: Preemptible<AtomicUsize>,
     /// The total of the reservations that have bypassed the queue.
     bypass_bytes: AtomicUsize,
-    overdrafts: Mutex<Overdrafts>,
-    released: Notify,
+    overdrafts: Preemptible<Mutex<Overdrafts>>,
+    released: Preemptible<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -377,5 +377,40 @@ struct Charged {
 impl AsRef<[u8]> for Charged {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_interleavings::{block_on, explore, spawn};
+
+    use super::*;
+    use crate::Budget;
+
+    const MIB: usize = 1 << 20;
+
+    fn allocate(account: &Account, bytes: usize) -> Charge {
+        block_on(account.charge(0).wait_in_queue(bytes, false))
+    }
+
+    #[test]
+    fn race_with_release_wakes_the_allocation() {
+        explore(|| {
+            let account = Budget::new(16 * MIB).open();
+            let everything = account.charge(16 * MIB);
+            spawn(move || drop(everything));
+            assert_eq!(allocate(&account, MIB).bytes(), MIB);
+        });
+    }
+
+    #[test]
+    fn race_with_ending_overdraft_begins_the_next() {
+        explore(|| {
+            let account = Budget::new(16 * MIB).open();
+            let _up_to_threshold = account.charge(account.budget().large_bytes_max());
+            let first = allocate(&account, MIB);
+            spawn(move || drop(first));
+            assert_eq!(allocate(&account, MIB).overdraft, 2);
+        });
     }
 }

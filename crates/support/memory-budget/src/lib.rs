@@ -37,7 +37,7 @@ use std::task::Poll;
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
-use raftkv_base::LogThrottle;
+use raftkv_base::{LogThrottle, Preemptible};
 use tokio::time::Instant;
 
 pub use self::cache::Cache;
@@ -66,7 +66,7 @@ const SOCKETS_PER_MILLI: u64 = 20;
 pub struct Budget {
     bytes_max: usize,
     /// The sum of all charges, which `charged_bytes` returns. `used_bytes` adds the sockets to it.
-    charged: AtomicUsize,
+    charged: Preemptible<AtomicUsize>,
     /// The part of `charged` that is in caches, which no eviction frees.
     cache_bytes: AtomicUsize,
     /// The memory of all sockets at the last measurement.
@@ -98,7 +98,7 @@ impl Budget {
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Budget {
             bytes_max,
-            charged: AtomicUsize::new(0),
+            charged: Preemptible::default(),
             cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
             unmeasured_bytes: AtomicUsize::new(0),
@@ -139,8 +139,8 @@ impl Budget {
             transferred_bytes: AtomicUsize::new(0),
             progress_millis: AtomicU64::new(0),
             is_write_blocked: AtomicBool::new(false),
-            is_evicted: AtomicBool::new(false),
-            connection: AtomicWaker::new(),
+            is_evicted: Preemptible::default(),
+            connection: Preemptible::default(),
         });
         let mut accounts = self.accounts.lock();
         // Remove closed accounts only when the list is full, which takes amortized constant time.
@@ -236,9 +236,9 @@ struct AccountUsage {
     /// When the client last kept up with the minimum rate, or began to be measured.
     progress_millis: AtomicU64,
     is_write_blocked: AtomicBool,
-    is_evicted: AtomicBool,
+    is_evicted: Preemptible<AtomicBool>,
     /// Wakes the connection's task when it is evicted.
-    connection: AtomicWaker,
+    connection: Preemptible<AtomicWaker>,
 }
 
 impl Account {

@@ -3,6 +3,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use raftkv_interleavings::{block_on, explore, spawn};
 use tokio::task::yield_now;
 use tokio::time::{advance, interval, interval_at, timeout};
 
@@ -348,4 +349,14 @@ async fn allocation_gets_the_memory_that_it_has_evicted() {
 async fn request_larger_than_the_budget_is_rejected() {
     let rejected = Budget::new(16 * MIB).open().charge_request().grow(13 * MIB).await;
     assert_eq!(rejected, Err(OverBudget { max: 12 * MIB }));
+}
+
+#[test]
+fn race_with_eviction_ends_the_connection() {
+    explore(|| {
+        let account = Budget::unlimited().open();
+        let evicted = account.clone();
+        spawn(move || evicted.evict());
+        block_on(account.until_evicted(pin!(pending())));
+    });
 }

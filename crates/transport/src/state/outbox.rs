@@ -12,6 +12,7 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
+use raftkv_base::Preemptible;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -30,7 +31,7 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The queue of outgoing messages for one peer.
 #[derive(Default)]
 pub struct Outbox {
-    queues: Mutex<OutboxQueues>,
+    queues: Preemptible<Mutex<OutboxQueues>>,
 }
 
 #[derive(Default)]
@@ -256,7 +257,12 @@ fn memory_size(Packet { message, .. }: &Packet) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+    use std::sync::Arc;
+    use std::task::Poll;
+
     use raft::eraftpb::{Entry, Message};
+    use raftkv_interleavings::{block_on, explore, spawn};
 
     use super::*;
 
@@ -374,5 +380,18 @@ mod tests {
         outbox.attach(connection.clone());
         assert!(connection.is_cancelled());
         assert!(!outbox.is_attached());
+    }
+
+    #[test]
+    fn race_with_waiting_stream_loses_no_wake_up() {
+        explore(|| {
+            let outbox = Arc::<Outbox>::default();
+            let stream = outbox.attach(CancellationToken::new());
+            let of_node = outbox.clone();
+            spawn(move || of_node.push([append(0)].into_iter()));
+            block_on(poll_fn(|cx| {
+                if types(outbox.take(stream, cx.waker())).is_empty() { Poll::Pending } else { Poll::Ready(()) }
+            }));
+        });
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 
+use raftkv_base::Preemptible;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_cluster::LogPosition;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -26,7 +27,7 @@ pub struct LogThread {
     pub events: EventHandler,
     /// The appends of the current batch. The buffer is reused.
     pub batch: Vec<Append>,
-    pub queued_bytes: Arc<AtomicU64>,
+    pub queued_bytes: Arc<Preemptible<AtomicU64>>,
     /// The number of the write in progress, or 0 while idle.
     pub current_write: Arc<AtomicU64>,
     /// The number of writes started so far.
@@ -110,7 +111,7 @@ impl LogThread {
             return Ok(());
         };
         self.wal.append(&self.batch)?;
-        let queued = self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed) - batch_bytes;
+        let queued = self.queued_bytes.fetch_sub(batch_bytes, Ordering::Release) - batch_bytes;
         self.wal.metrics.wal_queued_bytes.set(queued.cast_signed());
         (self.events)(WalEvent::Persisted { number });
         // A new log requests its spare at once. Later segments wait, because a compaction may turn

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::thread::{self, JoinHandle};
 
+use raftkv_base::Preemptible;
 use raftkv_cluster::LogPosition;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::WalStatus;
@@ -39,7 +40,7 @@ use crate::{Append, Error, FreeSpace, Wal};
 pub struct Writer {
     pub(crate) work: UnboundedSender<Work>,
     thread: Option<JoinHandle<()>>,
-    queued_bytes: Arc<AtomicU64>,
+    queued_bytes: Arc<Preemptible<AtomicU64>>,
     current_write: Arc<AtomicU64>,
     directory: PathBuf,
     stats: Arc<WalStats>,
@@ -66,7 +67,7 @@ impl Writer {
         let stats = wal.stats.clone();
         let spare = wal.spare.clone();
         let metrics = wal.metrics.clone();
-        let queued_bytes = Arc::<AtomicU64>::default();
+        let queued_bytes = Arc::<Preemptible<AtomicU64>>::default();
         let current_write = Arc::<AtomicU64>::default();
         let directory = wal.directory().to_owned();
         let log_thread = LogThread {
@@ -106,7 +107,7 @@ impl Writer {
 
     /// Returns the number of queued bytes that are not durable yet.
     pub fn queued_bytes(&self) -> u64 {
-        self.queued_bytes.load(Ordering::Relaxed)
+        self.queued_bytes.load(Ordering::Acquire)
     }
 
     /// Returns the sequence number of the write in progress, or 0 if the log thread is idle. The
@@ -122,13 +123,16 @@ impl Writer {
     /// Returns true if `bytes` more bytes fit into the existing segments, after everything that is
     /// queued. Otherwise it requests a spare segment. This never blocks.
     pub fn has_space_for(&self, bytes: u64) -> bool {
+        // The log thread takes the space for a batch, and then removes the batch from the queue.
+        // Reading in the opposite order counts the batch at least once.
+        let queued = self.queued_bytes();
         let active = self.stats.active_available_bytes.load(Ordering::Relaxed);
         let spare = self.spare.available_bytes();
         // A frame does not span segments, so up to a frame's length may stay unused at the end of
         // the active segment. Appends that fit into one of the two files alone need no such margin.
         let both = (active + spare).saturating_sub(FRAME_BYTES_MAX);
         let usable = active.max(spare).max(both);
-        let fits = self.queued_bytes() + bytes <= usable;
+        let fits = queued + bytes <= usable;
         if !fits {
             self.send(Work::NeedSpare);
         }
@@ -208,6 +212,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use raft::eraftpb::Entry;
+    use raftkv_interleavings::{block_on, explore};
 
     use super::*;
     use crate::Options;
@@ -428,6 +433,18 @@ mod tests {
         assert_capacity(FRAME_BYTES_MAX + 1000, whole + 1000);
         writer.append(append(2));
         assert_capacity(1000, whole - writer.queued_bytes());
+    }
+
+    #[test]
+    fn race_with_write_overestimates_no_space() {
+        explore(|| {
+            let (writer, mut log) = manual(&MemoryDisk::new());
+            let bytes_before_append = writer.status().available_bytes;
+            writer.append(append(2));
+            block_on(log.work());
+            raftkv_interleavings::spawn(move || log.iterate());
+            assert!(!writer.has_space_for(bytes_before_append));
+        });
     }
 
     fn manual(disk: &MemoryDisk) -> (Writer, ManualWriter) {

@@ -28,8 +28,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
-use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::{Preemptible, blocking};
 use raftkv_log::Handle;
 use raftkv_log::internal::report_watchers;
 use raftkv_memory_budget::{Account, Charge};
@@ -108,9 +108,9 @@ pub struct Events {
 /// All watchers of a member.
 #[derive(Debug, Default)]
 pub struct Watchers {
-    interests: Mutex<Interests>,
+    interests: Preemptible<Mutex<Interests>>,
     /// Wakes the dispatcher for the first watcher. Without watchers, writes do not wake it.
-    arrived: Notify,
+    arrived: Preemptible<Notify>,
     canceled: AtomicU64,
     pacer: Arc<Pacer>,
 }
@@ -151,7 +151,7 @@ struct Signal {
     /// Set by the dispatcher: the first revision that concerns the watcher and that it may not have
     /// read, or 0 if there is none.
     revision: AtomicU64,
-    waker: AtomicWaker,
+    waker: Preemptible<AtomicWaker>,
     /// Set by the watcher: the revision that it reads next, or 0 if it is caught up.
     reading: AtomicU64,
     account: Account,
@@ -526,7 +526,7 @@ impl Watcher {
         let Summary { revision: newest, explicitly_compacted, .. } = summary;
 
         let revision = AtomicU64::new(0);
-        let waker = AtomicWaker::new();
+        let waker = Preemptible::default();
         let reading = AtomicU64::new(next.revision);
         let token = caller.login.as_ref().and_then(|login| login.token);
         let signal = Arc::new(Signal { revision, waker, reading, account: account.clone(), token });

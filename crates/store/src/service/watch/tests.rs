@@ -1,11 +1,13 @@
 use std::borrow::Cow;
 
 use raftkv_channels::{Commit, Leadership, Payload, RequestId};
+use raftkv_interleavings::{block_on, explore, spawn};
 use raftkv_log::MemberId;
 use raftkv_log::testing::Applier;
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::command::{Block, Command, Envelope, LeaseOption, Op};
@@ -22,19 +24,24 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Returns an empty store with a running dispatcher.
-    async fn start() -> Self {
+    /// Returns an empty store without a dispatcher.
+    fn new() -> Self {
         let applier = Applier::new(Store::from(State::bootstrapped(1)));
         let (requests, _) = mpsc::channel(1);
         let (_, leadership) = watch::channel(Leadership::default());
         let log = Handle::new(requests, leadership, applier.view(), Vec::new());
-        let watchers = Arc::<Watchers>::default();
-        let (of_dispatcher, watched) = (log.clone(), watchers.clone());
+        Fixture { applier, log, watchers: Arc::default() }
+    }
+
+    /// Returns an empty store with a running dispatcher.
+    async fn start() -> Self {
+        let store = Fixture::new();
+        let (of_dispatcher, watched) = (store.log.clone(), store.watchers.clone());
         tokio::spawn(async move {
             tokio::join!(dispatch(&of_dispatcher, &watched), release_backlog(&of_dispatcher, &watched))
         });
         yield_now().await;
-        Fixture { applier, log, watchers }
+        store
     }
 
     fn watch_from(&self, keys: KeyRange<'static>, next: WatchPosition) -> Watcher {
@@ -133,26 +140,25 @@ async fn watcher_skips_changes_of_other_keys() {
     assert_eq!((positions, watcher.is_caught_up), (vec![(2 + own, 1), (2 + keys, own + 1)], true));
 }
 
-/// The dispatcher is at work while the watcher begins to wait on another thread.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn change_is_not_lost_as_watcher_begins_to_wait() {
-    let store = Fixture::start().await;
-    for revision in 2..1000 {
+/// The applier, the dispatcher and the member's first watcher each have a thread.
+#[test]
+fn race_with_dispatcher_loses_no_event() {
+    explore(|| {
+        let (store, stop) = (Arc::new(Fixture::new()), CancellationToken::new());
+        let (log, watchers, stopped) = (store.log.clone(), store.watchers.clone(), stop.clone());
+        spawn(move || block_on(stopped.run_until_cancelled(dispatch(&log, &watchers))));
         let mut watcher = store.watch(KeyRange::One(text("a")));
-        let waiting = {
-            let mut interests = store.watchers.interests.lock();
-            let waiting = tokio::spawn(async move {
-                watcher.changed().await;
-                watcher.position().revision
-            });
-            // Time for the other thread to start.
-            (0..20_000).for_each(|_| std::hint::spin_loop());
-            interests.wake(&[(b"a".to_vec(), revision)]);
-            interests.position = WatchPosition::start_of(revision + 1);
-            waiting
-        };
-        assert_eq!(waiting.await.unwrap(), revision);
-    }
+        let written = store.clone();
+        spawn(move || (2..=3).for_each(|index| written.put(index, b"a")));
+
+        let mut revisions = Vec::new();
+        while revisions.last() != Some(&3) {
+            block_on(watcher.changed());
+            revisions.extend(watcher.read().unwrap().events.iter().map(|event| event.revision));
+        }
+        stop.cancel();
+        assert_eq!(revisions, [2, 3]);
+    });
 }
 
 /// The history may forget changes that do not concern the watcher.
