@@ -18,8 +18,10 @@
 //! what this file leaves out:
 //!
 //! - Snapshots. The log grows forever, in memory and on disk.
-//! - Membership changes. A member that has lost its directory must never start again.
-//! - Linearizable reads. A `GET` reads the local map, which may be behind.
+//! - Membership changes. A member that has lost its directory must never start again: it has
+//!   forgotten its votes, and raft panics when the leader names an entry that it once had.
+//! - Linearizable reads. A `GET` reads the local map, which may be behind. After a restart, even
+//!   acknowledged writes can be missing from it until there is a leader.
 //! - Batching. Each write has its own fsync, and the loop waits for it.
 //! - TLS, authentication and connection limits. A member trusts every raft message.
 
@@ -116,6 +118,7 @@ async fn main() -> Result<()> {
         outboxes.insert(peer, outbox);
     }
 
+    info!("member {id} serves clients at {}, with its data in {dir}", own_url.with_port(port));
     // The node blocks on the disk. It runs on the main thread, so it delays no other task.
     let node = Node { raft, wal, outboxes, commits: publish, waiting: BTreeMap::new() };
     node.run(proposals, messages).await
