@@ -30,10 +30,6 @@ pub struct NodeStatus {
     pub term: u64,
     /// The leader, if it is known. JSON has 0 for `None`.
     #[serde(with = "crate::member_id::none_as_zero")]
-    #[cfg_attr(
-        feature = "schema",
-        schemars(with = "u64", description = "The leader's ID, or 0 if no leader is known.")
-    )]
     pub leader: Option<MemberId>,
     /// Index of the last committed entry.
     pub commit: u64,
