@@ -1,10 +1,11 @@
-//! Checks five models of raftkv's own protocols in every state that they can reach.
+//! Checks six models of raftkv's own protocols in every state that they can reach.
 //!
 //! Each model is checked as designed, and then once for each *mutant*: the same model without one
 //! safeguard. The design must have no counterexample, and each mutant must have one.
 //! `docs/design/tools/simulation.md` explains what the models leave out.
 
 mod forks;
+mod leases;
 mod members;
 mod promotions;
 mod reads;
@@ -24,6 +25,7 @@ fn main() -> ExitCode {
         check_all(members::CASES),
         check_all(promotions::CASES),
         check_all(reads::CASES),
+        check_all(leases::CASES),
     ];
     if results.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
