@@ -26,6 +26,7 @@
 //! | [`script_runner`] | Runs the written scenarios in `scripts/` and `lab/` |
 //! | [`lab`] | Checks `docs/lab.md`, and serves `scripts/lab` |
 //! | [`latency`] | The round trips and fsyncs of each kind of request |
+//! | [`disk_stalls`] | Lease renewals while disks stall |
 //! | [`store`] | Property tests of the store alone, without a cluster |
 
 #![warn(clippy::disallowed_types)]
@@ -34,6 +35,8 @@
 mod backups;
 mod batch;
 mod checkers;
+#[cfg(test)]
+mod disk_stalls;
 mod gray;
 #[cfg(test)]
 mod lab;

@@ -9,7 +9,7 @@
 //! the service's output `A` is opaque, so the node can replicate any service.
 //!
 //! Shared state: the [`clock`], the [`state_checks`] and the [`usage`]. The service turns the
-//! node's symptoms into advice through the [`advisor`].
+//! node's symptoms into advice through the [`advisor`], and the leader's service answers [`queries`].
 
 #![warn(clippy::disallowed_types)]
 
@@ -17,6 +17,7 @@ pub mod advisor;
 mod change;
 pub mod clock;
 mod payload;
+pub mod queries;
 pub mod state_checks;
 #[cfg(any(debug_assertions, feature = "testing"))]
 mod testing;
@@ -37,6 +38,7 @@ pub use self::change::{
     ChangeFailure, ChangeReply, ClusterChange, Conflict, JoinRequest, JoinerDirectory, LeaderPriority,
 };
 pub use self::payload::{Payload, SHARED_COMMAND_BYTES_MAX};
+use self::queries::QueryReply;
 
 /// The largest command in bytes.
 ///
@@ -103,6 +105,8 @@ pub enum Request<A> {
     /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },
+    /// Passes `body` to the leader's service, and completes with its response. See [`queries`].
+    Query { body: Bytes, reply: QueryReply },
     /// Concurrent reads and writes, which wake the node only once. Each has its own outcome.
     Batch(Vec<Request<A>>),
     /// Changes the membership or the leader. Completes when this node knows the outcome.

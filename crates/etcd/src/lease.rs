@@ -1,9 +1,14 @@
 //! The Lease service. etcd's TTLs are in seconds, and the store's are in milliseconds.
 
+use std::time::Duration;
+
 use async_stream::try_stream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_store::Revisioned;
+use raftkv_store::{Header, Revisioned};
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::{EtcdServices, Messages, Queued, error};
@@ -14,6 +19,14 @@ const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
 /// Maximum number of leases renewed in one batch.
 const KEEP_ALIVES_MAX: usize = 1000;
+
+/// How long renewals wait for those in the same stream that need the log.
+const LOG_WAIT_MAX: Duration = Duration::from_millis(500);
+
+type LoggedRenewals<'s> = BoxFuture<'s, Result<Vec<LeaseKeepAliveResponse>, Status>>;
+
+/// The responses to send, and the error that then ends the stream.
+type Renewed = (Vec<LeaseKeepAliveResponse>, Result<(), Status>);
 
 fn seconds(millis: u64) -> i64 {
     (millis / 1000).cast_signed()
@@ -39,7 +52,10 @@ impl EtcdServices {
     }
 
     /// Renews leases until the stream ends or the caller's login is revoked. Requests that arrive
-    /// together share one log entry.
+    /// together share one query to the leader, and one log entry if they need the log.
+    ///
+    /// The responses have the order of the requests, unless the log is slow. A client renews all its
+    /// leases in one stream, and a new lease must not cost it the others while the disks stall.
     pub fn lease_keep_alive(
         self,
         requests: Messages<Queued<LeaseKeepAliveRequest>>,
@@ -47,19 +63,66 @@ impl EtcdServices {
         let batches = requests.map_ok(|queued| queued.request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
         Box::pin(try_stream! {
             let mut batches = batches.take_until(Box::pin(async { self.kv().until_revoked().await }));
-            // The error is a pair: the IDs that were collected so far, and the stream's status.
-            while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
-                let Revisioned { header, value } = self.kv().renew_all(ids.clone()).await.map_err(error::of)?;
-                for (id, ttl_millis) in ids.into_iter().zip(value) {
-                    // A TTL of 0 tells the client that the lease has expired.
-                    let ttl = seconds(ttl_millis.unwrap_or(0));
-                    yield LeaseKeepAliveResponse { header: self.header(header), id: id.cast_signed(), ttl };
+            // Each has taken `LOG_WAIT_MAX` to get here, and ends with the request timeout.
+            let mut late = FuturesUnordered::new();
+            loop {
+                let (responses, outcome) = tokio::select! {
+                    biased;
+                    Some(logged) = late.next() => merge(Vec::new(), logged),
+                    Some(batch) = batches.next() => match batch {
+                        Ok(ids) => self.renew_batch(ids, &mut late).await,
+                        // The error is a pair: the IDs that were collected so far, and the status.
+                        Err(error) => (Vec::new(), Err(error.1)),
+                    },
+                    else => break,
+                };
+                for response in responses {
+                    yield response;
                 }
+                outcome?;
             }
             if let Some(denial) = batches.take_result() {
                 Err(error::status(denial))?;
             }
         })
+    }
+
+    /// Renews leases, and adds those to `late` for which the log is too slow.
+    async fn renew_batch<'s>(&'s self, ids: Vec<u64>, late: &mut FuturesUnordered<LoggedRenewals<'s>>) -> Renewed {
+        let Revisioned { header, value: ttls } = match self.kv().renew_in_memory(&ids).await {
+            Ok(renewed) => renewed,
+            Err(error) => return (Vec::new(), Err(error::of(error))),
+        };
+        let mut in_memory = Vec::with_capacity(ids.len());
+        let mut others = Vec::new();
+        for (id, ttl_millis) in ids.into_iter().zip(ttls) {
+            in_memory.push(ttl_millis.map(|ttl_millis| self.renewed(header, id, ttl_millis)));
+            if ttl_millis.is_none() {
+                others.push(id);
+            }
+        }
+        if !others.is_empty() {
+            let mut logged = self.renew_in_log(others).boxed();
+            match timeout(LOG_WAIT_MAX, &mut logged).await {
+                Ok(logged) => return merge(in_memory, logged),
+                Err(_elapsed) => late.push(logged),
+            }
+        }
+        merge(in_memory, Ok(Vec::new()))
+    }
+
+    async fn renew_in_log(&self, ids: Vec<u64>) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
+        let Revisioned { header, value: ttls } = self.kv().renew_in_log(ids.clone()).await.map_err(error::of)?;
+        // A TTL of 0 tells the client that the lease has expired.
+        Ok(ids
+            .into_iter()
+            .zip(ttls)
+            .map(|(id, ttl_millis)| self.renewed(header, id, ttl_millis.unwrap_or(0)))
+            .collect())
+    }
+
+    fn renewed(&self, header: Header, id: u64, ttl_millis: u64) -> LeaseKeepAliveResponse {
+        LeaseKeepAliveResponse { header: self.header(header), id: id.cast_signed(), ttl: seconds(ttl_millis) }
     }
 
     pub async fn lease_time_to_live(self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Status> {
@@ -83,4 +146,18 @@ impl EtcdServices {
         let leases = value.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(LeaseLeasesResponse { header: self.header(header), leases })
     }
+}
+
+/// Returns the responses from memory, with those from the log in the gaps and after them.
+fn merge(
+    in_memory: Vec<Option<LeaseKeepAliveResponse>>,
+    logged: Result<Vec<LeaseKeepAliveResponse>, Status>,
+) -> Renewed {
+    let (mut logged, outcome) = match logged {
+        Ok(logged) => (logged.into_iter(), Ok(())),
+        Err(status) => (Vec::new().into_iter(), Err(status)),
+    };
+    let mut responses = Vec::from_iter(in_memory.into_iter().filter_map(|response| response.or_else(|| logged.next())));
+    responses.extend(logged);
+    (responses, outcome)
 }

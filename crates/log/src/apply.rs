@@ -6,7 +6,7 @@
 
 use std::io::{Read, Write};
 use std::iter::{self, Peekable};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use raftkv_base::{Preemptible, blocking};
 use raftkv_channels as channel;
 use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
+use raftkv_channels::queries::QueryChannel;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{Applied, Commit, CommitReceiver, Payload, ReadReply, WriteReply, WriteSnapshot};
@@ -44,6 +45,8 @@ pub struct SharedState<S> {
     pub(crate) checks: Arc<StateChecks>,
     pub usage: Arc<Usage>,
     pub(crate) advisor: Arc<Advisor>,
+    pub(crate) query_channel: Arc<QueryChannel>,
+    pub(crate) command_format: Arc<AtomicU32>,
 }
 
 impl<S> SharedState<S> {
@@ -126,6 +129,8 @@ impl<S: StateMachine> Applier<S> {
             checks: Arc::default(),
             usage: Arc::default(),
             advisor: Arc::default(),
+            query_channel: Arc::default(),
+            command_format: Arc::default(),
         });
         Applier { view, seen: Mutex::default(), changed: Preemptible::new(changed) }
     }

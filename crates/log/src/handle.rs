@@ -464,10 +464,10 @@ impl<S: StateMachine> Handle<S> {
         response.await.map_err(|_| Rejection::Stopping)
     }
 
-    /// Sends a read or a write, which counts as in flight until the token is dropped.
+    /// Sends a read, a write or a query, which counts as in flight until the token is dropped.
     ///
     /// A request that is alone skips the batcher, so a single client pays nothing for it.
-    fn send_batched(&self, request: Request<S::Output>) -> Result<TaskTrackerToken, Rejection> {
+    pub(crate) fn send_batched(&self, request: Request<S::Output>) -> Result<TaskTrackerToken, Rejection> {
         let backlog = self.propose_channel.max_capacity() - self.propose_channel.capacity();
         if self.in_flight.is_empty() || backlog >= BATCHED_BACKLOG_MAX {
             self.send(request)?;

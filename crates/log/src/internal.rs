@@ -1,15 +1,19 @@
-//! What raftkv's own server needs for its memory control, its watchers and its status. This module
-//! is not part of the supported interface.
+//! What raftkv's own server needs for its memory control, its watchers, its leases and its status.
+//! This module is not part of the supported interface.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
+pub use raftkv_channels::Payload;
 use raftkv_channels::advisor::Advise;
-use raftkv_channels::{Rejection, Request};
+pub use raftkv_channels::queries::LeaderQuery;
+use raftkv_channels::{Failure, Rejection, Request};
 use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::{Lags, Positions};
+use tokio::sync::{mpsc, oneshot};
 
 pub use crate::data_dir::ReplayHook;
 use crate::handle::Handle;
@@ -68,6 +72,29 @@ pub fn request_timeout<S: StateMachine>(handle: &Handle<S>) -> Duration {
 /// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
 pub fn report_watchers<S: StateMachine>(handle: &Handle<S>, has_watchers: bool) {
     handle.has_watchers.store(has_watchers, Ordering::Relaxed);
+}
+
+/// Returns the newest command format that all members support, as far as this member knows. It is 0
+/// before the cluster is bootstrapped.
+pub fn command_format<S: StateMachine>(handle: &Handle<S>) -> u32 {
+    handle.view.command_format.load(Ordering::Relaxed)
+}
+
+/// Sends a query to the leader's service, and returns its response, or `None` if it gave none. This
+/// needs a leader and a quorum, but no disk. The service may get the query more than once.
+///
+/// # Errors
+///
+/// After [`Failure::Rejected`], no service has seen the query. After [`Failure::Unknown`], one may.
+pub async fn query_leader<S: StateMachine>(handle: &Handle<S>, body: Bytes) -> Result<Option<Bytes>, Failure> {
+    let (reply, response) = oneshot::channel();
+    let _in_flight = handle.send_batched(Request::Query { body, reply }).map_err(Failure::Rejected)?;
+    response.await.ok().transpose()
+}
+
+/// Returns the queries that this member gets as the leader of `term`. Call it once per term.
+pub fn leader_queries<S: StateMachine>(handle: &Handle<S>, term: u64) -> mpsc::Receiver<LeaderQuery> {
+    handle.view.query_channel.open(term)
 }
 
 /// Returns how far each member is behind the leader, or `None` if no leader responds.

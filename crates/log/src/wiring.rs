@@ -180,6 +180,8 @@ pub fn wire<S: StateMachine>(
         propose_channel: propose_receiver,
         has_watchers: handle.has_watchers.clone(),
         commit_channel: commit_sender,
+        query_channel: handle.view.query_channel.clone(),
+        command_format: handle.view.command_format.clone(),
         rules,
         leadership,
         clock,

@@ -37,7 +37,7 @@ impl<A: Send + 'static> Node<A> {
         Ok(has_cluster_changed || has_waiting_reads)
     }
 
-    /// Passes the waiting writes, membership changes and reads to raft, or to the leader.
+    /// Passes the waiting writes, membership changes, queries and reads to raft, or to the leader.
     fn propose(&mut self) {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
@@ -48,6 +48,7 @@ impl<A: Send + 'static> Node<A> {
         self.note_full_followers();
         self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
         self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
+        self.queries.send(&self.core, &mut self.reads, now);
         // Reads wait for the cluster ID, because a reader may need it.
         if self.members.cluster_id().is_some() {
             self.reads.request_index(&mut self.core, now);
@@ -64,6 +65,7 @@ impl<A: Send + 'static> Node<A> {
         let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
         let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
         messages.append(&mut self.proposals.outbox);
+        messages.append(&mut self.queries.outbox);
         self.send(messages);
         snapshot_messages
     }
@@ -163,6 +165,9 @@ impl<A: Send + 'static> Node<A> {
         if format > self.settings.process.profile.command_format {
             return Err(Stopped::TooOld { format });
         }
+        if format != old_format {
+            self.command_format.store(format, Ordering::Relaxed);
+        }
         // The format is 0 until the cluster is bootstrapped.
         if old_format != 0 && old_format < format {
             info!(format, "all members are upgraded: the previous version can no longer run in this cluster");
@@ -178,8 +183,8 @@ impl<A: Send + 'static> Node<A> {
         self.proposals.retry_now();
     }
 
-    /// Releases the reads whose index is among the commits so far. `reads` are the new responses
-    /// to read-index requests.
+    /// Releases the reads whose index is among the commits so far, and the confirmed queries.
+    /// `reads` are the new responses to read-index requests.
     ///
     /// Returns whether other reads have waited for these responses to make their own request.
     fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
@@ -199,6 +204,7 @@ impl<A: Send + 'static> Node<A> {
             replies.push(reply);
         }
         self.commits.release_reads(replies);
+        self.queries.release(&self.core, &self.reads, self.commits.applied());
         has_responses && self.reads.need_request(self.now)
     }
 

@@ -13,6 +13,7 @@
 //! | `core` | raft and its `Ready`, and which message must wait for which disk write |
 //! | `writes` | pending writes, group commit, forwarding to the leader |
 //! | `reads` | linearizable reads |
+//! | `queries` | requests that the leader's service answers from its memory |
 //! | `commits` | the commit channel, commit notifications |
 //! | `messages` | what peers send, and its validation |
 //! | `disk` | appends in flight, free space, hung disks |
@@ -44,6 +45,7 @@ mod iteration;
 mod leadership;
 mod membership;
 mod messages;
+mod queries;
 mod reads;
 mod recent_indexes;
 mod reconfiguration;
@@ -57,7 +59,7 @@ mod timer;
 mod writes;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftkv_base::blocking;
@@ -65,6 +67,7 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_channels as channel;
 use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::{Clock, ClockRole};
+use raftkv_channels::queries::QueryChannel;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{
@@ -96,6 +99,7 @@ use self::leadership::election::Election;
 use self::leadership::succession::Succession;
 use self::membership::members::Members;
 use self::membership::peer_table::PeerTable;
+use self::queries::Queries;
 use self::reads::Reads;
 use self::reconfiguration::changes::Changes;
 pub use self::replay::Replay;
@@ -147,6 +151,9 @@ pub struct NodeIo<A> {
     /// Whether clients wait for changes of this member's state. The handles set it.
     pub has_watchers: Arc<AtomicBool>,
     pub commit_channel: CommitSender<A>,
+    pub query_channel: Arc<QueryChannel>,
+    /// The newest command format that all members support. The node sets it.
+    pub command_format: Arc<AtomicU32>,
     pub rules: Rules,
     pub leadership: watch::Sender<Leadership>,
     pub clock: Arc<Clock>,
@@ -181,6 +188,7 @@ pub struct Node<A> {
     propose_channel: ProposeReceiver<A>,
     /// A follower passes this flag on to the leader, which then announces each commit at once.
     has_watchers: Arc<AtomicBool>,
+    command_format: Arc<AtomicU32>,
     core: Core,
     peer_table: PeerTable,
     election: Election,
@@ -191,6 +199,7 @@ pub struct Node<A> {
     proposals: Proposals<A>,
     backlog: UncommittedBacklog,
     reads: Reads,
+    queries: Queries,
     changes: Changes,
     commits: Commits<A>,
     snapshotter: Snapshotter,
@@ -215,6 +224,7 @@ impl<A: Send + 'static> Node<A> {
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
         members.usage = io.usage.clone();
+        io.command_format.store(members.command_format(), Ordering::Relaxed);
         if settings.is_last_resort {
             core.delay_campaigns();
         }
@@ -246,11 +256,13 @@ impl<A: Send + 'static> Node<A> {
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
             backlog: UncommittedBacklog::new(request_ticks),
             reads: Reads::new(id, boot),
+            queries: Queries::new(boot, election_ticks as u64, io.query_channel),
             commits: Commits::new(io.commit_channel, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick, settings.is_temporary),
             integrity,
             propose_channel: io.propose_channel,
             has_watchers: io.has_watchers,
+            command_format: io.command_format,
             rules: io.rules,
             clock: io.clock,
             usage: io.usage,
@@ -327,6 +339,7 @@ impl<A: Send + 'static> Node<A> {
                 Some(event) = self.peer_events.recv() => self.on_peer(event)?,
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
+                () = self.queries.forward_response(self.settings.id) => {}
                 // These timers only wake the loop. The next iteration does the work.
                 () = self.proposals.group_commit.due() => {}
                 () = self.commits.notifier.due() => {}
@@ -406,8 +419,12 @@ impl<A: Send + 'static> Node<A> {
         self.metrics.raft_is_learner.set(is_learner.into());
     }
 
-    /// Fails the writes and reads that have reached their deadline.
+    /// Fails the writes, reads and queries that have reached their deadline.
     fn expire_requests(&mut self) {
+        if self.core.is_leader() {
+            self.queries.note_leader(self.now);
+        }
+        self.queries.tick(self.now);
         let why = if self.election.leader().is_none() { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(self.now, why);
         let reads = self.reads.expire(self.now);
@@ -472,6 +489,7 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.leader_changed();
         self.changes.leader_changed();
         self.proposals.leader_changed(leader);
+        self.queries.leader_changed();
         if leader.is_some() {
             self.reads.leader_changed();
         }
@@ -495,11 +513,14 @@ impl<A: Send + 'static> Node<A> {
                 Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
                 None => self.proposals.pending.accept(command, reply, deadline),
             },
-            Request::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
-            Request::Read { reply } if self.integrity.has_diverged() => {
-                channel::respond(reply, Err(Rejection::Diverged))
-            }
-            Request::Read { reply } => self.reads.accept(reply, deadline),
+            Request::Read { reply } => match self.member_rejection() {
+                Some(rejection) => channel::respond(reply, Err(rejection)),
+                None => self.reads.accept(reply, deadline),
+            },
+            Request::Query { body, reply } => match self.member_rejection() {
+                Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
+                None => self.queries.accept(body, reply, deadline),
+            },
             Request::Batch(requests) => {
                 for request in requests {
                     self.on_request(request);
@@ -537,14 +558,23 @@ impl<A: Send + 'static> Node<A> {
         Ok(StateCopy { position, cluster_id, command_format, members: self.members.list(), data })
     }
 
-    /// Returns why local and forwarded writes are currently rejected, if they are.
-    ///
-    /// `space` tells whether the write grows the state. It is called only if a disk is full.
-    fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
+    /// Returns why this member currently rejects all reads, writes and queries, if it does.
+    fn member_rejection(&self) -> Option<Rejection> {
         if self.stop_by.is_some() {
             Some(Rejection::Stopping)
         } else if self.integrity.has_diverged() {
             Some(Rejection::Diverged)
+        } else {
+            None
+        }
+    }
+
+    /// Returns why local and forwarded writes are currently rejected, if they are.
+    ///
+    /// `space` tells whether the write grows the state. It is called only if a disk is full.
+    fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
+        if let Some(rejection) = self.member_rejection() {
+            Some(rejection)
         } else if let Some(member) = self.wal.lacks_space_for(self.settings.id, space) {
             Some(Rejection::DiskFull { member })
         } else if self.hung_disk.hangs() {

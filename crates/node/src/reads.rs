@@ -42,6 +42,10 @@ pub struct Reads {
     waiting: VecDeque<PendingRead>,
     /// The number of the last read-index request.
     last_request: u64,
+    /// The newest request whose response has arrived.
+    last_answered: u64,
+    /// The request that the leader's queries wait for, or 0. See [`Reads::confirm_leadership`].
+    awaited: u64,
     /// The last request, unless the leader has changed since.
     sent: Option<SentRequest>,
     timer: Timer,
@@ -93,10 +97,28 @@ impl Reads {
         self.waiting.push_back(PendingRead { reply, deadline, request: self.last_request + 1 });
     }
 
+    /// Makes this leader confirm its leadership, and returns the number of that request. Its
+    /// response proves nothing after a change of leader, because the new one may have sent it.
+    pub fn confirm_leadership(&mut self) -> u64 {
+        self.awaited = self.last_request + 1;
+        self.awaited
+    }
+
+    /// Whether the response to this request, or to a later one, has arrived.
+    pub fn is_answered(&self, request: u64) -> bool {
+        request <= self.last_answered
+    }
+
+    /// Returns the newest request that a read or a query waits for.
+    fn newest_awaited(&self) -> Option<u64> {
+        let of_queries = (!self.is_answered(self.awaited)).then_some(self.awaited);
+        self.waiting.back().map(|newest| newest.request).max(of_queries)
+    }
+
     /// Asks the leader for its commit index if reads wait for it.
     pub fn request_index(&mut self, core: &mut Core, now: Tick) {
-        let Some(newest) = self.waiting.back() else { return };
-        let has_new_reads = newest.request > self.last_request;
+        let Some(newest) = self.newest_awaited() else { return };
+        let has_new_reads = newest > self.last_request;
         // Stop waiting for the open request at its due time if another request would help: one that
         // asks all followers, or one that covers the new reads.
         if let Some(sent) = &mut self.sent
@@ -143,7 +165,7 @@ impl Reads {
     /// A request may get lost, so the node retries on the next tick.
     fn next_request(&self, now: Tick) -> Option<RequestId> {
         let is_blocked = self.sent.as_ref().is_some_and(|sent| sent.blocks_next && sent.tick == now);
-        if self.waiting.is_empty() || is_blocked {
+        if self.newest_awaited().is_none() || is_blocked {
             return None;
         }
         Some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
@@ -175,12 +197,13 @@ impl Reads {
             sent.blocks_next = false;
             sent.was_quick = Instant::now() < sent.due;
         }
+        self.last_answered = self.last_answered.max(counter);
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
             let reads = self.waiting.drain(..served).collect();
             self.confirmed.push_back(Confirmed { index, reads });
         }
-        if self.waiting.is_empty() {
+        if self.newest_awaited().is_none() {
             self.timer.clear();
         }
     }
@@ -188,6 +211,7 @@ impl Reads {
     /// Stops waiting for the response of the previous leader.
     pub fn leader_changed(&mut self) {
         self.sent = None;
+        self.awaited = 0;
     }
 
     /// Removes and returns the reads whose index is at most `published`.

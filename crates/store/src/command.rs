@@ -25,7 +25,7 @@ pub use self::auth::{
 };
 pub(crate) use self::codec::{append_compact, from_bytes, hash, size_bytes, take_compact, to_bytes};
 pub use self::envelope::{DecodeError, Envelope};
-pub use self::format::FORMAT;
+pub use self::format::{FORMAT, OPEN_LEASES_FORMAT};
 pub use self::journal::{JournalChange, JournalPosition};
 pub(crate) use self::range::quote_key;
 pub use self::range::{KeyRange, Order, OrderBy, Query};
@@ -70,7 +70,7 @@ pub enum Command<'a> {
     Grant { lease: u64, ttl_millis: u64 },
     /// Ends a lease and deletes its keys.
     Revoke { lease: u64 },
-    /// Restarts the time to live of these leases.
+    /// Restarts the time to live of these leases. A lease that is open stays open.
     Renew { leases: Vec<u64> },
     /// Commits what a script has done. If it fails, the rest of its envelope does not run, because
     /// later scripts have seen its writes.
@@ -93,6 +93,23 @@ pub enum Command<'a> {
     RecordBackup { term: u64, record: &'a str, journal: Box<JournalChange> },
     /// Ends a token.
     RevokeToken(TokenHash),
+    /// Like `Renew`, but also *opens* the leases: they do not expire until they are closed, and the
+    /// leader renews them in its memory. The TTL of a single key is only renewed.
+    OpenLeases { leases: Vec<u64> },
+    /// Gives open leases the deadlines from the leader's memory.
+    CloseLeases(Vec<Closing>),
+}
+
+/// The end of a lease's renewals in the leader's memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Closing {
+    /// The ID of the lease.
+    pub lease: u64,
+    /// The index of the entry that has opened the lease. A closing that arrives after another
+    /// opening has no effect.
+    pub opening: u64,
+    /// When the lease expires, on the cluster's clock.
+    pub deadline_millis: u64,
 }
 
 /// The effects of a script that a member has run on a copy of the state.
@@ -341,6 +358,8 @@ impl<'a> Command<'a> {
             | Command::Grant { .. }
             | Command::Revoke { .. }
             | Command::Renew { .. }
+            | Command::OpenLeases { .. }
+            | Command::CloseLeases(_)
             | Command::Settings { .. }
             | Command::Alarm { .. }
             | Command::Auth(_)
@@ -368,6 +387,8 @@ impl<'a> Command<'a> {
             | Command::Grant { .. }
             | Command::Revoke { .. }
             | Command::Renew { .. }
+            | Command::OpenLeases { .. }
+            | Command::CloseLeases(_)
             | Command::Settings { .. }
             | Command::Alarm { .. }
             | Command::Auth(_)
@@ -394,9 +415,12 @@ impl<'a> Command<'a> {
                 }
             }
             Command::Compact { .. } | Command::Revoke { .. } => Space::Frees,
-            Command::Renew { .. } | Command::Settings { .. } | Command::Alarm { .. } | Command::RecordBackup { .. } => {
-                Space::Keeps
-            }
+            Command::Renew { .. }
+            | Command::OpenLeases { .. }
+            | Command::CloseLeases(_)
+            | Command::Settings { .. }
+            | Command::Alarm { .. }
+            | Command::RecordBackup { .. } => Space::Keeps,
             // These may free nothing, but need the same priority. An operator must be able to log
             // in to free space, and to lock out the user that has taken it.
             Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
@@ -411,7 +435,8 @@ impl<'a> Command<'a> {
             Command::Txn(_) | Command::Script(_) => {
                 self.blocks().iter().map(|block| block.when.len() + block.then.len().max(block.or_else.len())).sum()
             }
-            Command::Renew { leases } => leases.len(),
+            Command::Renew { leases } | Command::OpenLeases { leases } => leases.len(),
+            Command::CloseLeases(closings) => closings.len(),
             Command::RenewTokens(tokens) => tokens.len(),
             Command::Put { .. }
             | Command::Compact { .. }

@@ -1,14 +1,22 @@
-//! Tests a leader whose disk hangs without an error, like a stalled network volume.
+//! Tests disks that hang without an error, like a stalled network volume.
 
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::thread;
+use std::time::{Duration, Instant};
 
+use raftkv_etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use raftkv_test_support::grpc;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, KillOnDrop, Node, raftkv, request, wait_for, wait_for_or};
-use crate::requirements::require;
+use crate::harness::{
+    Cluster, KillOnDrop, Node, StopOnDrop, block_on, command, raftkv, request, wait_for, wait_for_or, write_until,
+};
+use crate::requirements::{require, require_program};
 
 /// A file system on a loop device, which can be frozen.
 struct LoopDisk {
@@ -104,6 +112,64 @@ fn leader_with_hung_disk_transfers_leadership() {
     cluster.nodes[leader].wait_ready();
     cluster.must_agree();
     assert_eq!(cluster.nodes[leader].get("rejected").unwrap().status, 404);
+}
+
+/// The holder is `etcdctl lock`, and so the Go client. It exits when a TTL passes without a renewal.
+#[test]
+fn lock_outlasts_a_stall_of_shared_storage() {
+    const TTL: Duration = Duration::from_secs(6);
+    if !require_program("etcdctl") {
+        return;
+    }
+    let root = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else { return };
+    let mut cluster = Cluster::new(3);
+    for node in &mut cluster.nodes {
+        node.dir = disk.mounted.join(node.id.to_string());
+    }
+    cluster.start_all();
+    let leader = cluster.leader();
+    let (leader, follower) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
+
+    let mut etcdctl = command("etcdctl");
+    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &follower.endpoint(), "lock", "job"]);
+    etcdctl.args(["--ttl", &TTL.as_secs().to_string()]).stdout(Stdio::piped());
+    let mut holder = KillOnDrop(etcdctl.spawn().unwrap());
+    let key = BufReader::new(holder.0.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+    let lease = u64::from_str_radix(key.strip_prefix("job/").unwrap(), 16).unwrap();
+    let mut left_millis = u64::MAX;
+    wait_for("a renewal", || {
+        let response = request("GET", leader.port, &format!("/v1/leases/{lease}"), b"").unwrap();
+        let previous = std::mem::replace(&mut left_millis, response.json()["left_ms"].as_u64().unwrap());
+        (left_millis > previous).then_some(())
+    });
+    assert_eq!(request("POST", leader.port, "/v1/leases?ttl=1m&id=7", b"").unwrap().status, 201);
+
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        let port = leader.port;
+        let stop = &stop;
+        scope.spawn(move || write_until(stop, "writer", |_| port));
+        let revision = || leader.status().unwrap()["revision"].as_u64().unwrap();
+        let before = revision();
+        wait_for("the writer", || (revision() > before + 3).then_some(()));
+        let _frozen = disk.freeze().expect("it was frozen before");
+        let frozen_at = Instant::now();
+
+        // The first renewal of lease 7 needs the log. It must not hold up the other one.
+        let requests = [7, lease.cast_signed()].map(|id| LeaseKeepAliveRequest { id });
+        let first: LeaseKeepAliveResponse = block_on(async {
+            let client = grpc::Client::connect(port).await.unwrap();
+            client.open("/etcdserverpb.Lease/LeaseKeepAlive", &requests).await.unwrap().must_next().await
+        });
+        assert_eq!((first.id.cast_unsigned(), first.ttl.cast_unsigned()), (lease, TTL.as_secs()));
+        wait_for("the end of the stall", || (frozen_at.elapsed() > TTL * 4 / 3).then_some(()));
+    });
+
+    follower.put_with_retries("after", "x");
+    assert_eq!(holder.0.try_wait().unwrap(), None, "etcdctl has lost its lock\n{}", leader.log());
+    assert_eq!(follower.get(&key).unwrap().status, 200);
 }
 
 /// The first start waits for the disk, too.

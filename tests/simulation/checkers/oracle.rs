@@ -608,10 +608,7 @@ impl Oracle {
 
     /// Checks the result of a query at a revision.
     pub fn listed(&mut self, query: &Query<'_>, revision: u64, page: &Page) {
-        let expected = Page {
-            deadline_millis: page.deadline_millis,
-            ..models::store::read(self.expected.model.all_at(revision), query)
-        };
+        let expected = Page { expiry: page.expiry, ..models::store::read(self.expected.model.all_at(revision), query) };
         self.expect(*page == expected, || format!("{query:?} at revision {revision} finds {page:?}, not {expected:?}"));
     }
 

@@ -6,4 +6,4 @@
 //! | [`request_pairs`] | Two kinds of request in flight together |
 
 mod request_pairs;
-mod round_trips;
+pub mod round_trips;

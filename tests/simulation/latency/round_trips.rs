@@ -35,6 +35,8 @@ enum Request {
     /// A command with the long work limit.
     Compaction,
     Grant,
+    /// A renewal that opens its lease.
+    FirstRenewal,
     Renewal,
     /// A write at the leader, until a watcher at this member has its event.
     Event,
@@ -56,8 +58,8 @@ impl Request {
         let (hop, read) = (if is_leader { 0.0 } else { 1.0 }, if is_leader || members == 3 { 1.0 } else { 2.0 });
         match self {
             Request::StaleRead => (0.0, 0, 0),
-            Request::Read | Request::ReadBesideWrite => (read, 0, 2),
-            Request::Write | Request::Grant | Request::Renewal | Request::Compaction => (1.0 + hop, 1, 5),
+            Request::Read | Request::ReadBesideWrite | Request::Renewal => (read, 0, 2),
+            Request::Write | Request::Grant | Request::FirstRenewal | Request::Compaction => (1.0 + hop, 1, 5),
             Request::Event => (1.0 + hop / 2.0, 1, 5),
             Request::Script | Request::Lock | Request::Handover => (1.0 + hop + read, 1, 7),
             Request::MemberList => (read + hop, 0, 2),
@@ -101,7 +103,19 @@ impl Request {
             }
             Request::Write => drop(kv.transact(put(), None).await.unwrap()),
             Request::Grant => drop(kv.grant(0, 3_600_000, None).await.unwrap()),
-            Request::Renewal => drop(kv.renew(LEASE).await.unwrap()),
+            Request::FirstRenewal => {
+                let lease = kv.grant(0, 3_600_000, None).await.unwrap().value;
+                start = Instant::now();
+                kv.renew(lease).await.unwrap();
+                let took = start.elapsed().as_millis() as Millis;
+                kv.revoke(lease, None).await.unwrap();
+                return took;
+            }
+            Request::Renewal => {
+                kv.renew(LEASE).await.unwrap();
+                start = Instant::now();
+                kv.renew(LEASE).await.unwrap();
+            }
             Request::Event => {
                 let next = WatchPosition::start_of(service.position().revision + 1);
                 let mut watcher = kv.resume(KeyRange::One(key.clone().into()), next).await.unwrap().value;
@@ -161,7 +175,7 @@ async fn measure(world: &Shared, members: u64, stride: usize) -> Vec<String> {
     use Request::*;
     let (mut failures, mut number) = (Vec::new(), 100);
     let reads = [StaleRead, Read, ReadBesideWrite, MemberList];
-    let writes = [Write, Compaction, Grant, Renewal, Event, Script, Lock, Handover];
+    let writes = [Write, Compaction, Grant, FirstRenewal, Renewal, Event, Script, Lock, Handover];
     for request in [&reads[..], &writes, &[AddLearner, RemoveLearner, TransferAndRead]].concat() {
         for is_leader in [true, false] {
             let (mut alone, mut overlapping) = (0, 0);

@@ -42,6 +42,15 @@ enum Step {
     Revoke {
         id: u64,
     },
+    Open {
+        id: u64,
+    },
+    /// Closes a lease with this much time left, or 1 s too late. It may name an earlier opening.
+    Close {
+        id: u64,
+        left_millis: Option<u64>,
+        is_outdated: bool,
+    },
     Renew {
         id: u64,
     },
@@ -196,7 +205,10 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..9u64).prop_map(|back| Step::Compact { back }),
         2 => (0..4u64, 1..2000u64).prop_map(|(id, ttl)| Step::Grant { id, ttl }),
         1 => (0..5u64).prop_map(|id| Step::Revoke { id }),
-        2 => (0..5u64).prop_map(|id| Step::Renew { id }),
+        1 => (0..5u64).prop_map(|id| Step::Renew { id }),
+        2 => (0..5u64).prop_map(|id| Step::Open { id }),
+        2 => (0..5u64, prop::option::of(0..3000u64), prop::bool::weighted(0.2))
+            .prop_map(|(id, left_millis, is_outdated)| Step::Close { id, left_millis, is_outdated }),
         4 => (prop_oneof![20 => -100..900i64, 1 => Just(60_000)], -1500..1500i64)
             .prop_map(|(clock_millis, unix_millis)| Step::Tick { clock_millis, unix_millis }),
         2 => (0..900u64, prop::collection::vec(block(), 1..4))
@@ -227,6 +239,13 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
         Step::Grant { id, ttl } => Command::Grant { lease: *id, ttl_millis: *ttl },
         Step::Revoke { id } => Command::Revoke { lease: *id },
         Step::Renew { id } => Command::Renew { leases: vec![*id, 77] },
+        Step::Open { id } => Command::OpenLeases { leases: vec![*id, 77] },
+        Step::Close { id, left_millis, is_outdated } => {
+            let opening = state.leases().opening(*id).unwrap_or(1) - u64::from(*is_outdated);
+            let now = state.log_time().clock_millis;
+            let deadline_millis = left_millis.map_or(now.saturating_sub(1000), |left_millis| now + left_millis);
+            Command::CloseLeases(vec![raftkv_store::command::Closing { lease: *id, opening, deadline_millis }])
+        }
         Step::Tick { .. } | Step::Election { .. } => return Some(Envelope::default()),
         Step::Scripts { age_millis, blocks } => {
             let mut log_time = state.log_time();
@@ -290,10 +309,12 @@ fn check(state: &State, model: &StoreModel) {
         state.leases().iter().map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key, lease.deadline_millis));
     let expected = model.leases.iter().map(|(id, lease)| (*id, lease.ttl_millis, lease.is_of_key, lease.deadline));
     assert!(leases.eq(expected), "{:?}", model.leases);
+    assert!(model.leases.iter().all(|(id, lease)| state.leases().opening(*id) == lease.opening), "{:?}", model.leases);
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
         let expected = state.leases().deadline_millis(found.revisions.lease);
-        assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.deadline_millis), Ok(expected), "{key:?}");
+        let expiry = state.leases().expiry(found.revisions.lease);
+        assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.expiry), Ok(expiry), "{key:?}");
         let deadline = Timestamp { clock_millis: expected.unwrap_or(u64::MAX), ..state.time() };
         assert!(!state.is_overdue(key, deadline), "{key:?}");
         assert_eq!(state.is_overdue(key, deadline.after(1)), expected.is_some(), "{key:?}");

@@ -34,6 +34,8 @@ enum Action {
     Command(Command<'static>),
     Attach(&'static [u8], Index),
     Renew(Index, Index),
+    Open(Index),
+    Close(Index),
     Revoke(Index),
 }
 
@@ -80,6 +82,8 @@ fn actions() -> impl Strategy<Value = Vec<(Action, &'static str)>> {
         1 => select(tokens).prop_map(Action::Command),
         2 => (key(), 1..3000u64).prop_map(|(key, ttl)| Action::Command(put(key, LeaseOption::TtlMillis(ttl)))),
         2 => (key(), any::<Index>()).prop_map(|(key, lease)| Action::Attach(key, lease)),
+        2 => any::<Index>().prop_map(Action::Open),
+        1 => any::<Index>().prop_map(Action::Close),
         2 => any::<(Index, Index)>().prop_map(|(one, other)| Action::Renew(one, other)),
         1 => any::<Index>().prop_map(Action::Revoke),
     ];
@@ -95,7 +99,7 @@ fn actions() -> impl Strategy<Value = Vec<(Action, &'static str)>> {
     })
 }
 
-const KINDS: usize = 27;
+const KINDS: usize = 29;
 
 /// Names a command. Add a new kind to the generator, and count it in [`KINDS`].
 fn kind(command: &Command<'_>, before: &State) -> &'static str {
@@ -110,6 +114,8 @@ fn kind(command: &Command<'_>, before: &State) -> &'static str {
         Command::Revoke { .. } => "revoke",
         Command::Renew { leases } if leases.iter().any(is_ttl) => "renew a TTL",
         Command::Renew { .. } => "renew",
+        Command::OpenLeases { .. } => "open",
+        Command::CloseLeases(_) => "close",
         Command::Settings { .. } => "settings",
         Command::Alarm { .. } => "alarm",
         Command::RecordBackup { .. } => "backup",
@@ -140,6 +146,13 @@ fn envelope<'a>(action: &'a Action, state: &State) -> Option<Envelope<'a>> {
         Action::Command(command) => command.clone(),
         Action::Attach(key, lease) => put(key, LeaseOption::Lease(*lease.get(&leases))),
         Action::Renew(one, other) => Command::Renew { leases: vec![*one.get(&leases), *other.get(&leases)] },
+        Action::Open(lease) => Command::OpenLeases { leases: vec![*lease.get(&leases)] },
+        Action::Close(lease) => {
+            let lease = *lease.get(&leases);
+            let opening = state.leases().opening(lease).unwrap_or(0);
+            let deadline_millis = state.log_time().clock_millis;
+            Command::CloseLeases(vec![raftkv_store::command::Closing { lease, opening, deadline_millis }])
+        }
         Action::Revoke(lease) => Command::Revoke { lease: *lease.get(&leases) },
     };
     Some(command.into())

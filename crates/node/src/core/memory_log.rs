@@ -105,6 +105,14 @@ impl MemoryLog {
         self.entries.get(self.position(index)).map(|held| held.hash)
     }
 
+    /// Returns the entry at `index`, if it is in memory.
+    pub fn entry(&self, index: u64) -> Option<&Entry> {
+        if index <= self.start.index {
+            return None;
+        }
+        self.entries.get(self.position(index)).map(|held| &held.entry)
+    }
+
     /// Sets the hash at `index`, and shifts all other hashes by the same amount. That is correct
     /// because the hash is a sum: see [`extend_hash`].
     pub fn set_hash(&mut self, index: u64, hash: u64) {

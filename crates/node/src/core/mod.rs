@@ -608,6 +608,20 @@ impl Core {
         self.raft.store().memory_bytes()
     }
 
+    /// Returns the writes of the committed entries after `index`, with the entries' indexes. Returns
+    /// `None` if one of these entries is no longer in memory.
+    pub fn committed_payloads_after(&self, index: u64) -> Option<Vec<(u64, Payload)>> {
+        let mut payloads = Vec::new();
+        for index in index + 1..=self.commit_index() {
+            let entry = self.raft.store().entry(index)?;
+            // Only writes have a context.
+            if !entry.context.is_empty() {
+                payloads.push((index, Payload::read(entry.context.clone(), entry.data.clone())?));
+            }
+        }
+        Some(payloads)
+    }
+
     /// Estimates the memory of the entries after `index`.
     pub fn log_memory_bytes_after(&self, index: u64) -> u64 {
         self.raft.store().memory_bytes_between(index, self.last_index())

@@ -36,6 +36,11 @@ impl Core {
         true
     }
 
+    /// Whether this leader may respond to `member` without a round of heartbeats.
+    pub fn is_confirmed_by(&self, member: MemberId) -> bool {
+        self.raft.has_committed_in_term() && self.raft.is_quorum_with([member])
+    }
+
     /// Handles a follower's request.
     pub(super) fn on_read_index(&mut self, request: Message) {
         // Raft would relay the request under the follower's ID, which the transport rejects. The

@@ -7,6 +7,10 @@
 //!   timeout. If this member is the leader, it transfers leadership.
 //! - The write exceeds the request timeout.
 //!
+//! For a leader, that entry must be committed while its write is late. Storage that all members
+//! share can stall just after the others have committed one. A transfer would then leave the cluster
+//! without a leader, because no member could write its vote.
+//!
 //! A write's time counts from when the WAL thread begins it, not from when the node queues it.
 //!
 //! A disk can also complete all appends, but fail to create the next segment. Whatever the error
@@ -92,11 +96,13 @@ impl HungDisk {
             }
             self.write = Write { number, began: now, ..Write::default() };
         }
+        let has_new_commit = core.commit_index() > self.commits.commit;
         self.commits.tick(core, now);
         self.check_segment(wal);
 
         let write = &mut self.write;
-        if core.durable_index() < core.commit_index() {
+        let is_behind = core.durable_index() < core.commit_index();
+        if is_behind && (!core.is_leader() || (write.is_late && has_new_commit)) {
             let took = self.commits.took;
             write.others_took = Some(write.others_took.map_or(took, |least| least.min(took)));
         }
@@ -115,9 +121,11 @@ impl HungDisk {
         }
         self.metrics.wal_disk_hung.set(self.hangs().into());
 
-        // Client writes are rejected, so only a no-op entry can show whether the other disks work.
-        // If the log has an entry that is not durable here, that entry already serves the purpose.
-        if self.write.hangs && core.is_leader() && core.log_is_durable() {
+        // Without another write, only a no-op entry can show whether the other disks still work. An
+        // uncommitted entry already serves that purpose.
+        let needs_evidence =
+            self.write.others_took.is_none() && (self.write.hangs || (self.write.is_late && is_behind));
+        if needs_evidence && core.is_leader() && core.commit_index() == core.last_index() {
             // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
         }
@@ -190,7 +198,7 @@ mod tests {
 
     /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
     /// just before tick `committed`.
-    async fn write(committed: Option<u64>, ticks: u64) -> HungDisk {
+    async fn stall(committed: Option<u64>, ticks: u64) -> (HungDisk, DurableLog, Core) {
         let (mut wal, mut disk) = new_log(64 << 10, 0);
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
@@ -208,7 +216,7 @@ mod tests {
             }
             hung_disk.tick(&wal, &mut core, now);
         }
-        hung_disk
+        (hung_disk, wal, core)
     }
 
     #[tokio::test]
@@ -216,16 +224,26 @@ mod tests {
         for (committed, ticks, late, others_are_faster, hangs) in [
             (Some(1), 10, false, false, false),
             (Some(1), 11, true, false, false),
-            (Some(1), 12, true, true, true),
+            (Some(1), 30, true, false, false),
             (Some(20), 30, true, false, false),
             (Some(20), 31, true, true, true),
             (None, 50, true, false, false),
             (None, 51, true, false, true),
         ] {
-            let disk = write(committed, ticks).await;
+            let (disk, ..) = stall(committed, ticks).await;
             let found = (disk.is_late(), disk.others_are_faster(), disk.hangs());
             assert_eq!(found, (late, others_are_faster, hangs), "{committed:?}, {ticks} ticks");
         }
+    }
+
+    #[tokio::test]
+    async fn leader_probes_if_others_committed_early() {
+        let (mut hung_disk, wal, mut core) = stall(Some(1), 11).await;
+        let probe = core.handle_ready().messages;
+        probe.iter().filter_map(agree).for_each(|response| core.step(response));
+        hung_disk.tick(&wal, &mut core, Tick(12));
+        hung_disk.tick(&wal, &mut core, Tick(13));
+        assert!(hung_disk.others_are_faster() && hung_disk.hangs());
     }
 
     /// The disk hangs in a compaction, so no entry shows whether the other disks work.

@@ -1,14 +1,20 @@
-//! The messages with which a follower forwards writes to the leader, and the leader responds.
+//! The messages with which a follower forwards writes and queries, and the leader responds.
 //!
 //! They share the stream of raft's messages. So a link that stalls the writes of a follower also
 //! stalls its heartbeat responses, and a leader that loses a quorum this way steps down.
 //!
-//! Both have the type `MsgPropose`, but raft never sees them. `index` is the number of the batch.
+//! All have the type `MsgPropose`, but raft never sees them. `index` is the number of the batch or
+//! of the query, and `log_term` is the kind of the message.
 //!
 //! ```text
-//! writes     an entry for each write: `context` is its request ID, and `data` its command
-//! response   no entries; `context` is JSON: a `[request ID, rejection]` for each rejected write
+//! 0  writes           an entry for each write: `context` is its request ID, `data` its command
+//! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection
+//! 1  query            `context` is the body
+//! 2  query response   `term` is the leader's; `context` is the body, unless `reject` is set
 //! ```
+//!
+//! Version 0.4 does not know queries. The store sends them only about open leases, which exist only
+//! after the last member of that version is gone.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -17,13 +23,21 @@ use raftkv_cluster::MemberId;
 
 use super::call::to_json;
 
-/// A message about a batch of forwarded writes.
+const WRITES: u64 = 0;
+const QUERY: u64 = 1;
+const QUERY_RESPONSE: u64 = 2;
+
+/// A message about a batch of forwarded writes, or about a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
     Writes { batch: u64, writes: Vec<(RequestId, Bytes)> },
     /// Lists the rejected writes of a batch, in its order. The leader has appended the others.
     Response { batch: u64, rejected: Vec<(RequestId, Rejection)> },
+    /// Asks the leader's service.
+    Query { number: u64, body: Bytes },
+    /// Has the response of the service, if it gave one, and the term in which the sender led.
+    QueryResponse { number: u64, term: u64, body: Option<Bytes> },
 }
 
 impl Forward {
@@ -38,14 +52,33 @@ impl Forward {
                 Message { index: batch, entries: entries.collect(), ..message }
             }
             Forward::Response { batch, rejected } => Message { index: batch, context: to_json(&rejected), ..message },
+            Forward::Query { number, body } => Message { log_term: QUERY, index: number, context: body, ..message },
+            Forward::QueryResponse { number, term, body } => {
+                let reject = body.is_none();
+                let context = body.unwrap_or_default();
+                Message { log_term: QUERY_RESPONSE, index: number, term, reject, context, ..message }
+            }
         }
     }
 
     /// Decodes a `MsgPropose`. Returns `None` if it is malformed.
     ///
-    /// Each command is copied. Otherwise a command that stays in memory would keep the whole
+    /// Each command and each body is copied. Otherwise one that stays in memory would keep the whole
     /// message alive.
     pub fn read(message: &Message) -> Option<Forward> {
+        let number = message.index;
+        let body = || Bytes::copy_from_slice(&message.context);
+        match message.log_term {
+            WRITES => Forward::read_writes(message),
+            QUERY => Some(Forward::Query { number, body: body() }),
+            QUERY_RESPONSE => {
+                Some(Forward::QueryResponse { number, term: message.term, body: (!message.reject).then(body) })
+            }
+            _ => None,
+        }
+    }
+
+    fn read_writes(message: &Message) -> Option<Forward> {
         let batch = message.index;
         if message.entries.is_empty() {
             return Some(Forward::Response { batch, rejected: serde_json::from_slice(&message.context).ok()? });
@@ -85,6 +118,30 @@ mod tests {
             Message { msg_type: MessageType::MsgPropose, from: 2, to: 1, index: 7, context, ..Message::default() };
         assert_eq!(response.clone().into_message(MemberId(2), MemberId(1)), message);
         assert_eq!(Forward::read(&message), Some(response));
+    }
+
+    /// Any change of these fields needs a new version of the peer protocol.
+    #[test]
+    fn queries_have_the_documented_format() {
+        let base = Message { msg_type: MessageType::MsgPropose, from: 1, to: 2, index: 7, ..Message::default() };
+        for (forward, message) in [
+            (
+                Forward::Query { number: 7, body: "q".into() },
+                Message { log_term: 1, context: "q".into(), ..base.clone() },
+            ),
+            (
+                Forward::QueryResponse { number: 7, term: 3, body: Some("r".into()) },
+                Message { log_term: 2, term: 3, context: "r".into(), ..base.clone() },
+            ),
+            (
+                Forward::QueryResponse { number: 7, term: 3, body: None },
+                Message { log_term: 2, term: 3, reject: true, ..base.clone() },
+            ),
+        ] {
+            assert_eq!(forward.clone().into_message(MemberId(1), MemberId(2)), message);
+            assert_eq!(Forward::read(&message), Some(forward));
+        }
+        assert_eq!(Forward::read(&Message { log_term: 3, ..base }), None);
     }
 
     #[test]

@@ -238,16 +238,26 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Handles forwarded writes, or the leader's response to them.
+    /// Handles forwarded writes or a query, or the leader's response to them.
     fn on_forward(&mut self, message: &Message) {
+        let from = MemberId(message.from);
         match Forward::read(message) {
             Some(Forward::Writes { batch, writes }) => {
-                let from = MemberId(message.from);
                 self.note_active(from);
                 let response = Forward::Response { batch, rejected: self.append_forwarded(from, &writes) };
                 self.proposals.outbox.push(response.into_message(self.settings.id, from));
             }
             Some(Forward::Response { batch, rejected }) => self.proposals.on_response(batch, rejected, self.now),
+            Some(Forward::Query { number, body }) => {
+                // A change of leader drops the earlier queries, so it must be noted first.
+                self.note_leadership();
+                if self.member_rejection().is_none() {
+                    self.queries.on_query(from, number, body, &self.core, &mut self.reads);
+                }
+            }
+            Some(Forward::QueryResponse { number, term, body }) => {
+                self.queries.on_response(from, number, term, body, &self.core);
+            }
             None => self.count_rejected("forwarded command"),
         }
     }
@@ -286,11 +296,11 @@ impl<A: Send + 'static> Node<A> {
 
         self.peer_table.note_message(from, self.now);
         self.election.heard(from);
-        if let Some(time) = time
-            && is_from_leader(&message)
-            && message.term >= self.core.status().term
-        {
-            self.clock.follow(message.term, time);
+        if is_from_leader(&message) && message.term >= self.core.status().term {
+            self.queries.note_leader(self.now);
+            if let Some(time) = time {
+                self.clock.follow(message.term, time);
+            }
         }
 
         self.step_if_able(message);

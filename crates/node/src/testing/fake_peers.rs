@@ -125,6 +125,7 @@ impl FakePeers {
                 self.forwarded.send(Forwarded::Writes(writes, reply)).ok();
             }
             Forward::Response { rejected, .. } => self.state().rejected = Some(rejected),
+            Forward::Query { .. } | Forward::QueryResponse { .. } => panic!("these tests send no queries"),
         }
     }
 }

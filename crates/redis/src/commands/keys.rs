@@ -85,9 +85,10 @@ pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
 fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(u64, Timestamp) -> u64) -> Parsed<'_> {
     Ok(Step::with_context(vec![Op::Get(names(single_key(&arguments[1])))], move |context, result| {
         let page = page(result);
-        Frame::Integer(match page.deadline_millis {
-            Some(deadline) => {
-                let millis = convert(deadline, context.now()).saturating_add(unit_millis / 2);
+        Frame::Integer(match page.expiry {
+            Some(expiry) => {
+                let now = context.now();
+                let millis = convert(expiry.deadline_millis(now), now).saturating_add(unit_millis / 2);
                 i64::try_from(millis / unit_millis).unwrap_or(i64::MAX)
             }
             // Redis replies -2 for a missing key, and -1 for a key without a TTL.

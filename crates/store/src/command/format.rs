@@ -12,15 +12,24 @@ use super::{Command, Op};
 /// The format of version 0.3. Lower formats were never released.
 pub const FORMAT: u8 = 13;
 
+/// The format of version 0.5, which opens and closes leases.
+pub const OPEN_LEASES_FORMAT: u8 = 14;
+
 /// Returns the newest format that this process can apply.
 pub fn newest() -> u8 {
     static ACTS_AS_NEXT_VERSION: LazyLock<bool> = LazyLock::new(|| env::var_os("RAFTKV_TEST_NEXT_FORMAT").is_some());
-    if cfg!(debug_assertions) && *ACTS_AS_NEXT_VERSION { FORMAT + 1 } else { FORMAT }
+    if cfg!(debug_assertions) && *ACTS_AS_NEXT_VERSION { OPEN_LEASES_FORMAT + 1 } else { OPEN_LEASES_FORMAT }
 }
 
 /// Returns the oldest format that has all of these commands.
 pub fn required_by(commands: &[Command<'_>]) -> u8 {
-    if newest() > FORMAT && commands.iter().any(is_test_command) { newest() } else { FORMAT }
+    if newest() > OPEN_LEASES_FORMAT && commands.iter().any(is_test_command) {
+        newest()
+    } else if commands.iter().any(|command| matches!(command, Command::OpenLeases { .. } | Command::CloseLeases(_))) {
+        OPEN_LEASES_FORMAT
+    } else {
+        FORMAT
+    }
 }
 
 fn is_test_command(command: &Command<'_>) -> bool {

@@ -110,6 +110,8 @@ fn every_command_keeps_its_number() {
         Command::RenewTokens(vec![[7; 32]]),
         Command::RecordBackup { term: 1, record: "{}", journal: JournalChange::None.into() },
         Command::RevokeToken([7; 32]),
+        Command::OpenLeases { leases: vec![1, 2] },
+        Command::CloseLeases(vec![Closing { lease: 1, opening: 2, deadline_millis: 3 }]),
     ];
     for (number, command) in (0..).zip(commands) {
         assert_eq!(to_bytes(&command)[0], number);
@@ -173,6 +175,11 @@ fn fields_of_commands_keep_their_format() {
             (12_u32, 1_u64, "r", 0_u32),
         ),
         diff(Command::RevokeToken([7; 32]), (13_u32, [7_u8; 32])),
+        diff(Command::OpenLeases { leases: vec![1, 2] }, (14_u32, vec![1_u64, 2])),
+        diff(
+            Command::CloseLeases(vec![Closing { lease: 1, opening: 2, deadline_millis: 3 }]),
+            (15_u32, vec![[1_u64, 2, 3]]),
+        ),
         diff(JournalChange::Reset { bytes_max: 1 }, (1_u32, 1_u64)),
         diff(JournalChange::Release(position), (2_u32, [1_u64, 2, 3, 4, 5, 6, 7, 8, 9])),
         diff(
@@ -212,7 +219,7 @@ fn fields_of_commands_keep_their_format() {
 
 #[test]
 fn unknown_command_is_not_skipped() {
-    assert_eq!(Envelope::decode(&[FORMAT + 1, 0]), Err(DecodeError::NewerFormat(FORMAT + 1)));
+    assert_eq!(Envelope::decode(&[OPEN_LEASES_FORMAT + 1, 0]), Err(DecodeError::NewerFormat(OPEN_LEASES_FORMAT + 1)));
     assert_eq!(Envelope::decode(&[FORMAT - 1, 0]), Err(DecodeError::OlderFormat(FORMAT - 1)));
     let known = forge(&Command::Alarm { member: None }.into());
     let (trailing, mut unknown) = ([&known[..], &[0]].concat(), known.clone());
@@ -266,12 +273,19 @@ fn largest_put_fits_into_log_entry() {
     assert_eq!(Command::Put { key: &key, value: &vec![0; COMMAND_BYTES_MAX] }.encode(), None);
 }
 
+#[test]
+fn only_opening_and_closing_need_format_14() {
+    let commands =
+        [Command::Renew { leases: vec![7] }, Command::OpenLeases { leases: vec![7] }, Command::CloseLeases(Vec::new())];
+    assert_eq!(commands.map(|command| command.encode().unwrap()[0]), [13, 14, 14]);
+}
+
 proptest! {
     #[test]
-    fn random_bytes_decode_without_panic(variant in 0..16_u32, body in prop::collection::vec(0..3_u8, 0..64)) {
+    fn random_bytes_decode_without_panic(variant in 0..18_u32, body in prop::collection::vec(0..3_u8, 0..64)) {
         let bytes = [&[FORMAT, 0, 0, 0][..], &1_u64.to_le_bytes(), &variant.to_le_bytes(), &body].concat();
         if let Ok(envelope) = Envelope::decode(&bytes) {
-            assert_eq!(envelope.encode().unwrap(), bytes);
+            assert_eq!(envelope.encode().unwrap()[1..], bytes[1..]);
         }
     }
 }

@@ -176,6 +176,8 @@ pub(super) fn event_of(command: &Command<'_>) -> Option<AuditEvent> {
         Command::Put { .. }
         | Command::Grant { .. }
         | Command::Renew { .. }
+        | Command::OpenLeases { .. }
+        | Command::CloseLeases(_)
         | Command::Settings { .. }
         | Command::RenewTokens(_)
         | Command::RecordBackup { .. } => None,
@@ -381,11 +383,11 @@ fn describe_command(command: &Command<'_>, f: &mut fmt::Formatter<'_>) -> fmt::R
         Command::Compact { revision } => write!(f, "compact the history before revision {revision}"),
         Command::Alarm { member: Some(_) } => f.write_str("raise the NOSPACE alarm"),
         Command::Alarm { member: None } => f.write_str("clear the NOSPACE alarm"),
-        Command::Grant { .. } | Command::Renew { .. } => f.write_str("change a lease"),
+        Command::Grant { .. } | Command::Renew { .. } | Command::OpenLeases { .. } => f.write_str("change a lease"),
         Command::Revoke { lease } => write!(f, "revoke the lease {lease}"),
         Command::IssueToken(_) => f.write_str("get a token"),
         Command::RevokeToken(_) => f.write_str("log out"),
-        Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => {
+        Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } | Command::CloseLeases(_) => {
             f.write_str("act as a member")
         }
     }

@@ -11,7 +11,7 @@
 //! auth/        users, roles and logins        limits/           the quota and the memory
 //! audit.rs     who did what                   ticks.rs          the leader's own entries
 //! watch/       delivers changes to watchers   backup_source.rs  serves scheduled backups
-//! sampler.rs   paces background checks
+//! sampler.rs   paces background checks        renewals/         leases in the leader's memory
 //! ```
 
 mod audit;
@@ -21,6 +21,7 @@ mod caller;
 mod error;
 mod limits;
 mod operations;
+mod renewals;
 mod retry;
 mod revisioned;
 mod sampler;
@@ -201,14 +202,18 @@ impl Service {
         Service { lacks_users: Arc::new(Preemptible::new(lacks_users.into())), ..self }
     }
 
-    /// Wakes watchers, monitors the quota, renews tokens, and writes ticks while this member leads.
+    /// Wakes watchers, monitors the quota, and renews tokens. While this member leads, it also
+    /// writes ticks and renews leases.
     pub async fn run(&self) {
         tokio::select! {
             biased;
             () = watch::dispatch(&self.log, &self.watchers) => {}
             () = watch::release_backlog(&self.log, &self.watchers) => {}
             () = async {
-                self.log.while_leading(|term| ticks::run(&self.log, term)).await;
+                let lead = |term| async move {
+                    tokio::join!(biased; ticks::run(&self.log, term), renewals::run(&self.log, term));
+                };
+                self.log.while_leading(lead).await;
                 // Watchers still read the last changes after the node has stopped.
                 std::future::pending().await
             } => {}

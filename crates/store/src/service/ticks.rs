@@ -15,7 +15,7 @@ use crate::settings::HISTORY_BYTES;
 use crate::state_machine::Store;
 
 /// The delay after a failed write or read barrier.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs while this member is the leader of `term`.
 pub async fn run(log: &Handle<Store>, term: u64) {
@@ -78,7 +78,8 @@ async fn limit_history(log: &Handle<Store>) {
     }
 }
 
-async fn propose(log: &Handle<Store>, envelope: Envelope<'_>) {
+/// Writes an envelope in the leader's own name. It pauses after a failure, so the caller may retry.
+pub async fn propose(log: &Handle<Store>, envelope: Envelope<'_>) {
     if let Err(error) = log.write(envelope.encode().expect("the envelope is small")).await {
         debug!(%error, "the leader cannot write its own entry; retrying");
         sleep(RETRY_DELAY).await;

@@ -6,9 +6,13 @@
 //!
 //! A key with a TTL has a *single-key lease*, which other keys cannot share and elections do not
 //! extend.
+//!
+//! A lease is *open* while the leader renews it in its memory. It has no deadline here then, and
+//! cannot expire until it is *closed*: by the leader's command, or by the next term's first entry.
 
 use std::sync::Arc;
 
+use raftkv_log::Timestamp;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -33,7 +37,8 @@ pub struct Lease {
     /// Whether this is a single-key lease: the TTL of one key, which ends with the next write of
     /// that key.
     pub is_of_key: bool,
-    /// When the lease expires unless it is renewed, on the store's clock.
+    /// When the lease expires unless it is renewed, on the store's clock. For an open lease, this
+    /// only reflects the renewal that has opened it.
     pub deadline_millis: u64,
     /// The term of the last renewal. Only later elections extend the lease, so a single-key lease
     /// has `u64::MAX`.
@@ -52,6 +57,26 @@ impl Lease {
     pub fn of_key(ttl_millis: u64, now: u64) -> Self {
         let deadline_millis = now.saturating_add(ttl_millis);
         Lease { ttl_millis, is_of_key: true, deadline_millis, term: u64::MAX, grace_millis: 0 }
+    }
+}
+
+/// What the store knows about the end of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
+pub enum Expiry {
+    /// The lease expires at this time on the store's clock, unless it is renewed.
+    At { deadline_millis: u64 },
+    /// The lease is open, so only the leader knows its deadline.
+    Open { ttl_millis: u64 },
+}
+
+impl Expiry {
+    /// Returns the deadline as seen at the store's time `now`. An open lease has its full TTL.
+    pub fn deadline_millis(self, now: Timestamp) -> u64 {
+        match self {
+            Expiry::At { deadline_millis } => deadline_millis,
+            Expiry::Open { ttl_millis } => now.clock_millis.saturating_add(ttl_millis),
+        }
     }
 }
 
@@ -82,7 +107,12 @@ pub struct Leases {
     counts: Tree<u32>,
     /// The length of the names in `keys` and `owners`.
     name_bytes: u64,
+    /// The deadlines of the leases that are not open.
     deadlines: Deadlines,
+    /// The *opening* of each open lease, by ID: the index of the entry that has opened it.
+    openings: Tree<u64>,
+    /// The open leases, ordered by their openings.
+    opening_order: Deadlines,
     /// Increases with each generated ID.
     pub generated_ids: u64,
     /// The last unplanned elections, oldest first.
@@ -125,8 +155,76 @@ impl Leases {
     }
 
     /// Returns when a lease expires, including the grace that its deadline does not include yet.
+    pub fn expiry(&self, id: u64) -> Option<Expiry> {
+        let lease = self.get(id)?;
+        if self.opening(id).is_some() {
+            return Some(Expiry::Open { ttl_millis: lease.ttl_millis });
+        }
+        let deadline_millis = lease.deadline_millis.saturating_add(self.pending_grace_millis(lease).into());
+        Some(Expiry::At { deadline_millis })
+    }
+
+    /// Like [`Leases::expiry`], but returns `None` for an open lease.
     pub fn deadline_millis(&self, id: u64) -> Option<u64> {
-        self.get(id).map(|lease| lease.deadline_millis.saturating_add(self.pending_grace_millis(lease).into()))
+        if let Expiry::At { deadline_millis } = self.expiry(id)? { Some(deadline_millis) } else { None }
+    }
+
+    /// Returns whether a lease must now get its pending grace, or else expire.
+    pub fn is_due(&self, id: u64, now: u64) -> bool {
+        self.get(id).is_some_and(|lease| lease.deadline_millis < now) && self.opening(id).is_none()
+    }
+
+    /// Returns the index of the entry that has opened a lease, if the lease is open.
+    pub fn opening(&self, id: u64) -> Option<u64> {
+        self.openings.get(&id.to_be_bytes()).copied()
+    }
+
+    /// Returns the number of open leases.
+    pub fn open_count(&self) -> usize {
+        self.openings.len()
+    }
+
+    /// Returns the ID and the opening of each open lease that an entry after `index` has opened.
+    pub fn opened_after(&self, index: u64) -> impl Iterator<Item = (u64, u64)> {
+        self.opening_order.after(index).map(|(opening, id)| (id_of(id), opening))
+    }
+
+    /// Opens a lease in the entry at `index`, unless it is a single-key lease.
+    pub fn open(&mut self, id: u64, index: u64) {
+        let lease = self.get(id).expect("the caller has found it");
+        if !lease.is_of_key {
+            self.unschedule(id, lease);
+            self.openings.insert(Key::from(&id.to_be_bytes()[..]), index);
+            self.opening_order.add(&id.to_be_bytes(), index);
+        }
+    }
+
+    /// Gives a lease its deadline, if it is still open since the entry at the index `opening`.
+    pub fn close(&mut self, id: u64, opening: u64, deadline_millis: u64) {
+        if let Some(lease) = self.get(id)
+            && self.opening(id) == Some(opening)
+        {
+            self.replace(id, Lease { deadline_millis, ..lease });
+        }
+    }
+
+    /// Closes all open leases, because the memory with their deadlines is gone. Each gets a full
+    /// TTL from the time `start`, which counts as including `grace_millis`.
+    pub fn close_all(&mut self, start: u64, grace_millis: u32) {
+        while let Some((id, _)) = self.openings.nth(0) {
+            let id = id_of(id);
+            let lease = self.get(id).expect("an open lease exists");
+            self.replace(id, Lease { deadline_millis: start.saturating_add(lease.ttl_millis), grace_millis, ..lease });
+        }
+    }
+
+    /// Removes a lease from the open ones, or else from the deadlines.
+    fn unschedule(&mut self, id: u64, lease: Lease) {
+        let id = id.to_be_bytes();
+        match self.openings.remove(&id) {
+            Some(opening) => self.opening_order.remove(&id, opening),
+            None => self.deadlines.remove(&id, lease.deadline_millis),
+        }
     }
 
     fn pending_grace_millis(&self, lease: Lease) -> u32 {
@@ -227,10 +325,10 @@ impl Leases {
         Some(ttl_millis)
     }
 
-    /// Replaces a lease that exists.
+    /// Replaces a lease that exists. It is not open afterward.
     pub fn replace(&mut self, id: u64, lease: Lease) {
         let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
-        self.deadlines.remove(&id.to_be_bytes(), old.deadline_millis);
+        self.unschedule(id, old);
         self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
     }
 
@@ -245,7 +343,7 @@ impl Leases {
                 self.counts.insert(owner.as_bytes().into(), count - 1);
             }
         }
-        self.deadlines.remove(&id.to_be_bytes(), lease.deadline_millis);
+        self.unschedule(id, lease);
     }
 
     pub fn attach(&mut self, id: u64, key: &[u8]) {
@@ -275,8 +373,15 @@ impl Leases {
     }
 
     /// Returns the trees that grow with the number of leases.
-    pub(super) fn trees(&mut self) -> [&mut dyn Defragment; 4] {
-        [&mut self.leases, &mut self.keys, &mut self.owners, self.deadlines.tree()]
+    pub(super) fn trees(&mut self) -> [&mut dyn Defragment; 6] {
+        [
+            &mut self.leases,
+            &mut self.keys,
+            &mut self.owners,
+            &mut self.openings,
+            self.deadlines.tree(),
+            self.opening_order.tree(),
+        ]
     }
 
     pub fn deadlines(&self) -> &Deadlines {

@@ -53,6 +53,7 @@ use self::auth::tokens::Tokens;
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::commands::expiry::EXPIRED_MAX;
+pub(crate) use self::commands::expiry::{GAP_MILLIS_MAX, TICK_INTERVAL_MILLIS_MAX, TICK_INTERVAL_MILLIS_MIN};
 pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
 pub use self::copies::snapshot::{
@@ -65,9 +66,9 @@ use self::history::History;
 pub use self::history::{Author, Change, RevisionOrigin, Version};
 pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};
 pub use self::journal::{Journal, JournalCopy, JournalExtent};
-pub use self::leases::Lease;
 pub(crate) use self::leases::Leases;
 use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES};
+pub use self::leases::{Expiry, Lease};
 use self::map::key::Key;
 pub use self::map::relocation::Defragmentation;
 use self::map::tree::{Count, Max, Tree};
@@ -384,6 +385,7 @@ impl State {
         self.auth.tokens = Tokens::default();
         self.backup_record = Arc::default();
         self.journal = Journal::default();
+        self.leases.close_all(self.clock_millis, 0);
         self.leases.begin_new_cluster();
         self.time_term = 0;
         assert!(revision > self.revision, "revision {revision} does not follow {}", self.revision);
@@ -603,6 +605,8 @@ pub fn added_bytes(command: &Command<'_>) -> u64 {
         Command::Compact { .. }
         | Command::Revoke { .. }
         | Command::Renew { .. }
+        | Command::OpenLeases { .. }
+        | Command::CloseLeases(_)
         | Command::Settings { .. }
         | Command::Alarm { .. }
         | Command::Auth(_)

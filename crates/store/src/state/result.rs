@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+use super::leases::Expiry;
 use super::map::value::KeyValue;
 
 /// The results of an *envelope*, the commands that a member proposes together, in order.
@@ -117,10 +118,10 @@ pub struct Page {
     pub more: bool,
     /// The number of keys in the range, if the read asks for it.
     pub count: Option<u64>,
-    /// When the key expires, on the store's clock. It is set only by a `keys_only` read of a single
-    /// key at the current revision, and is not part of a stored result.
+    /// When the key expires. It is set only by a `keys_only` read of a single key at the current
+    /// revision, and is not part of a stored result.
     #[serde(skip)]
-    pub deadline_millis: Option<u64>,
+    pub expiry: Option<Expiry>,
 }
 
 /// The number of keys in a range.

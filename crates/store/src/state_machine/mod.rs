@@ -147,7 +147,9 @@ impl StateMachine for Store {
     /// Returns a copy for a slow entry, which the log then applies on another thread.
     fn copy_for(&self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) -> Option<Self> {
         let log_time = entry.time()?;
-        if self.expect_loaded().is_slow(log_time, envelopes) { Some(self.clone()) } else { None }
+        let state = self.expect_loaded();
+        let is_slow = state.is_slow(log_time, envelopes) || state.closes_many_leases(entry.position.term);
+        if is_slow { Some(self.clone()) } else { None }
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {

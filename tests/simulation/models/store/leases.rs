@@ -4,11 +4,14 @@
 //! extra time, its *grace*. For example, a lease has its deadline at 10 s, the old leader's last
 //! entry is at 7 s, and the new leader's first entry at 9 s. The grace is that gap of 2 s, plus 5 s
 //! to find the new leader. Once 10 s have passed, the deadline moves to 17 s.
+//!
+//! An *open* lease does not expire, because the leader renews it in its memory. See
+//! `docs/design/store/renewals.md`.
 
 use std::mem;
 
 use raftkv_log::Timestamp;
-use raftkv_store::command::{Block, Command, KeyRange, LeaseOption, Op};
+use raftkv_store::command::{Block, Closing, Command, KeyRange, LeaseOption, Op};
 use raftkv_store::state::{ApplyError, EXPIRED_MAX, Output};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -31,6 +34,8 @@ pub struct Lease {
     /// Whether the lease is the TTL of a single key. Such a lease gets no grace.
     pub is_of_key: bool,
     pub deadline: u64,
+    /// The index of the entry that has opened the lease, while it is open.
+    pub opening: Option<u64>,
     /// The grace of all elections since the last renewal.
     total_grace_millis: u64,
     /// The part of that grace that `deadline` does not include yet.
@@ -40,7 +45,7 @@ pub struct Lease {
 impl Lease {
     fn new(ttl_millis: u64, is_of_key: bool, now: Timestamp) -> Self {
         let deadline = now.clock_millis + ttl_millis;
-        Lease { ttl_millis, is_of_key, deadline, total_grace_millis: 0, unused_grace_millis: 0 }
+        Lease { ttl_millis, is_of_key, deadline, opening: None, total_grace_millis: 0, unused_grace_millis: 0 }
     }
 }
 
@@ -74,10 +79,35 @@ impl StoreModel {
     }
 
     /// Renews a lease, and returns its TTL if it exists.
-    pub(super) fn renew(&mut self, id: u64) -> Option<u64> {
+    pub(super) fn renew(&mut self, id: u64, opens: bool) -> Option<u64> {
         let lease = self.leases.get_mut(&id)?;
-        *lease = Lease::new(lease.ttl_millis, lease.is_of_key, self.time);
+        let is_open = lease.opening.is_some() || (opens && !lease.is_of_key);
+        *lease = Lease {
+            opening: is_open.then_some(self.index),
+            ..Lease::new(lease.ttl_millis, lease.is_of_key, self.time)
+        };
         Some(lease.ttl_millis)
+    }
+
+    /// Gives a lease the deadline from the leader's memory, unless it was opened again since.
+    pub(super) fn close(&mut self, closing: &Closing) {
+        if let Some(lease) = self.leases.get_mut(&closing.lease)
+            && lease.opening == Some(closing.opening)
+        {
+            lease.opening = None;
+            lease.deadline =
+                closing.deadline_millis.saturating_sub(self.log_time.clock_millis - self.time.clock_millis);
+        }
+    }
+
+    /// Gives the open leases a full TTL, because a new term begins. Of the grace of an unplanned
+    /// election, they get only the time to find the new leader.
+    pub(super) fn close_all(&mut self) {
+        for lease in self.leases.values_mut().filter(|lease| lease.opening.is_some()) {
+            let grace_millis = mem::take(&mut lease.unused_grace_millis).min(GRACE_MILLIS);
+            lease.opening = None;
+            lease.deadline = self.time.clock_millis + lease.ttl_millis + grace_millis;
+        }
     }
 
     pub(super) fn revoke(&mut self, id: u64) -> Result<Output, ApplyError> {
@@ -121,14 +151,18 @@ impl StoreModel {
     }
 
     fn is_overdue(&self, id: u64) -> bool {
-        self.leases.get(&id).is_some_and(|lease| lease.deadline < self.time.clock_millis)
+        self.leases.get(&id).is_some_and(|lease| lease.opening.is_none() && lease.deadline < self.time.clock_millis)
     }
 
     /// Expires overdue leases until this many keys are deleted. Each lease counts as at least one.
     pub(super) fn expire_oldest(&mut self, mut keys_left: usize) {
         while keys_left > 0
-            && let Some((_, id)) = self.leases.iter().map(|(id, lease)| (lease.deadline, *id)).min()
-            && self.is_overdue(id)
+            && let Some((_, id)) = self
+                .leases
+                .iter()
+                .filter(|(id, _)| self.is_overdue(**id))
+                .map(|(id, lease)| (lease.deadline, *id))
+                .min()
         {
             let keys_before = self.newest.len();
             self.expire(id);
@@ -182,7 +216,7 @@ fn named_leases(command: &Command<'_>) -> Vec<u64> {
     let mut named = Vec::new();
     match command {
         Command::Grant { lease, .. } | Command::Revoke { lease } => named.push(*lease),
-        Command::Renew { leases } => named.extend(leases),
+        Command::Renew { leases } | Command::OpenLeases { leases } => named.extend(leases),
         _ => {}
     }
     for op in command.blocks().iter().flat_map(Block::ops) {

@@ -32,6 +32,8 @@ pub struct StoreModel {
     /// The time and the term of the last entry with commands.
     log_time: Timestamp,
     term: u64,
+    /// The index of the last entry that had a time.
+    index: u64,
     /// All versions of each key, by revision. `None` is a deletion.
     versions: BTreeMap<Vec<u8>, BTreeMap<u64, Option<KeyValue>>>,
     /// The keys that each revision changed, in the order of the operations.
@@ -65,6 +67,7 @@ impl Default for StoreModel {
             time: Timestamp::default(),
             log_time: Timestamp::default(),
             term: 0,
+            index: 0,
             versions: BTreeMap::new(),
             changed: BTreeMap::new(),
             newest: Keyspace::new(),
@@ -103,7 +106,11 @@ impl StoreModel {
         if entry.position.term > planned_term {
             self.add_grace(elapsed_millis);
         }
+        if entry.position.term > self.term {
+            self.close_all();
+        }
         self.term = entry.position.term;
+        self.index = entry.position.index;
         self.expire_stored_results();
         self.expire_oldest(EXPIRED_MAX.get());
     }
@@ -134,6 +141,9 @@ impl StoreModel {
             if skips_rest {
                 break;
             }
+        }
+        if let [Command::CloseLeases(_)] = envelope.commands[..] {
+            self.expire_oldest(EXPIRED_MAX.get());
         }
         results
     }
@@ -183,7 +193,14 @@ impl StoreModel {
             Command::Compact { revision } => self.compact(*revision),
             Command::Grant { lease, ttl_millis } => self.grant(*lease, *ttl_millis),
             Command::Revoke { lease } => self.revoke(*lease),
-            Command::Renew { leases } => Ok(Output::Renewed(leases.iter().map(|id| self.renew(*id)).collect())),
+            Command::Renew { leases } => Ok(Output::Renewed(leases.iter().map(|id| self.renew(*id, false)).collect())),
+            Command::OpenLeases { leases } => {
+                Ok(Output::Renewed(leases.iter().map(|id| self.renew(*id, true)).collect()))
+            }
+            Command::CloseLeases(closings) => {
+                closings.iter().for_each(|closing| self.close(closing));
+                Ok(Output::Done)
+            }
             Command::Auth(change) => {
                 self.auth.change(*change.clone())?;
                 Ok(Output::Done)

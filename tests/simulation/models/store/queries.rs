@@ -34,7 +34,7 @@ pub fn read(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, query: &Query<'
     if query.keys_only {
         entries.iter_mut().for_each(|entry| entry.found.value.clear());
     }
-    Page { entries, more, count, deadline_millis: None }
+    Page { entries, more, count, expiry: None }
 }
 
 /// Clears the lease expiries that reads return. The model keeps no lease history to predict them.
@@ -42,7 +42,7 @@ pub fn clear_expiries(result: &mut CommandResult) {
     fn clear(txn: &mut TxnResult) {
         for result in &mut txn.results {
             match result {
-                OpResult::Got(page) => page.deadline_millis = None,
+                OpResult::Got(page) => page.expiry = None,
                 OpResult::Txn(nested) => clear(nested),
                 _ => {}
             }

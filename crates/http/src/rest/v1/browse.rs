@@ -232,8 +232,9 @@ async fn preview(kv: Session<'_>, KeyEntry { key, .. }: KeyEntry) -> Result<Opti
     let found = kv.get(&key, None, Consistency::Stale).await.map_err(ApiError::read)?.value;
     let Some(mut found) = found else { return Ok(None) };
     let query = Query { keys_only: true, ..Query::new(KeyRange::One(key.to_vec().into())) };
-    let deadline = kv.list(query, Consistency::Stale).await.map_err(ApiError::read)?.value.page.deadline_millis;
-    let left_ms = deadline.map(|deadline| deadline.saturating_sub(kv.time().clock_millis));
+    let expiry = kv.list(query, Consistency::Stale).await.map_err(ApiError::read)?.value.page.expiry;
+    let now = kv.time();
+    let left_ms = expiry.map(|expiry| expiry.deadline_millis(now).saturating_sub(now.clock_millis));
     let size_bytes = found.value.len();
     found.value = found.value[..size_bytes.min(PREVIEW_BYTES)].to_vec().into();
     Ok(Some((KeyEntry { key, found }, Preview { size_bytes, left_ms })))

@@ -2,12 +2,19 @@
 //!
 //! A client grants a lease with a TTL, attaches keys to it, and renews it regularly. When the lease
 //! expires or is revoked, the store deletes its keys.
+//!
+//! A lease's first renewal goes through the log and *opens* it. The leader serves further ones from
+//! its memory: see `renewals`.
+
+use raftkv_log::internal::command_format;
+use raftkv_log::{Failure, Rejection};
 
 use super::writes::unexpected;
-use crate::command::Command;
+use crate::command::{Command, OPEN_LEASES_FORMAT};
+use crate::service::renewals::LeaseQuery;
 use crate::service::session::Guarded;
-use crate::service::{Consistency, Result, Session, Timestamp};
-use crate::state::{ApplyError, KeyEntry, Output, Requirement, WorkLimit};
+use crate::service::{Consistency, Error, Result, Session, Timestamp};
+use crate::state::{ApplyError, Expiry, KeyEntry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;
@@ -43,7 +50,10 @@ impl Session<'_> {
     /// A renewal has no idempotency key, because a stored result would report a full TTL to a retry
     /// that has not restarted it.
     pub async fn renew(&self, lease: u64) -> Result<u64> {
-        let renewed = self.renew_all(vec![lease]).await?;
+        let mut renewed = self.renew_in_memory(&[lease]).await?;
+        if renewed.value == [None] {
+            renewed = self.renew_in_log(vec![lease]).await?;
+        }
         let ttl = renewed.map(|ttls| match ttls.first() {
             Some(&Some(ttl_millis)) => Ok(ttl_millis),
             Some(None) | None => Err(ApplyError::LeaseNotFound(lease)),
@@ -51,10 +61,34 @@ impl Session<'_> {
         ttl.split()
     }
 
-    /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not
-    /// exist.
-    pub async fn renew_all(&self, leases: Vec<u64>) -> Result<Vec<Option<u64>>> {
-        let done = self.write(Command::Renew { leases }, None).await?;
+    /// Restarts the TTLs of those leases that the leader can renew without a disk. Returns each
+    /// TTL, or `None` for a lease that needs [`Session::renew_in_log`].
+    pub async fn renew_in_memory(&self, leases: &[u64]) -> Result<Vec<Option<u64>>> {
+        if !self.is_any_open(leases) {
+            return Ok(self.now(vec![None; leases.len()]));
+        }
+        if self.checks_writes_early() {
+            self.authorize(Requirement::Command(&Command::Renew { leases: leases.to_vec() })).await?;
+        }
+        let query = LeaseQuery::Renew { identity: self.caller.identity(), leases: leases.to_vec() };
+        let ttls = query.send(&self.service.log).await.map_err(|failure| self.reject(failure))?;
+        Ok(self.now(ttls))
+    }
+
+    /// Returns whether this member's store has an open one among these leases. It may be outdated,
+    /// which costs a query or a write, but changes no result.
+    fn is_any_open(&self, leases: &[u64]) -> bool {
+        self.service.log.read_stale(|store| {
+            store.loaded().is_ok_and(|state| leases.iter().any(|id| state.leases().opening(*id).is_some()))
+        })
+    }
+
+    /// Restarts the TTLs of several leases in one log entry. Returns each TTL, or `None` for a lease
+    /// that does not exist.
+    pub async fn renew_in_log(&self, leases: Vec<u64>) -> Result<Vec<Option<u64>>> {
+        let may_open = command_format(&self.service.log) >= OPEN_LEASES_FORMAT.into();
+        let command = if may_open { Command::OpenLeases { leases } } else { Command::Renew { leases } };
+        let done = self.write(command, None).await?;
         Ok(done.map(|output| {
             let Output::Renewed(ttls) = output else { unexpected(&output) };
             ttls
@@ -70,13 +104,18 @@ impl Session<'_> {
     /// set.
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
         self.wait_for(Consistency::Linearizable).await?;
+        let left_at_leader = self.left_at_leader(id).await?.value;
         let log = self.service.log.clone();
         let caller = self.caller.clone();
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
             let Some(lease) = state.leases().get(id) else { return Ok(None) };
-            let Some(deadline) = state.leases().deadline_millis(id) else { return Ok(None) };
-            let left_millis = deadline.saturating_sub(state.time_at(log.now()).clock_millis);
+            let now = state.time_at(log.now());
+            let left_millis = match (state.leases().expiry(id), left_at_leader) {
+                (Some(Expiry::Open { .. }), Some(left_millis)) => left_millis.min(lease.ttl_millis),
+                (Some(expiry), _) => expiry.deadline_millis(now).saturating_sub(now.clock_millis),
+                (None, _) => return Ok(None),
+            };
 
             let mut keys = Vec::new();
             if with_keys {
@@ -94,12 +133,30 @@ impl Session<'_> {
         .await
     }
 
-    /// Returns the store's time, to which the deadline in a [`Page`](crate::Page) refers.
+    /// Returns the time that an open lease has left. Returns `None` if the lease is not open, or if
+    /// a new leader is about to give it a full TTL.
+    async fn left_at_leader(&self, id: u64) -> Result<Option<u64>> {
+        if !self.is_any_open(&[id]) {
+            return Ok(self.now(None));
+        }
+        match (LeaseQuery::TimeLeft { leases: vec![id] }).send(&self.service.log).await {
+            Ok(left) if left[0].is_some() => return Ok(self.now(left[0])),
+            // The lease was closed or revoked meanwhile.
+            Ok(_) => self.wait_for(Consistency::Linearizable).await?,
+            Err(Failure::Rejected(rejection)) => return Err(self.reject(Error::NotApplied(rejection))),
+            // This query changes nothing.
+            Err(Failure::Unknown) => return Err(self.reject(Error::NotApplied(Rejection::NoLeader))),
+        }
+        Ok(self.now(None))
+    }
+
+    /// Returns the store's time, to which the expiry in a [`Page`](crate::Page) refers.
     pub fn time(&self) -> Timestamp {
         self.service.now()
     }
 
-    /// Returns the IDs of all leases that clients created, in the order in which they expire.
+    /// Returns the IDs of all leases that clients created, in the order in which they expire. An
+    /// open lease counts with its full TTL.
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read(move |guarded: Guarded<'_>, work_limit: &WorkLimit| {
@@ -112,7 +169,7 @@ impl Session<'_> {
                 work_limit.copy(LISTED_LEASE_BYTES)?;
                 ids.push(id);
             }
-            ids.sort_by_cached_key(|id| leases.deadline_millis(*id));
+            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.deadline_millis(state.time())));
             Ok(ids)
         })
         .await

@@ -98,10 +98,13 @@ impl Rights<'_> {
             Command::IssueToken(_) | Command::RevokeToken(_) => true,
             Command::Grant { .. } => self.may_write_some_key() || self.leases.count_of(self.name) < READER_LEASES_MAX,
             Command::Revoke { lease } => self.permit_leases([*lease].into_iter()),
-            Command::Renew { leases } => self.permit_leases(leases.iter().copied()),
+            Command::Renew { leases } | Command::OpenLeases { leases } => self.permit_leases(leases.iter().copied()),
             Command::Compact { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
             // Only members send these.
-            Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => false,
+            Command::Settings { .. }
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. }
+            | Command::CloseLeases(_) => false,
         }
     }
 

@@ -24,10 +24,11 @@
 //! an entry, and each may copy values into the history.
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::{Entry, LogPosition, Space};
+use raftkv_log::{Entry, LogPosition, Space, Timestamp};
 
+use super::expiry::EXPIRED_MAX;
 use super::txn::Draft;
-use crate::command::{self, AuthChange, Command, Envelope, Identity, KeyRange};
+use crate::command::{self, AuthChange, Closing, Command, Envelope, Identity, KeyRange};
 use crate::state::State;
 use crate::state::auth::authorize::Requirement;
 use crate::state::cost::{Cost, WorkLimit};
@@ -96,6 +97,10 @@ impl State {
                 result => results.push(result),
             }
         }
+        // The leader closes a lease when it is overdue, so this saves the tick that would end it.
+        if let [Command::CloseLeases(_)] = commands[..] {
+            self.expire_leases(EXPIRED_MAX.get());
+        }
         results
     }
 
@@ -130,7 +135,10 @@ impl State {
     /// Checks a client's permissions for a command.
     fn authorize_command(&self, identity: Identity<'_>, command: &Command<'_>) -> Result<(), Denial> {
         // Members send these in their own name.
-        if matches!(command, Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. }) {
+        if matches!(
+            command,
+            Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } | Command::CloseLeases(_)
+        ) {
             return Ok(());
         }
         self.authorize(identity, Requirement::Command(command))
@@ -203,9 +211,16 @@ impl State {
             Command::Compact { revision } => self.compact(revision, observer),
             Command::Grant { lease, ttl_millis } => self.grant(term, lease, ttl_millis, identity.user),
             Command::Revoke { lease } => self.revoke(lease, work_limit),
-            Command::Renew { ref leases } => {
-                let ttls = leases.iter().map(|lease| self.leases.renew(*lease, self.clock_millis, term));
-                Ok(Output::Renewed(ttls.collect()))
+            Command::Renew { ref leases } | Command::OpenLeases { ref leases } => {
+                let opens = matches!(command, Command::OpenLeases { .. });
+                Ok(Output::Renewed(leases.iter().map(|lease| self.renew(position, *lease, opens)).collect()))
+            }
+            Command::CloseLeases(ref closings) => {
+                for &Closing { lease, opening, deadline_millis } in closings {
+                    let deadline = self.time_back_at(Timestamp { clock_millis: deadline_millis, ..self.log_time });
+                    self.leases.close(lease, opening, deadline.clock_millis);
+                }
+                Ok(Output::Done)
             }
             Command::Alarm { member } => {
                 self.alarm = member;
@@ -246,6 +261,18 @@ impl State {
                 Ok(Output::Done)
             }
         }
+    }
+
+    /// Restarts the TTL of a lease, and returns it if the lease exists.
+    fn renew(&mut self, position: LogPosition, lease: u64, opens: bool) -> Option<u64> {
+        // The leader may have renewed an open lease in its memory since it has appended this entry.
+        // So only the leader can tell its deadline, and it must stay open.
+        let opens = opens || self.leases.opening(lease).is_some();
+        let ttl_millis = self.leases.renew(lease, self.clock_millis, position.term)?;
+        if opens {
+            self.leases.open(lease, position.index);
+        }
+        Some(ttl_millis)
     }
 
     fn revoke(&mut self, lease: u64, work_limit: &WorkLimit) -> Result<Output, ApplyError> {

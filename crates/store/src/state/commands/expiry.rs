@@ -25,15 +25,15 @@ use crate::state::journal::JournalRecord;
 /// meanwhile. The same limit applies to stored results, and to tokens.
 pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000, tiny: 1 };
 
-/// While a deadline exists, the leader writes an entry at least this often.
-const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;
+/// While a deadline or a lease exists, the leader writes an entry at least this often.
+pub(crate) const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;
 
 /// A tick follows the previous entry by at least this much, so close deadlines share an fsync.
-const TICK_INTERVAL_MILLIS_MIN: u64 = 3;
+pub(crate) const TICK_INTERVAL_MILLIS_MIN: u64 = 3;
 
 /// While leases exist, the store's clock advances by at most this much between two entries. A
 /// longer gap means that the log could not commit a tick, so clients could not renew either.
-const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
+pub(crate) const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
 
 /// After an unplanned election, clients find the new leader within this time. So the election
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
@@ -91,12 +91,15 @@ impl State {
     }
 
     /// Returns when the leader must write a tick, on the store's clock. Returns `None` if nothing
-    /// has a deadline.
+    /// can expire.
     pub fn next_tick_millis(&self) -> Option<u64> {
         let now = self.clock_millis;
         let leases = self.leases.deadlines();
         let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
-        let earliest = all.iter().filter_map(|deadlines| deadlines.first()).min()?;
+        let Some(earliest) = all.iter().filter_map(|deadlines| deadlines.first()).min() else {
+            // An open lease has no deadline here, but the clock must go on.
+            return (!self.leases.is_empty()).then_some(now + TICK_INTERVAL_MILLIS_MAX);
+        };
         if earliest < now {
             return Some(now);
         }
@@ -116,6 +119,10 @@ impl State {
             // Since its last entry, the previous leader may have been without a quorum.
             let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now - self.clock_millis);
             self.leases.on_election(entry.position.term, grace_millis as u32);
+            // A full TTL from now already makes up for that gap.
+            self.leases.close_all(now + GRACE_MILLIS, grace_millis as u32);
+        } else if entry.position.term > self.time_term {
+            self.leases.close_all(now, 0);
         }
 
         let is_first_entry = self.revision == 1 && self.time_term == 0;
@@ -167,14 +174,14 @@ impl State {
         }
         for lease in leases {
             // The first round may only add a grace period, which may have passed as well.
-            while self.leases.get(lease).is_some_and(|lease| lease.deadline_millis < self.clock_millis) {
+            while self.leases.is_due(lease, self.clock_millis) {
                 count_reached("expiry: a command names an overdue lease");
                 self.expire_lease(lease);
             }
         }
     }
 
-    fn expire_leases(&mut self, keys_max: usize) {
+    pub(super) fn expire_leases(&mut self, keys_max: usize) {
         let mut keys = 0;
         while keys < keys_max
             && let Some(lease) = self.leases.first_overdue(self.clock_millis)
@@ -203,13 +210,14 @@ impl State {
 fn add_named_leases(command: &Command<'_>, leases: &mut Vec<u64>) {
     match command {
         Command::Grant { lease, .. } | Command::Revoke { lease } => leases.push(*lease),
-        Command::Renew { leases: renewed } => leases.extend(renewed),
+        Command::Renew { leases: renewed } | Command::OpenLeases { leases: renewed } => leases.extend(renewed),
         Command::Txn(_) | Command::Script(_) => {
             let ops = command.blocks().iter().flat_map(Block::ops);
             leases.extend(ops.filter_map(Op::attached_lease));
         }
         Command::Put { .. }
         | Command::Compact { .. }
+        | Command::CloseLeases(_)
         | Command::Settings { .. }
         | Command::Alarm { .. }
         | Command::Auth(_)

@@ -3,9 +3,10 @@
 //! Readers wait while the applier changes the store. So the applier runs a slow entry on a copy of
 //! the state, and clients keep reading the current state until the copy replaces it.
 //!
-//! An entry is slow in three cases:
+//! An entry is slow in these cases:
 //!
-//! 1. It changes more than [`KEYS_MAX`] keys and leases, including those that expire before it.
+//! 1. It changes more than [`KEYS_MAX`] keys and leases, including those that expire before it,
+//!    and the open leases that the first entry of a term closes.
 //! 2. One of its commands has already exceeded the ordinary work limit. The member has then
 //!    proposed it again with a higher limit, in an envelope that has `is_long` set.
 //! 3. It must first free a large chunk of the history. If an entry pushes a mass deletion out of
@@ -32,6 +33,11 @@ impl State {
         changes_many_keys || has_higher_work_limit || frees_large_chunk
     }
 
+    /// Returns whether an entry of this term closes so many open leases that it is slow.
+    pub(crate) fn closes_many_leases(&self, term: u64) -> bool {
+        term > self.time_term && self.leases.open_count() > KEYS_MAX.get()
+    }
+
     /// Returns how many keys and leases expire at this time. It stops counting above [`KEYS_MAX`].
     fn expiring(&self, log_time: Timestamp) -> usize {
         let now = self.time_at(log_time).clock_millis;
@@ -49,11 +55,17 @@ impl State {
             Command::Put { .. } => 0,
             // One change may concern all users, or all their tokens.
             Command::Auth(_) => self.auth.users.len() + self.auth.tokens.len(),
+            // A lease that is closed after its deadline expires at once.
+            Command::CloseLeases(ref closings) => {
+                let keys = closings.iter().flat_map(|closing| self.leases.keys(closing.lease));
+                closings.len() + keys.take(KEYS_MAX.get()).count()
+            }
             Command::Txn(_)
             | Command::Compact { .. }
             | Command::Grant { .. }
             | Command::Revoke { .. }
             | Command::Renew { .. }
+            | Command::OpenLeases { .. }
             | Command::Script(_)
             | Command::Settings { .. }
             | Command::Alarm { .. }

@@ -545,7 +545,7 @@ mod tests {
     /// Returns the deadline that each read reports.
     fn deadlines(txn: &TxnResult) -> Vec<Option<u64>> {
         let pages = txn.results.iter().filter_map(|op| if let OpResult::Got(page) = op { Some(page) } else { None });
-        pages.map(|page| page.deadline_millis).collect()
+        pages.map(|page| page.expiry.map(|expiry| expiry.deadline_millis(Timestamp::default()))).collect()
     }
 
     #[test]
@@ -566,7 +566,7 @@ mod tests {
 
     #[test]
     fn expiry_is_not_part_of_stored_result() {
-        let page = Page { deadline_millis: Some(5), ..Page::default() };
+        let page = Page { expiry: Some(crate::state::Expiry::At { deadline_millis: 5 }), ..Page::default() };
         assert_eq!(command::to_bytes(&page)[..], [0; 8 + 1 + 1], "no entries, no more, no count");
     }
 

@@ -76,13 +76,16 @@ impl State {
                 }
             }
             Command::Revoke { lease } => records.push(JournalRecord::LeaseEnd(*lease)),
-            Command::Renew { leases } => records.extend(leases.iter().filter_map(|id| ttl_record(&self.leases, *id))),
+            Command::Renew { leases } | Command::OpenLeases { leases } => {
+                records.extend(leases.iter().filter_map(|id| ttl_record(&self.leases, *id)))
+            }
             Command::Auth(change) => records.push(JournalRecord::Auth(change.clone())),
             // `journal_changes` takes the changes of keys from the history.
             Command::Put { .. }
             | Command::Txn(_)
             | Command::Compact { .. }
             | Command::Script(_)
+            | Command::CloseLeases(_)
             | Command::Settings { .. }
             | Command::Alarm { .. }
             | Command::IssueToken(_)

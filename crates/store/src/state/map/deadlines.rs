@@ -60,6 +60,11 @@ impl Deadlines {
         items.take_while(move |(deadline, _)| *deadline < now).map(|(_, item)| item)
     }
 
+    /// Returns the items with a deadline after `time`, earliest first, each with its deadline.
+    pub fn after(&self, time: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        self.items.range(&(time + 1).to_be_bytes()).map(|(key, ())| split(key))
+    }
+
     /// Returns the earliest overdue item.
     pub fn first_overdue(&self, now: u64) -> Option<Key> {
         if !self.has_overdue(now) {

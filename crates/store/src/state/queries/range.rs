@@ -237,7 +237,7 @@ impl State {
         let mut page = Page::default();
         if let Some(found) = self.get_at(key, query.revision.unwrap_or(NEWEST), work_limit)? {
             if query.keys_only && query.revision.is_none() {
-                page.deadline_millis = self.leases.deadline_millis(found.revisions.lease);
+                page.expiry = self.leases.expiry(found.revisions.lease);
             }
             let entry = KeyEntry::new(key, found, query.keys_only);
             work_limit.copy(entry.size_bytes())?;

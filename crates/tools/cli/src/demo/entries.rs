@@ -102,7 +102,12 @@ fn describe_command(command: &Command<'_>) -> EntryItem {
         Command::Compact { revision } => EntryItem::new(format!("compact the history before revision {revision}")),
         Command::Grant { ttl_millis, .. } => EntryItem::new(format!("grant a lease for {ttl_millis} ms")),
         Command::Revoke { lease } => EntryItem::new(format!("revoke lease {lease}")),
-        Command::Renew { leases } => EntryItem::new(format!("renew {}", counted(leases.len(), "lease"))),
+        Command::Renew { leases } | Command::OpenLeases { leases } => {
+            EntryItem::new(format!("renew {}", counted(leases.len(), "lease")))
+        }
+        Command::CloseLeases(closings) => {
+            EntryItem::new(format!("record the deadline of {}", counted(closings.len(), "lease")))
+        }
         Command::Settings { .. } => {
             EntryItem::new("set the history size limit").with_note("the cluster's own bookkeeping")
         }

@@ -14,5 +14,11 @@ pub use self::write::{SnapshotCopy, write_snapshot};
 
 /// The first byte of a snapshot. Lower formats were never released.
 const FORMAT: u8 = 10;
+/// The first byte of a snapshot with open leases, which version 0.4 cannot read.
+const OPEN_LEASES_FORMAT: u8 = 11;
+/// The kinds of leases. An open lease has one more field.
+const GRANTED_LEASE: u64 = 0;
+const SINGLE_KEY_LEASE: u64 = 1;
+const OPEN_LEASE: u64 = 2;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
 const STEP_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 256 };

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftkv_log::{COMMAND_BYTES_MAX, MemberId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{FORMAT, STEP_BYTES};
+use super::{FORMAT, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES};
 use crate::command;
 use crate::state::State;
 use crate::state::auth::role::{Permissions, Role};
@@ -32,7 +32,10 @@ const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidSnapshot {
-    #[error("the snapshot has format {0}, but this version of raftkv reads {FORMAT}: use the version that wrote it")]
+    #[error(
+        "the snapshot has format {0}, but this version of raftkv reads {FORMAT} and {OPEN_LEASES_FORMAT}: use the \
+         version that wrote it"
+    )]
     OtherFormat(u8),
     #[error("the snapshot data is corrupt: {0}")]
     Corrupt(&'static str),
@@ -85,7 +88,7 @@ pub fn read_key_count(data: impl Read) -> Result<u64, InvalidSnapshot> {
 /// Returns the applied index and the revision.
 fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
     match input.array()? {
-        [FORMAT] => Ok((input.number()?, input.number()?)),
+        [FORMAT | OPEN_LEASES_FORMAT] => Ok((input.number()?, input.number()?)),
         [format] => Err(InvalidSnapshot::OtherFormat(format)),
     }
 }
@@ -295,7 +298,10 @@ fn read_leases(
     }
     for _ in 0..input.number()? {
         let [id, ttl_millis] = input.numbers()?;
-        let is_of_key = input.number()? != 0;
+        let kind = input.number()?;
+        ensure(kind <= OPEN_LEASE, "a lease has an unknown kind")?;
+        let is_of_key = kind == SINGLE_KEY_LEASE;
+        let opening = if kind == OPEN_LEASE { Some(input.number()?) } else { None };
         ensure(id > last, "its leases are not in order")?;
         last = id;
         let term = input.number()?;
@@ -307,6 +313,9 @@ fn read_leases(
         if mode == Mode::Load {
             leases.add(id, lease);
             leases.set_owner(id, &owner);
+            if let Some(opening) = opening {
+                leases.open(id, opening);
+            }
         }
     }
     ensure(missing.is_empty(), "the lease of a key is missing")?;

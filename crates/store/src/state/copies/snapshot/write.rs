@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use raftkv_log::MemberId;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{FORMAT, STEP_BYTES};
+use super::{FORMAT, GRANTED_LEASE, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES};
 use crate::command;
 use crate::state::State;
 use crate::state::auth::role::Permissions;
@@ -70,7 +70,7 @@ impl SnapshotCopy {
 
 /// Encodes the header: the format, the revisions, the hashes and the users.
 fn encode_before_keys(state: &State, block: &mut PendingBlock) {
-    block.put(&[FORMAT]);
+    block.put(&[if state.leases.open_count() > 0 { OPEN_LEASES_FORMAT } else { FORMAT }]);
     let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
     block.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max]);
     block.numbers([state.content_hash, state.log_hash]);
@@ -191,7 +191,12 @@ fn write_leases(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     })?;
     writer.encode_list(|State { leases, .. }, done, block| {
         block.fill(leases.iter_from(done), |block, (id, lease)| {
-            block.numbers([id, lease.ttl_millis, u64::from(lease.is_of_key), lease.term]);
+            block.numbers([id, lease.ttl_millis]);
+            match leases.opening(id) {
+                Some(opening) => block.numbers([OPEN_LEASE, opening]),
+                None => block.number(if lease.is_of_key { SINGLE_KEY_LEASE } else { GRANTED_LEASE }),
+            }
+            block.number(lease.term);
             block.put(&lease.grace_millis.to_le_bytes());
             block.number(lease.deadline_millis);
             block.bytes(leases.owner(id).unwrap_or_default().as_bytes());

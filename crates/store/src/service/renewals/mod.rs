@@ -1,0 +1,145 @@
+//! Renews leases in the leader's memory. See `docs/design/store/renewals.md`.
+//!
+//! ```text
+//!  0 s   entry 7 grants a lease with a TTL of 10 s
+//!  1 s   entry 8 renews it, and so *opens* it: the leader's memory now has its deadline, 11 s
+//!  4 s   the leader renews it in memory, once a quorum has confirmed its leadership: 14 s
+//!  7 s   likewise: 17 s
+//! 17 s   entry 9 *closes* it with that deadline, and it expires
+//! ```
+//!
+//! The leader only ever confirms renewals. If it has any doubt, it declines, and the client's member
+//! renews through the log. So each error, including "not found", comes from a committed entry.
+
+mod open_leases;
+mod unapplied;
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftkv_base::rare_paths::count_reached;
+use raftkv_log::internal::{self, LeaderQuery};
+use raftkv_log::{Failure, Handle};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tracing::debug;
+
+use self::open_leases::{Due, OpenLeases};
+use self::unapplied::Unapplied;
+use super::sampler::Sampler;
+use super::ticks::{self, RETRY_DELAY};
+use crate::command::{Command, Identity, from_bytes, to_bytes};
+use crate::state::{Requirement, State};
+use crate::state_machine::Store;
+
+/// A query to the leader. The response has a number of milliseconds for each lease, or `None` if the
+/// leader declines. Both are part of the peer protocol.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub enum LeaseQuery<'a> {
+    /// Restarts the TTLs of open leases, and returns the TTLs.
+    Renew {
+        #[serde(borrow)]
+        identity: Identity<'a>,
+        leases: Vec<u64>,
+    },
+    /// Returns the time until open leases expire.
+    TimeLeft { leases: Vec<u64> },
+}
+
+impl LeaseQuery<'_> {
+    /// Sends the query to the leader, and returns its response for each lease.
+    pub async fn send(&self, log: &Handle<Store>) -> Result<Vec<Option<u64>>, Failure> {
+        let (LeaseQuery::Renew { leases, .. } | LeaseQuery::TimeLeft { leases }) = self;
+        let response = internal::query_leader(log, to_bytes(self)).await?;
+        let millis = response.and_then(|response| from_bytes::<Vec<Option<u64>>>(&response));
+        Ok(millis.filter(|millis| millis.len() == leases.len()).unwrap_or_else(|| vec![None; leases.len()]))
+    }
+}
+
+/// Runs while this member is the leader of `term`.
+pub async fn run(log: &Handle<Store>, term: u64) {
+    let leader = Leader { log, term, open: Mutex::default() };
+    tokio::join!(biased; leader.serve(internal::leader_queries(log, term)), leader.close_leases());
+}
+
+struct Leader<'a> {
+    log: &'a Handle<Store>,
+    term: u64,
+    open: Mutex<OpenLeases>,
+}
+
+impl Leader<'_> {
+    async fn serve(&self, mut queries: mpsc::Receiver<LeaderQuery>) {
+        let mut unapplied = Unapplied::default();
+        while let Some(LeaderQuery { body, unapplied: entries, reply }) = queries.recv().await {
+            unapplied.extend(&entries, self.log.read_stale(|store| store.summary().applied));
+            let Some(query) = from_bytes(&body) else {
+                debug!("declining a query that this version does not know");
+                continue;
+            };
+            if let Some(millis) = self.with_leases(|state, open| answer(query, state, open, &unapplied)) {
+                // The client may have left.
+                reply.send(Ok(to_bytes(&millis))).ok();
+            }
+        }
+    }
+
+    /// Logs the deadline of each lease whose renewals have stopped.
+    async fn close_leases(&self) {
+        let mut sampler = Sampler::new(self.log);
+        loop {
+            match self.with_leases(|state, open| open.next_due(state)).unwrap_or(Due::Later(Duration::MAX)) {
+                Due::Closings(closings) => ticks::propose(self.log, Command::CloseLeases(closings).into()).await,
+                Due::Probe => self.probe().await,
+                Due::Later(wait) => tokio::select! {
+                    biased;
+                    () = sampler.due() => {}
+                    () = sleep(wait) => {}
+                },
+            }
+        }
+    }
+
+    /// Sends an empty query the way that a renewal takes.
+    async fn probe(&self) {
+        let query = to_bytes(&LeaseQuery::TimeLeft { leases: Vec::new() });
+        let outcome = internal::query_leader(self.log, query).await;
+        if !matches!(outcome, Ok(Some(_))) {
+            debug!(?outcome, "the leader cannot serve renewals; retrying");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Brings the open leases up to date with the store, and runs `access`. Returns `None` unless
+    /// the store's last entry is of this term: any other term has its own openings.
+    fn with_leases<T>(&self, access: impl FnOnce(&State, &mut OpenLeases) -> T) -> Option<T> {
+        self.log.read_stale(|store| {
+            let state = store.loaded().ok().filter(|state| state.time_term() == self.term)?;
+            let mut open = self.open.lock();
+            open.update(state, self.log.now());
+            Some(access(state, &mut open))
+        })
+    }
+}
+
+fn answer(query: LeaseQuery<'_>, state: &State, open: &mut OpenLeases, unapplied: &Unapplied) -> Vec<Option<u64>> {
+    open.note_query();
+    match query {
+        LeaseQuery::TimeLeft { leases } => leases.iter().map(|id| open.left_millis(state, *id)).collect(),
+        LeaseQuery::Renew { identity, leases } => {
+            let command = Command::Renew { leases: leases.clone() };
+            let is_permitted = state.authorize(identity, Requirement::Command(&command)).is_ok();
+            let renew = |id: u64| {
+                if !is_permitted || unapplied.may_forbid_renewal(state, identity, id) {
+                    return None;
+                }
+                open.renew(state, id).inspect(|_| count_reached("leases: the leader renews in memory"))
+            };
+            leases.into_iter().map(renew).collect()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,185 @@
+//! The deadlines of the open leases, in the leader's memory.
+//!
+//! They are on the *renewal clock*: the cluster's clock, without most of any time in which the
+//! leader could not serve renewals. The store's clock would not do, because it also skips a stall of
+//! the disks, and then catches up when the queued entries commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_log::Timestamp;
+
+use crate::command::Closing;
+use crate::state::{GAP_MILLIS_MAX, State, TICK_INTERVAL_MILLIS_MAX, TICK_INTERVAL_MILLIS_MIN};
+
+/// The leader closes a lease at most this long after its last renewal. A new leader restarts the TTL
+/// of an open lease, so this bounds what an election adds to a long TTL.
+const IDLE_MILLIS_MAX: Threshold<u64> = Threshold { normal: 30_000, tiny: 3000 };
+
+/// A lease that is idle for nearly as long is closed in the same entry, which saves fsyncs.
+const IDLE_MILLIS_MIN: Threshold<u64> = Threshold { normal: 29_000, tiny: 2000 };
+
+/// The most leases in one command.
+const CLOSINGS_MAX: Threshold = Threshold { normal: 1000, tiny: 2 };
+
+/// The leases that were opened in this leader's term.
+#[derive(Default)]
+pub struct OpenLeases {
+    /// By ID. A lease that was closed or revoked stays until it is due.
+    leases: BTreeMap<u64, OpenLease>,
+    /// [`OpenLease::close_at`] and the ID of each lease.
+    closing_order: BTreeSet<(u64, u64)>,
+    /// The index of the last entry whose openings are known here.
+    applied: u64,
+    clock: RenewalClock,
+}
+
+#[derive(Clone, Copy)]
+struct OpenLease {
+    /// The index of the entry that has opened the lease.
+    opening: u64,
+    ttl_millis: u64,
+    renewed_at: u64,
+    /// Whether a command with the deadline may be in the log. The deadline must not move then.
+    is_closing: bool,
+}
+
+impl OpenLease {
+    fn deadline(&self) -> u64 {
+        self.renewed_at.saturating_add(self.ttl_millis)
+    }
+
+    /// Returns the last moment at which the lease stays open.
+    fn close_at(&self) -> u64 {
+        self.renewed_at + self.ttl_millis.min(IDLE_MILLIS_MAX.get())
+    }
+}
+
+/// What the leader must do next.
+#[derive(Debug, PartialEq)]
+pub enum Due {
+    Closings(Vec<Closing>),
+    /// Send a query to itself. No client has, and the renewal clock needs one to go on.
+    Probe,
+    /// Nothing, for this long or until the store changes.
+    Later(Duration),
+}
+
+impl OpenLeases {
+    /// Sets the time, and takes in the leases that the store has opened since the last call.
+    pub fn update(&mut self, state: &State, now: Timestamp) {
+        self.clock.cluster_millis = now.clock_millis;
+        if self.leases.is_empty() {
+            self.clock.note_query();
+        }
+        for (id, opening) in state.leases().opened_after(self.applied) {
+            let lease = state.leases().get(id).expect("an open lease exists");
+            // The store's clock may skip time, but never adds any. So this errs on the late side.
+            let opened_at = lease.deadline_millis.saturating_sub(lease.ttl_millis);
+            let age = state.time_at(now).clock_millis.saturating_sub(opened_at);
+            // The leader may have renewed an earlier opening while this one waited for its commit.
+            let previous = self.leases.get(&id).map_or(0, |previous| previous.renewed_at);
+            let renewed_at = self.clock.now().saturating_sub(age).max(previous);
+            self.insert(id, OpenLease { opening, ttl_millis: lease.ttl_millis, renewed_at, is_closing: false });
+        }
+        self.applied = state.applied();
+    }
+
+    /// Notes that a query has arrived, which shows that the leader can serve renewals.
+    pub fn note_query(&mut self) {
+        self.clock.note_query();
+    }
+
+    /// Restarts the TTL of a lease, and returns it. Returns `None` if that needs the log.
+    pub fn renew(&mut self, state: &State, id: u64) -> Option<u64> {
+        let now = self.clock.now();
+        let lease = self.get(state, id).filter(|lease| !lease.is_closing && now <= lease.close_at())?;
+        self.insert(id, OpenLease { renewed_at: now, ..lease });
+        Some(lease.ttl_millis)
+    }
+
+    /// Returns the time until a lease expires, if it is open.
+    pub fn left_millis(&self, state: &State, id: u64) -> Option<u64> {
+        self.get(state, id).map(|lease| lease.deadline().saturating_sub(self.clock.now()))
+    }
+
+    /// Returns the leader's next step. The leases that it must close can no longer be renewed.
+    pub fn next_due(&mut self, state: &State) -> Due {
+        let now = self.clock.now();
+        while let Some(&(close_at, id)) = self.closing_order.first() {
+            if self.get(state, id).is_none() {
+                self.closing_order.pop_first();
+                self.leases.remove(&id);
+            } else if close_at < now {
+                return Due::Closings(self.begin_closing(state));
+            } else if self.clock.silent_millis() >= TICK_INTERVAL_MILLIS_MAX {
+                return Due::Probe;
+            } else {
+                let until_closing = TICK_INTERVAL_MILLIS_MIN.max(close_at + 1 - now);
+                let until_probe = TICK_INTERVAL_MILLIS_MAX - self.clock.silent_millis();
+                return Due::Later(Duration::from_millis(until_closing.min(until_probe)));
+            }
+        }
+        Due::Later(Duration::MAX)
+    }
+
+    fn begin_closing(&mut self, state: &State) -> Vec<Closing> {
+        let now = self.clock.now();
+        let horizon = now + IDLE_MILLIS_MAX.get() - IDLE_MILLIS_MIN.get();
+        let mut closings = Vec::new();
+        for &(close_at, id) in self.closing_order.range(..(horizon, 0)).take(CLOSINGS_MAX.get()) {
+            let lease = self.leases.get_mut(&id).expect("both have the same leases");
+            let is_due = close_at < now || lease.renewed_at + IDLE_MILLIS_MIN.get() < now;
+            if is_due && state.leases().opening(id) == Some(lease.opening) {
+                count_reached("leases: the leader closes a lease");
+                lease.is_closing = true;
+                let deadline_millis = lease.deadline().saturating_add(self.clock.skipped_millis());
+                closings.push(Closing { lease: id, opening: lease.opening, deadline_millis });
+            }
+        }
+        closings
+    }
+
+    /// Returns a lease if it is still open in the store.
+    fn get(&self, state: &State, id: u64) -> Option<OpenLease> {
+        self.leases.get(&id).copied().filter(|lease| state.leases().opening(id) == Some(lease.opening))
+    }
+
+    fn insert(&mut self, id: u64, lease: OpenLease) {
+        if let Some(old) = self.leases.insert(id, lease) {
+            self.closing_order.remove(&(old.close_at(), id));
+        }
+        self.closing_order.insert((lease.close_at(), id));
+    }
+}
+
+/// Advances by at most [`GAP_MILLIS_MAX`] between two queries, as the store's clock does between two
+/// entries. After a longer gap, the leader had no quorum or its store was stalled.
+#[derive(Default)]
+struct RenewalClock {
+    /// The cluster's clock now, and at the last query.
+    cluster_millis: u64,
+    last_query_millis: u64,
+    /// The time that was skipped before the last query.
+    skipped_before_millis: u64,
+}
+
+impl RenewalClock {
+    fn now(&self) -> u64 {
+        self.cluster_millis - self.skipped_millis()
+    }
+
+    fn silent_millis(&self) -> u64 {
+        self.cluster_millis.saturating_sub(self.last_query_millis)
+    }
+
+    fn skipped_millis(&self) -> u64 {
+        self.skipped_before_millis + self.silent_millis().saturating_sub(GAP_MILLIS_MAX)
+    }
+
+    fn note_query(&mut self) {
+        self.skipped_before_millis = self.skipped_millis();
+        self.last_query_millis = self.cluster_millis;
+    }
+}
