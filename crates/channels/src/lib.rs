@@ -9,7 +9,8 @@
 //! the service's output `A` is opaque, so the node can replicate any service.
 //!
 //! Shared state: the [`clock`], the [`state_checks`] and the [`usage`]. The service turns the
-//! node's symptoms into advice through the [`advisor`], and the leader's service answers [`queries`].
+//! node's symptoms into advice through the [`advisor`], and the leader's service answers
+//! [`queries`].
 
 #![warn(clippy::disallowed_types)]
 

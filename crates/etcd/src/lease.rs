@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::{Header, Revisioned};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use crate::{EtcdServices, Messages, Queued, error};
@@ -22,6 +22,10 @@ const KEEP_ALIVES_MAX: usize = 1000;
 
 /// How long renewals wait for those in the same stream that need the log.
 const LOG_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// How long a stream goes on after the log has rejected a renewal. The client must try another
+/// member, but the renewals that it has sent along may need no disk.
+const LINGER: Duration = Duration::from_millis(50);
 
 type LoggedRenewals<'s> = BoxFuture<'s, Result<Vec<LeaseKeepAliveResponse>, Status>>;
 
@@ -54,8 +58,8 @@ impl EtcdServices {
     /// Renews leases until the stream ends or the caller's login is revoked. Requests that arrive
     /// together share one query to the leader, and one log entry if they need the log.
     ///
-    /// The responses have the order of the requests, unless the log is slow. A client renews all its
-    /// leases in one stream, and a new lease must not cost it the others while the disks stall.
+    /// The responses have the order of the requests, unless the log is slow. A client renews all
+    /// its leases in one stream, and a new lease must not cost it the others while the disks stall.
     pub fn lease_keep_alive(
         self,
         requests: Messages<Queued<LeaseKeepAliveRequest>>,
@@ -63,7 +67,7 @@ impl EtcdServices {
         let batches = requests.map_ok(|queued| queued.request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
         Box::pin(try_stream! {
             let mut batches = batches.take_until(Box::pin(async { self.kv().until_revoked().await }));
-            // Each has taken `LOG_WAIT_MAX` to get here, and ends with the request timeout.
+            // Each has taken `LOG_WAIT_MAX` to get here, or is about to end the stream.
             let mut late = FuturesUnordered::new();
             loop {
                 let (responses, outcome) = tokio::select! {
@@ -87,7 +91,7 @@ impl EtcdServices {
         })
     }
 
-    /// Renews leases, and adds those to `late` for which the log is too slow.
+    /// Renews leases, and adds those to `late` for which the log is slow or unavailable.
     async fn renew_batch<'s>(&'s self, ids: Vec<u64>, late: &mut FuturesUnordered<LoggedRenewals<'s>>) -> Renewed {
         let Revisioned { header, value: ttls } = match self.kv().renew_in_memory(&ids).await {
             Ok(renewed) => renewed,
@@ -104,6 +108,9 @@ impl EtcdServices {
         if !others.is_empty() {
             let mut logged = self.renew_in_log(others).boxed();
             match timeout(LOG_WAIT_MAX, &mut logged).await {
+                Ok(Err(status)) if status.code() == Code::Unavailable => {
+                    late.push(sleep(LINGER).map(|()| Err(status)).boxed());
+                }
                 Ok(logged) => return merge(in_memory, logged),
                 Err(_elapsed) => late.push(logged),
             }

@@ -363,6 +363,7 @@ impl<A: Send + 'static> Node<A> {
             let Ok(request) = self.propose_channel.try_recv() else { break };
             self.on_request(request);
         }
+        self.queries.forward_ready_responses(self.settings.id);
         Ok(())
     }
 

@@ -22,6 +22,7 @@ use raftkv_channels::queries::{LeaderQuery, QueryChannel, QueryReply};
 use raftkv_channels::{Failure, Rejection};
 use raftkv_cluster::MemberId;
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::core::Core;
 use crate::formats::forward::Forward;
@@ -29,7 +30,7 @@ use crate::reads::Reads;
 use crate::timer::Tick;
 
 /// The limit for this member's own queries, which are rejected as busy beyond it. The same limit
-/// applies to those that wait for a quorum: the leader ignores further ones, which are sent again.
+/// applies to those that it serves: the leader ignores further ones, which are sent again.
 const QUERIES_MAX: usize = 65_536;
 
 /// After this many election timeouts without a leader, queries fail. An ordinary election is
@@ -126,7 +127,7 @@ impl Queries {
 
     /// Begins to confirm a query. Only a leader does: the sender repeats it to the next one.
     pub fn on_query(&mut self, from: MemberId, number: u64, body: Bytes, core: &Core, reads: &mut Reads) {
-        if core.is_leader() && self.unconfirmed.len() < QUERIES_MAX {
+        if core.is_leader() && self.unconfirmed.len() + self.in_service.len() < QUERIES_MAX {
             let request = if core.is_confirmed_by(from) { 0 } else { reads.confirm_leadership() };
             self.unconfirmed.push(Unconfirmed { from, number, body, request });
         }
@@ -158,12 +159,26 @@ impl Queries {
         }
     }
 
-    /// Waits until the service has answered the oldest query of a follower, and queues the response.
+    /// Waits until the service has answered the oldest query of a follower, and queues the
+    /// response.
     pub async fn forward_response(&mut self, own_id: MemberId) {
         let Some(query) = self.in_service.front_mut() else { return pending().await };
         let body = (&mut query.response).await.ok().and_then(Result::ok);
-        let InService { from, number, term, .. } = *query;
-        self.in_service.pop_front();
+        self.respond_to_oldest(body, own_id);
+    }
+
+    /// Queues all responses that the service has given.
+    pub fn forward_ready_responses(&mut self, own_id: MemberId) {
+        while let Some(query) = self.in_service.front_mut() {
+            match query.response.try_recv() {
+                Err(TryRecvError::Empty) => return,
+                response => self.respond_to_oldest(response.ok().and_then(Result::ok), own_id),
+            }
+        }
+    }
+
+    fn respond_to_oldest(&mut self, body: Option<Bytes>, own_id: MemberId) {
+        let InService { from, number, term, .. } = self.in_service.pop_front().expect("the caller has found it");
         self.outbox.push(Forward::QueryResponse { number, term, body }.into_message(own_id, from));
     }
 

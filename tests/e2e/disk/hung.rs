@@ -114,7 +114,8 @@ fn leader_with_hung_disk_transfers_leadership() {
     assert_eq!(cluster.nodes[leader].get("rejected").unwrap().status, 404);
 }
 
-/// The holder is `etcdctl lock`, and so the Go client. It exits when a TTL passes without a renewal.
+/// The holder is `etcdctl lock`, and so the Go client. It exits when a TTL passes without a
+/// renewal.
 #[test]
 fn lock_outlasts_a_stall_of_shared_storage() {
     const TTL: Duration = Duration::from_secs(6);

@@ -1,13 +1,13 @@
 //! Can a lease end early, if the leader renews it in its memory?
 //!
 //! A renewal in the log *opens* the lease. The leader then renews it in memory, each time after a
-//! quorum has confirmed its leadership. When the renewals stop, it *closes* the lease with a command
-//! that has the deadline. The first entry of a term closes the lease with a full TTL.
+//! quorum has confirmed its leadership. When the renewals stop, it *closes* the lease with a
+//! command that has the deadline. The first entry of a term closes the lease with a full TTL.
 //!
 //! Raft is trusted, so there is one log. Its entries may commit late, and the leader may apply them
-//! later still. A power cut of all members is an election. The cluster's clock shows real time here,
-//! because a clock that stands still only makes a lease end later. For the same reason, the model
-//! has no grace period.
+//! later still. A power cut of all members is an election. The cluster's clock shows real time
+//! here, because a clock that stands still only makes a lease end later. For the same reason, the
+//! model has no grace period.
 //!
 //! `docs/design/store/renewals.md` has the design, and `crates/store/src/service/renewals/` the
 //! code.
@@ -322,8 +322,8 @@ impl Leases {
         state.memory = Some(Memory { opening, deadline, is_closing: false });
     }
 
-    /// Confirms a renewal with a quorum, and serves it. A delay between the two steps would only make
-    /// the deadline in memory later.
+    /// Confirms a renewal with a quorum, and serves it. A delay between the two steps would only
+    /// make the deadline in memory later.
     fn renew_in_memory(&self, state: &mut State) -> Option<()> {
         let is_revoked = state.unapplied.is_some_and(|entry| entry.command == Command::Revoke);
         if is_revoked && !self.is(Mutant::IgnoresUnappliedEntries) {

@@ -608,8 +608,8 @@ impl Core {
         self.raft.store().memory_bytes()
     }
 
-    /// Returns the writes of the committed entries after `index`, with the entries' indexes. Returns
-    /// `None` if one of these entries is no longer in memory.
+    /// Returns the writes of the committed entries after `index`, with the entries' indexes.
+    /// Returns `None` if one of these entries is no longer in memory.
     pub fn committed_payloads_after(&self, index: u64) -> Option<Vec<(u64, Payload)>> {
         let mut payloads = Vec::new();
         for index in index + 1..=self.commit_index() {

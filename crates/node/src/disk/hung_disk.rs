@@ -8,8 +8,8 @@
 //! - The write exceeds the request timeout.
 //!
 //! For a leader, that entry must be committed while its write is late. Storage that all members
-//! share can stall just after the others have committed one. A transfer would then leave the cluster
-//! without a leader, because no member could write its vote.
+//! share can stall just after the others have committed one. A transfer would then leave the
+//! cluster without a leader, because no member could write its vote.
 //!
 //! A write's time counts from when the WAL thread begins it, not from when the node queues it.
 //!

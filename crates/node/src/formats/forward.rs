@@ -63,8 +63,8 @@ impl Forward {
 
     /// Decodes a `MsgPropose`. Returns `None` if it is malformed.
     ///
-    /// Each command and each body is copied. Otherwise one that stays in memory would keep the whole
-    /// message alive.
+    /// Each command and each body is copied. Otherwise one that stays in memory would keep the
+    /// whole message alive.
     pub fn read(message: &Message) -> Option<Forward> {
         let number = message.index;
         let body = || Bytes::copy_from_slice(&message.context);

@@ -3,7 +3,6 @@
 use raft::eraftpb::MessageType;
 use raftkv_channels::{Payload, RequestId};
 use tokio::sync::mpsc;
-use tokio::sync::oneshot::error::TryRecvError;
 
 use super::*;
 use crate::core::raft_rs::forge_heartbeat;

@@ -6,8 +6,8 @@ use raftkv_log::{Entry, LogPosition};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{
-    Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
-    ROOT, Script,
+    Access, AuthChange, Block, Bounds, Closing, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op,
+    Proof, ROOT, Script,
 };
 use crate::state::{Results, State, check_snapshot, read_snapshot, write_snapshot};
 
@@ -75,7 +75,14 @@ fn generate_command<'a>(state: &State, kind: u8, counter: u64, len: u8, key: &'a
         }
         10 => Command::Auth(auth_change(counter, key).into()),
         11 => Command::IssueToken([len; 32]),
-        _ => Command::Renew { leases: vec![number] },
+        _ => match counter % 3 {
+            0 => Command::Renew { leases: vec![number] },
+            1 => Command::OpenLeases { leases: vec![number] },
+            _ => {
+                let opening = state.leases().opening(number).unwrap_or(0);
+                Command::CloseLeases(vec![Closing { lease: number, opening, deadline_millis: counter }])
+            }
+        },
     }
 }
 

@@ -83,8 +83,8 @@ impl Session<'_> {
         })
     }
 
-    /// Restarts the TTLs of several leases in one log entry. Returns each TTL, or `None` for a lease
-    /// that does not exist.
+    /// Restarts the TTLs of several leases in one log entry. Returns each TTL, or `None` for a
+    /// lease that does not exist.
     pub async fn renew_in_log(&self, leases: Vec<u64>) -> Result<Vec<Option<u64>>> {
         let may_open = command_format(&self.service.log) >= OPEN_LEASES_FORMAT.into();
         let command = if may_open { Command::OpenLeases { leases } } else { Command::Renew { leases } };

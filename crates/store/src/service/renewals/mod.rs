@@ -8,8 +8,9 @@
 //! 17 s   entry 9 *closes* it with that deadline, and it expires
 //! ```
 //!
-//! The leader only ever confirms renewals. If it has any doubt, it declines, and the client's member
-//! renews through the log. So each error, including "not found", comes from a committed entry.
+//! The leader only ever confirms renewals. If it has any doubt, it declines, and the client's
+//! member renews through the log. So each error, including "not found", comes from a committed
+//! entry.
 
 mod open_leases;
 mod unapplied;
@@ -33,8 +34,8 @@ use crate::command::{Command, Identity, from_bytes, to_bytes};
 use crate::state::{Requirement, State};
 use crate::state_machine::Store;
 
-/// A query to the leader. The response has a number of milliseconds for each lease, or `None` if the
-/// leader declines. Both are part of the peer protocol.
+/// A query to the leader. The response has a number of milliseconds for each lease, or `None` if
+/// the leader declines. Both are part of the peer protocol.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum LeaseQuery<'a> {
     /// Restarts the TTLs of open leases, and returns the TTLs.

@@ -1,8 +1,8 @@
 //! The deadlines of the open leases, in the leader's memory.
 //!
 //! They are on the *renewal clock*: the cluster's clock, without most of any time in which the
-//! leader could not serve renewals. The store's clock would not do, because it also skips a stall of
-//! the disks, and then catches up when the queued entries commit.
+//! leader could not serve renewals. The store's clock would not do, because it also skips a stall
+//! of the disks, and then catches up when the queued entries commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +13,8 @@ use raftkv_log::Timestamp;
 use crate::command::Closing;
 use crate::state::{GAP_MILLIS_MAX, State, TICK_INTERVAL_MILLIS_MAX, TICK_INTERVAL_MILLIS_MIN};
 
-/// The leader closes a lease at most this long after its last renewal. A new leader restarts the TTL
-/// of an open lease, so this bounds what an election adds to a long TTL.
+/// The leader closes a lease at most this long after its last renewal. A new leader restarts the
+/// TTL of an open lease, so this bounds what an election adds to a long TTL.
 const IDLE_MILLIS_MAX: Threshold<u64> = Threshold { normal: 30_000, tiny: 3000 };
 
 /// A lease that is idle for nearly as long is closed in the same entry, which saves fsyncs.
@@ -41,8 +41,9 @@ struct OpenLease {
     opening: u64,
     ttl_millis: u64,
     renewed_at: u64,
-    /// Whether a command with the deadline may be in the log. The deadline must not move then.
-    is_closing: bool,
+    /// When the leader first proposed to close it. That command may be in the log, so no later
+    /// renewal may rely on this memory.
+    closing_since: Option<u64>,
 }
 
 impl OpenLease {
@@ -81,7 +82,7 @@ impl OpenLeases {
             // The leader may have renewed an earlier opening while this one waited for its commit.
             let previous = self.leases.get(&id).map_or(0, |previous| previous.renewed_at);
             let renewed_at = self.clock.now().saturating_sub(age).max(previous);
-            self.insert(id, OpenLease { opening, ttl_millis: lease.ttl_millis, renewed_at, is_closing: false });
+            self.insert(id, OpenLease { opening, ttl_millis: lease.ttl_millis, renewed_at, closing_since: None });
         }
         self.applied = state.applied();
     }
@@ -94,7 +95,7 @@ impl OpenLeases {
     /// Restarts the TTL of a lease, and returns it. Returns `None` if that needs the log.
     pub fn renew(&mut self, state: &State, id: u64) -> Option<u64> {
         let now = self.clock.now();
-        let lease = self.get(state, id).filter(|lease| !lease.is_closing && now <= lease.close_at())?;
+        let lease = self.get(state, id).filter(|lease| lease.closing_since.is_none() && now <= lease.close_at())?;
         self.insert(id, OpenLease { renewed_at: now, ..lease });
         Some(lease.ttl_millis)
     }
@@ -133,8 +134,9 @@ impl OpenLeases {
             let is_due = close_at < now || lease.renewed_at + IDLE_MILLIS_MIN.get() < now;
             if is_due && state.leases().opening(id) == Some(lease.opening) {
                 count_reached("leases: the leader closes a lease");
-                lease.is_closing = true;
-                let deadline_millis = lease.deadline().saturating_add(self.clock.skipped_millis());
+                // A log that rejects this command rejects the lease's renewals, too.
+                let outage_millis = (now - *lease.closing_since.get_or_insert(now)).saturating_sub(GAP_MILLIS_MAX);
+                let deadline_millis = lease.deadline().saturating_add(self.clock.skipped_millis() + outage_millis);
                 closings.push(Closing { lease: id, opening: lease.opening, deadline_millis });
             }
         }
@@ -154,8 +156,8 @@ impl OpenLeases {
     }
 }
 
-/// Advances by at most [`GAP_MILLIS_MAX`] between two queries, as the store's clock does between two
-/// entries. After a longer gap, the leader had no quorum or its store was stalled.
+/// Advances by at most [`GAP_MILLIS_MAX`] between two queries, as the store's clock does between
+/// two entries. After a longer gap, the leader had no quorum or its store was stalled.
 #[derive(Default)]
 struct RenewalClock {
     /// The cluster's clock now, and at the last query.

@@ -206,6 +206,14 @@ fn long_ttl_is_not_renewed_while_it_closes() {
     let Due::Closings(closings) = open.next_due(&state) else { panic!("lease 6 is idle for 30.1 s") };
     assert_eq!(Vec::from_iter(closings.iter().map(|closing| closing.lease)), [6, LEASE]);
     assert_eq!([6, LEASE, 8].map(|lease| open.renew(&state, lease)), [None, None, Some(100_000)]);
+
+    // The log rejects the command for 50 s, of which 6 s count.
+    for millis in (28_600..=78_600).step_by(100) {
+        open.update(&state, state.log_time().after(millis));
+        open.note_query();
+    }
+    let Due::Closings(retried) = open.next_due(&state) else { panic!("the store has not closed them") };
+    assert_eq!(retried[0].deadline_millis, closings[0].deadline_millis + 44_000);
 }
 
 #[test]
@@ -295,6 +303,9 @@ fn unapplied_entry_may_take_a_permission_away() {
         (Command::Revoke { lease: LEASE }, false),
         (Command::Revoke { lease: 8 }, true),
         (Command::Auth(AuthChange::DeleteUser { user: name() }.into()), false),
+        (Command::Auth(AuthChange::DeleteUser { user: "other".into() }.into()), true),
+        (Command::Auth(AuthChange::DeleteRole { role: name() }.into()), false),
+        (Command::Auth(AuthChange::DeleteRole { role: "other".into() }.into()), true),
     ] {
         let entry = payload(1, Timestamp::default(), &command.clone().into());
         assert!(renew("app", &[(state.applied(), entry.clone())]), "an applied entry has no further effect");

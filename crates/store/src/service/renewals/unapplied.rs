@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use raftkv_log::internal::Payload;
 
-use crate::command::{Block, Command, Envelope, Identity, KeyRange, LeaseOption, Op};
+use crate::command::{AuthChange, Block, Command, Envelope, Identity, KeyRange, LeaseOption, Op};
 use crate::state::{Requirement, State};
 
 /// The changes with the indexes of their entries, in log order. The limit on the writes in flight
@@ -24,8 +24,9 @@ enum Change {
         lease: u64,
         key: Vec<u8>,
     },
-    /// Users or roles change, or the command is unknown.
-    Other,
+    Auth(Box<AuthChange>),
+    /// A command that this version cannot decode. The member is about to stop.
+    Unknown,
 }
 
 impl Unapplied {
@@ -36,7 +37,7 @@ impl Unapplied {
             for (_, encoded) in payload.iter() {
                 match Envelope::decode(encoded) {
                     Ok(envelope) => envelope.commands.iter().for_each(|command| self.add(*index, command)),
-                    Err(_) => self.0.push_back((*index, Change::Other)),
+                    Err(_) => self.0.push_back((*index, Change::Unknown)),
                 }
             }
         }
@@ -45,7 +46,7 @@ impl Unapplied {
     fn add(&mut self, index: u64, command: &Command<'_>) {
         match *command {
             Command::Revoke { lease } => self.0.push_back((index, Change::Revoke { lease })),
-            Command::Auth(_) => self.0.push_back((index, Change::Other)),
+            Command::Auth(ref change) => self.0.push_back((index, Change::Auth(change.clone()))),
             Command::Txn(_) | Command::Script(_) => {
                 for op in command.blocks().iter().flat_map(Block::ops) {
                     if let Op::Put { key, lease: LeaseOption::Lease(lease), .. } = op {
@@ -76,7 +77,25 @@ impl Unapplied {
         remaining.any(|(_, change)| match change {
             Change::Revoke { lease } => *lease == id,
             Change::Attach { lease, key } => *lease == id && !may_write(key),
-            Change::Other => true,
+            Change::Auth(change) => may_restrict(change, state, identity.user),
+            Change::Unknown => true,
         })
+    }
+}
+
+/// Returns whether a change may take a permission that the user `name` has in `state`.
+fn may_restrict(change: &AuthChange, state: &State, name: &str) -> bool {
+    match change {
+        AuthChange::Bootstrap | AuthChange::Enable | AuthChange::Disable => true,
+        AuthChange::AddUser { .. } | AuthChange::AddRole { .. } | AuthChange::GrantRole { .. } => false,
+        AuthChange::DeleteUser { user }
+        | AuthChange::SetPassword { user, .. }
+        | AuthChange::RevokeRole { user, .. } => user == name,
+        // A new permission replaces the previous one for the same keys.
+        AuthChange::DeleteRole { role }
+        | AuthChange::GrantPermission { role, .. }
+        | AuthChange::RevokePermission { role, .. } => {
+            state.auth().user(name).is_some_and(|user| user.roles.contains(role))
+        }
     }
 }
