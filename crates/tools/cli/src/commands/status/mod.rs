@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use raftkv_base::counted;
 use raftkv_client::{Client, Status};
-use raftkv_store::verdict::{ClusterProblem, MemberVerdict, Verdict};
+use raftkv_store::verdict::{ClusterProblem, Verdict};
 use serde_json::{Value, json};
 
 use self::wrap::wrap;
@@ -140,15 +140,19 @@ fn print_verdict(EndpointResponse { status, verdict }: &EndpointResponse, out: &
     out.line(&format!("\nCluster {cluster} at revision {}, with {}:", status.revision, counted(status.keys, "key")))?;
     out.limit_table_width(LINE_CHARS_MAX as u16);
     for member in &verdict.members {
-        out.row(&json!(member), COLUMNS, &describe(member))?;
+        let mut row = json!(member);
+        // A member that stores entries may still fail its clients.
+        if member.is_impaired && row["health"] == "healthy" {
+            row["health"] = json!("impaired");
+        }
+        out.row(&row, COLUMNS, &describe(&row))?;
     }
     Ok(())
 }
 
 /// Returns the columns of a member with tabs between them. An unknown value is empty.
-fn describe(member: &MemberVerdict) -> String {
-    let json = json!(member);
-    let cell = |column: &&str| match &json[column] {
+fn describe(row: &Value) -> String {
+    let cell = |column: &&str| match &row[column] {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
         other => other.to_string(),
