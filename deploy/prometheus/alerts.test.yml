@@ -275,6 +275,8 @@ tests:
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="DiskHung", member="2"}'
         values: 1x15
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="StoreHung", member="2"}'
+        values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="SnapshotsFailing", member="2"}'
         values: 1x15
       - series: 'raftkv_problem{job="raftkv", instance="a", name="BackupsFillingDisk", member="2"}'
@@ -316,6 +318,7 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvCertificateExpired", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvStoreHung", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvBackupsFillingDisk", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvWritesTimingOut", job="raftkv"}'}
@@ -328,6 +331,7 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvCertificateExpired", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvDiskHung", job="raftkv"}'}
+          - {value: 1, labels: '{alertname="RaftkvStoreHung", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvSnapshotsFailing", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvBackupsFillingDisk", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvWritesTimingOut", job="raftkv"}'}

@@ -261,6 +261,15 @@ groups:
           summary: "The disk of member {{ $labels.member }} of {{ $labels.job }} does not respond."
           runbook_url: docs/troubleshooting.md#diskhung
 
+      - alert: RaftkvStoreHung
+        expr: max by (namespace, job, member) (raftkv_problem{name="StoreHung"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The store of member {{ $labels.member }} of {{ $labels.job }} does not respond."
+          runbook_url: docs/troubleshooting.md#storehung
+
       - alert: RaftkvDiskSlow
         expr: histogram_quantile(0.99, rate(raftkv_wal_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -151,7 +151,7 @@ pub enum Conflict {
     Behind(MemberId),
     #[error("member {0} is still catching up, and members are replaced one at a time; wait until it has caught up")]
     ReplacementInProgress(MemberId),
-    #[error("member {0} did not take over leadership; check that it is running, and that its disk responds")]
+    #[error("member {0} did not take over leadership; check that it responds, and that it stores and applies entries")]
     DoesNotTakeOver(MemberId),
     #[error(
         "member {member} {priority}, so it would immediately transfer leadership to member {preferred}; choose \
@@ -185,6 +185,8 @@ pub enum Conflict {
 pub enum LeaderPriority {
     /// Its disk hangs, while the others commit entries.
     HungDisk,
+    /// Its state machine hangs. Only the member itself knows that, so it is never sent to a peer.
+    HungStateMachine,
     /// Its disk is full.
     FullDisk,
     /// It has failed an integrity check, and cannot repair the fault while it runs.
@@ -203,6 +205,7 @@ impl fmt::Display for LeaderPriority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             LeaderPriority::HungDisk => "has a hung disk",
+            LeaderPriority::HungStateMachine => "has a hung state machine",
             LeaderPriority::FullDisk => "has a full disk",
             LeaderPriority::Finding => "has failed an integrity check",
             LeaderPriority::SlowDisk => "has a much slower disk than the others",

@@ -1,4 +1,4 @@
-//! What the applier, the node and the handles share about the integrity of the local state.
+//! What the applier, the node and the handles share about the health of the local state.
 //!
 //! The applier records a hash of the state after each entry. The node, which runs raft, compares
 //! these hashes with those of its peers. If this member has diverged, the node sets a flag, and the
@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_base::Preemptible;
@@ -19,10 +20,15 @@ use crate::WriteSnapshot;
 /// has caught up.
 const HASHES_MAX: usize = 16_384;
 
+/// The time between two [pulses](StateChecks::pulses).
+pub const PULSE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The recent hashes of the state, whether clients may read it, and what became of its files.
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
+    /// How often the applier has woken up by a timer, and has been able to read the state.
+    pub pulses: AtomicU64,
     /// Writing a snapshot or a backup has found the state corrupt, so the node must verify it.
     pub needs_verification: AtomicBool,
     /// The member has just restarted, and no leader has compared its log yet. Clearing it publishes

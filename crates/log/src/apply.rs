@@ -4,6 +4,7 @@
 //! clients after it has released the lock. A *slow* commit would block readers for too long. The
 //! applier applies it to a copy of the state on another thread, and then swaps the copy in.
 
+use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::iter::{self, Peekable};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -16,11 +17,12 @@ use raftkv_channels as channel;
 use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::queries::QueryChannel;
-use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::state_checks::{PULSE_INTERVAL, StateChecks};
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{Applied, Commit, CommitReceiver, Payload, ReadReply, WriteReply, WriteSnapshot};
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
 
 use crate::seen::SeenRequests;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry, check_consumed, restore_state};
@@ -80,6 +82,16 @@ impl<S> SharedState<S> {
 
     pub(crate) fn state_mut(&self) -> RwLockWriteGuard<'_, S> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Shows the node that the state is readable, and that this runtime still polls its timers. One
+    /// stuck thread can stop all timers and sockets, while the other threads still apply entries.
+    async fn pulse(&self) -> Infallible {
+        loop {
+            sleep(PULSE_INTERVAL).await;
+            drop(self.state());
+            self.checks.pulses.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Replaces the state, and returns the old one.
@@ -156,7 +168,17 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies commits until the node ends.
-    pub async fn run(self, mut commit_channel: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
+    pub async fn run(self, commit_channel: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
+        // Both share a task, so the pulse also stops if only this task's thread is stuck.
+        let view = self.view();
+        tokio::select! {
+            biased;
+            never = view.pulse() => match never {},
+            outcome = self.apply_commits(commit_channel) => outcome,
+        }
+    }
+
+    async fn apply_commits(self, mut commit_channel: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
         let applier = Arc::new(self);
         let mut batch = Vec::new();
         while commit_channel.receive(&mut batch).await {

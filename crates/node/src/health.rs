@@ -46,6 +46,7 @@ impl<A: Send + 'static> Node<A> {
                 self.peer_table.health(core.id, self.now)
             },
             writes_fail: self.integrity.has_diverged()
+                || self.hung_service.hangs()
                 || self.are_writes_timing_out()
                 || self.backlog.is_overdue(&self.core),
             lags: self.lags(),
@@ -69,6 +70,9 @@ impl<A: Send + 'static> Node<A> {
 
     fn symptoms(&self) -> Vec<Symptom> {
         let mut symptoms = Vec::new();
+        if self.hung_service.hangs() {
+            symptoms.push(Symptom::ServiceHung);
+        }
         if self.backlog.is_overdue(&self.core) {
             let waiting_bytes = self.core.log_memory_bytes_after(self.core.commit_index());
             symptoms.push(Symptom::CommitsOverdue { waiting_bytes });

@@ -14,7 +14,7 @@
 //! | `writes` | pending writes, group commit, forwarding to the leader |
 //! | `reads` | linearizable reads |
 //! | `queries` | requests that the leader's service answers from its memory |
-//! | `commits` | the commit channel, commit notifications |
+//! | `commits` | the commit channel, commit notifications, a hung service |
 //! | `messages` | what peers send, and its validation |
 //! | `disk` | appends in flight, free space, hung disks |
 //! | `snapshots` | taking, sending and installing them, and how much of the log is kept |
@@ -90,6 +90,7 @@ use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::commits::Commits;
+use self::commits::hung_service::{HungService, ServiceProgress};
 use self::core::Core;
 use self::disk::durable_log::DurableLog;
 use self::disk::hung_disk::HungDisk;
@@ -202,6 +203,7 @@ pub struct Node<A> {
     queries: Queries,
     changes: Changes,
     commits: Commits<A>,
+    hung_service: HungService,
     snapshotter: Snapshotter,
     integrity: Integrity,
 
@@ -225,9 +227,7 @@ impl<A: Send + 'static> Node<A> {
         members.set_own(settings.process.clone());
         members.usage = io.usage.clone();
         io.command_format.store(members.command_format(), Ordering::Relaxed);
-        if settings.is_last_resort {
-            core.delay_campaigns();
-        }
+        core.delay_campaigns(settings.is_last_resort);
 
         let Settings { id, election_ticks, reserve_bytes, request_timeout, .. } = settings;
         let boot = settings.process.boot;
@@ -258,6 +258,7 @@ impl<A: Send + 'static> Node<A> {
             reads: Reads::new(id, boot),
             queries: Queries::new(boot, election_ticks as u64, io.query_channel),
             commits: Commits::new(io.commit_channel, applied),
+            hung_service: HungService::new(election_ticks as u64, request_ticks, settings.tick),
             snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick, settings.is_temporary),
             integrity,
             propose_channel: io.propose_channel,
@@ -385,7 +386,7 @@ impl<A: Send + 'static> Node<A> {
         self.check_integrity()
     }
 
-    /// Updates what this member knows about the time, its memory, its disk and its peers.
+    /// Updates what this member knows about the time, its memory, disk and service, and its peers.
     fn observe(&mut self) {
         if self.core.is_leader() {
             self.clock.synchronize(self.peers.system_clocks());
@@ -394,11 +395,27 @@ impl<A: Send + 'static> Node<A> {
         self.wal.tick();
         self.backlog.tick(&self.core);
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
+        self.observe_service();
         let voters = &self.core.configuration().voters;
         let connected = self.peers.status().into_iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
         self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
         self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
+    }
+
+    fn observe_service(&mut self) {
+        let checks = &self.integrity.checks;
+        // The commit channel counts only whole batches, which may be long.
+        let applied = checks.applied().max(self.commits.applied());
+        self.hung_service.tick(ServiceProgress {
+            pulses: checks.pulses.load(Ordering::Relaxed),
+            applied,
+            has_entries: applied < self.commits.published() && !self.commits.is_loading(),
+            is_behind: self.peer_table.highest_applied() > applied,
+        });
+        self.peer_table.note_hung_service(self.hung_service.should_not_lead());
+        // This member must still campaign in the end, because it may have the only up-to-date log.
+        self.core.delay_campaigns(self.settings.is_last_resort || self.hung_service.is_late());
     }
 
     fn advance_election_clock(&mut self) {

@@ -6,6 +6,7 @@
 
 mod commit_notifier;
 pub mod deadlines;
+pub mod hung_service;
 
 use raft::eraftpb::{Entry, EntryType};
 use raftkv_channels as channel;

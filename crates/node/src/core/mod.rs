@@ -350,9 +350,9 @@ impl Core {
         );
     }
 
-    /// Makes this node campaign later than the other voters. It votes as early as before.
-    pub fn delay_campaigns(&mut self) {
-        self.campaigns_late = true;
+    /// Sets whether this node campaigns later than the other voters. It votes as early as they do.
+    pub fn delay_campaigns(&mut self, is_delayed: bool) {
+        self.campaigns_late = is_delayed;
     }
 
     /// Whether this node lets other voters campaign first.

@@ -307,9 +307,7 @@ mod tests {
                 let mut election = election();
                 let members = members(false);
                 let mut core = new_core(&[1, 2, 3], &[]);
-                if is_late {
-                    core.delay_campaigns();
-                }
+                core.delay_campaigns(is_late);
                 follow(&mut core, &mut election, term);
                 settle(&mut core, &[]);
                 let ticks = (1..99).find(|_| {
@@ -324,7 +322,7 @@ mod tests {
     #[test]
     fn only_voter_never_campaigns_late() {
         let mut core = new_core(&[1], &[2]);
-        core.delay_campaigns();
+        core.delay_campaigns(true);
         assert!(!core.campaigns_late());
     }
 

@@ -150,10 +150,10 @@ impl Succession {
         self.transfer_among(&others, core, table, now).is_some()
     }
 
-    /// Starts an operator's transfer, unless `member` is unreachable or would not keep the
-    /// leadership.
+    /// Starts an operator's transfer, unless `member` could not serve as leader or would not keep
+    /// the leadership.
     pub fn transfer_to(&self, member: MemberId, core: &mut Core, table: &PeerTable, now: Tick) -> Result<(), Conflict> {
-        if !table.is_reachable(member, now) {
+        if !table.may_lead(member, now) {
             return Err(Conflict::DoesNotTakeOver(member));
         }
         if let Some(&preferred) = self.preferred_voters(member, core, table, now).first() {
@@ -224,6 +224,8 @@ impl Succession {
             self.back_off(previous, "was unreachable as the leader", core, table, now);
         } else if priority(previous, core, table, now) < LeaderPriority::LastResort {
             self.back_off(previous, "had a disk or integrity problem as the leader", core, table, now);
+        } else if table.get(previous).health.has_apply_backlog {
+            self.back_off(previous, "had a slow state machine as the leader", core, table, now);
         }
     }
 
@@ -267,7 +269,10 @@ impl Succession {
 /// Returns the election timeouts for which a leader must be outranked before its transfer.
 fn delay_timeouts(priority: LeaderPriority) -> u64 {
     match priority {
-        LeaderPriority::HungDisk | LeaderPriority::FullDisk | LeaderPriority::Finding => 0,
+        LeaderPriority::HungDisk
+        | LeaderPriority::HungStateMachine
+        | LeaderPriority::FullDisk
+        | LeaderPriority::Finding => 0,
         // A short stall is not worth an election.
         LeaderPriority::SlowDisk => 5,
         // This is enough to hear from all reachable voters.
@@ -278,6 +283,7 @@ fn delay_timeouts(priority: LeaderPriority) -> u64 {
 fn priority(member: MemberId, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
     match table.get(member).health {
         ReportedHealth { is_hung: true, .. } => LeaderPriority::HungDisk,
+        _ if table.get(member).has_hung_service => LeaderPriority::HungStateMachine,
         ReportedHealth { is_full: true, .. } => LeaderPriority::FullDisk,
         ReportedHealth { is_corrupt: true, .. } => LeaderPriority::Finding,
         ReportedHealth { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => {
@@ -423,6 +429,21 @@ mod tests {
     }
 
     #[test]
+    fn hung_service_gives_way_to_one_that_keeps_up() {
+        for (health, expected) in [
+            ([APPLY_BACKLOG, APPLY_BACKLOG, NORMAL], Some((0, 3))),
+            ([APPLY_BACKLOG, FULL, HUNG], Some((0, 2))),
+            ([APPLY_BACKLOG; 3], None),
+        ] {
+            let mut cluster = Cluster::new(health, &ALL);
+            assert_eq!(cluster.transfers(0..60), [], "a late service is not enough");
+            let mut cluster = Cluster::new(health, &ALL);
+            cluster.table.note_hung_service(true);
+            assert_eq!(cluster.transfers(0..60).first().copied(), expected, "{health:?}");
+        }
+    }
+
+    #[test]
     fn disk_is_slow_only_if_a_majority_is_much_faster() {
         for (health, is_slow) in [
             ([disk(52, 52), disk(1, 1), disk(1, 1)], true),
@@ -492,9 +513,14 @@ mod tests {
     #[test]
     fn only_faulty_or_unreachable_leader_is_passed_over() {
         let slow = ReportedHealth { is_slow: true, ..NORMAL };
-        for (health, heard_at, expected) in
-            [(NORMAL, 96, 110), (LAST_RESORT, 100, 110), (NORMAL, 95, 710), (slow, 100, 710), (FULL, 100, 710)]
-        {
+        for (health, heard_at, expected) in [
+            (NORMAL, 96, 110),
+            (LAST_RESORT, 100, 110),
+            (NORMAL, 95, 710),
+            (slow, 100, 710),
+            (FULL, 100, 710),
+            (APPLY_BACKLOG, 100, 710),
+        ] {
             let mut cluster = Cluster::new([LAST_RESORT; 3], &ALL);
             cluster.succeed(health, Tick(heard_at), Tick(100));
             assert_eq!(cluster.transfers(100..711)[0], (expected, 2), "{health:?}, heard at {heard_at}");
@@ -562,6 +588,7 @@ mod tests {
             ([LAST_RESORT, LAST_RESORT, FULL], Ok(())),
             ([NORMAL, LAST_RESORT, LAST_RESORT], refusal(LeaderPriority::LastResort, MemberId(1))),
             ([NORMAL, SLOW, NORMAL], refusal(LeaderPriority::SlowDisk, MemberId(1))),
+            ([NORMAL, APPLY_BACKLOG, NORMAL], Err(Conflict::DoesNotTakeOver(MemberId(2)))),
             ([FULL, FULL, NORMAL], refusal(LeaderPriority::FullDisk, MemberId(3))),
         ] {
             let mut cluster = Cluster::new(health, &ALL);

@@ -36,6 +36,8 @@ pub struct PeerTable {
 pub struct Peer {
     /// The health in its last message.
     pub health: ReportedHealth,
+    /// Whether its service hangs, while those of others work. Only this member's own row has it.
+    pub has_hung_service: bool,
     /// Whether it has opened the stream on which it receives this member's messages.
     pub is_attached: bool,
     /// Whether it knew no leader when it accepted the last handshake.
@@ -56,6 +58,8 @@ pub struct Peer {
     last_advance: Option<Advance>,
     /// The last index that it has stored. Only the leader knows it.
     matched: Option<u64>,
+    /// The last applied index that it has reported.
+    applied: u64,
 }
 
 /// The last index of a reachable member that lacks entries, and the tick at which it got there.
@@ -122,10 +126,15 @@ impl PeerTable {
         self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_reachable(*id, now))
     }
 
-    /// Whether a member could serve as leader immediately: it is reachable, and has no large
-    /// backlog of entries to apply.
+    /// Whether a member could serve as leader immediately: it is reachable, and its service keeps
+    /// up.
     pub fn may_lead(&self, id: MemberId, now: Tick) -> bool {
         self.is_reachable(id, now) && !self.get(id).health.has_apply_backlog
+    }
+
+    /// Returns the highest index that another member is known to have applied.
+    pub fn highest_applied(&self) -> u64 {
+        self.rows.values().map(|peer| peer.applied).max().unwrap_or(0)
     }
 
     /// Returns the whole ticks since a member's last message.
@@ -191,6 +200,14 @@ impl PeerTable {
 
     pub fn note_health(&mut self, id: MemberId, health: ReportedHealth) {
         self.row(id).health = health;
+    }
+
+    pub fn note_applied(&mut self, id: MemberId, index: u64) {
+        self.row(id).applied = index;
+    }
+
+    pub fn note_hung_service(&mut self, is_hung: bool) {
+        self.row(self.id).has_hung_service = is_hung;
     }
 
     pub fn note_append_response(&mut self, response: &Message, now: Tick) {

@@ -64,7 +64,8 @@ impl<A: Send + 'static> Node<A> {
         ReportedHealth {
             is_hung: self.hung_disk.should_not_lead(),
             is_full: self.wal.is_full(),
-            has_apply_backlog: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
+            has_apply_backlog: self.hung_service.is_late()
+                || self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
             is_corrupt: self.integrity.is_corrupt(),
             is_slow: self.succession.is_slow(),
             is_last_resort: self.settings.is_last_resort,
@@ -269,6 +270,9 @@ impl<A: Send + 'static> Node<A> {
             return Ok(());
         }
         self.peer_table.note_health(from, packet.header.health);
+        if let Some(hashes) = packet.header.hashes {
+            self.peer_table.note_applied(from, hashes.index);
+        }
         self.on_message(packet.message, packet.header.time)
     }
 
@@ -307,8 +311,8 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Passes a valid message to the core, unless this member may not vote yet, or lacks the disk
-    /// or the memory for what the message asks.
+    /// Passes a valid message to the core, unless this member may not vote yet, or lacks the disk,
+    /// the memory or the service for what the message asks.
     #[inline]
     fn step_if_able(&mut self, message: Message) {
         let from = MemberId(message.from);
@@ -318,6 +322,7 @@ impl<A: Send + 'static> Node<A> {
             }
             MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_rejected("no vote yet"),
             MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
+            MessageType::MsgTimeoutNow if self.hung_service.should_not_lead() => self.count_rejected("service hung"),
             MessageType::MsgTimeoutNow => {
                 self.election.note_transfer(message.term);
                 self.core.step(message);

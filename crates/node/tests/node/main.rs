@@ -8,6 +8,7 @@ mod changes;
 mod first_start;
 mod integrity;
 mod leader;
+mod long_command;
 mod peer_events;
 mod replacement;
 mod requests;
@@ -65,8 +66,11 @@ const NOT_SERIALIZABLE: Bytes = Bytes::from_static(b"keep an unsupported value")
 const LARGE_STATE: Bytes = Bytes::from_static(b"keep a large state");
 const SLOW_LOAD: Duration = Duration::from_secs(8);
 
+/// [`Counter`] applies this write to a copy, as blocking work.
+const LONG_COMMAND: Bytes = Bytes::from_static(b"long");
+
 /// The test service. It counts writes, and retains those that begin with `keep` until a `free`.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Counter {
     count: u64,
     kept: Vec<Bytes>,
@@ -100,6 +104,10 @@ impl StateMachine for Counter {
         }
         self.count += 1;
         self.count
+    }
+
+    fn copy_for(&self, _: &raftkv_log::Entry<'_>, commands: &[&[u8]]) -> Option<Self> {
+        commands.contains(&&LONG_COMMAND[..]).then(|| self.clone())
     }
 
     fn snapshot(&self) -> WriteSnapshot {

@@ -37,6 +37,8 @@ pub enum ProblemKind {
     DiskHung,
     /// A member's last snapshot has failed.
     SnapshotsFailing,
+    /// A member's store does not respond, although the member still takes part in raft.
+    StoreHung,
     /// The store rejects writes that add data.
     StoreFull,
     /// The store is close to its quota.
@@ -71,7 +73,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::OtherCluster,
@@ -85,6 +87,7 @@ impl ProblemKind {
         Self::DiskFilling,
         Self::DiskHung,
         Self::SnapshotsFailing,
+        Self::StoreHung,
         Self::StoreFull,
         Self::StoreFilling,
         Self::MemoryHigh,
@@ -136,6 +139,7 @@ impl ProblemKind {
             | Self::CertificateExpired
             | Self::DiskFull
             | Self::DiskHung
+            | Self::StoreHung
             | Self::StoreFull
             | Self::CorruptionUnrepaired => Severity::Critical,
             Self::MemberUnreachable

@@ -60,6 +60,8 @@ pub enum Symptom {
     CommitsOverdue { waiting_bytes: u64 },
     /// The last write has timed out, although there is a leader.
     WriteTimedOut,
+    /// The service has stopped running, or applying entries.
+    ServiceHung,
     /// The last snapshot has failed.
     SnapshotFailed(SnapshotFailure),
     /// The disk is about to be too small for the next snapshot.

@@ -41,7 +41,7 @@ pub struct ReportedHealth {
     pub is_hung: bool,
     /// Its disk is full.
     pub is_full: bool,
-    /// Many committed entries wait for its state machine.
+    /// Many committed entries wait for its state machine, or that has stopped advancing.
     #[serde(rename = "is_congested")]
     pub has_apply_backlog: bool,
     /// An integrity check has failed, and the member cannot repair the fault while it runs.
