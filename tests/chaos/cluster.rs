@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use raftkv_test_support::threads::StoppedThread;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -57,6 +58,17 @@ impl Member {
 
     pub fn log(&self) -> String {
         self.node.log()
+    }
+
+    /// Stops a random thread with this name. Returns `None` if none is running.
+    pub fn stop_thread(&self, name: &str, random: &mut Random) -> Option<StoppedThread> {
+        let mut threads = self.node.threads(name);
+        random.shuffle(&mut threads);
+        threads.into_iter().find_map(StoppedThread::stop)
+    }
+
+    pub fn stop_workers(&self) -> Vec<StoppedThread> {
+        self.node.stop_workers()
     }
 
     fn last_line(&self) -> String {

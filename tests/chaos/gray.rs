@@ -4,6 +4,7 @@
 //! 1. A healthy, connected majority accepts writes.
 //! 2. If a member's writes fail, its verdict says so.
 //! 3. If a verdict tolerates *n* failures, writes continue after *n* voters are killed.
+//! 4. A member with a hung store does not lead, and the other members' verdicts name it.
 //!
 //! Before the fault, no verdict may have a problem, although the clients are running.
 
@@ -11,6 +12,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use raftkv_log::status::RaftRole;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind, Verdict};
 
 use crate::cluster::{Cluster, TIMEOUT};
@@ -29,6 +31,8 @@ const VALUE: [u8; 4000] = [b'x'; 4000];
 enum Gray {
     /// The links to the member, from it, or both have this fault.
     Links(LinkFault),
+    /// The member's worker threads are stopped, but its raft thread runs on.
+    HungStore,
     HungDisk,
     FullDisk,
     SlowDns,
@@ -42,14 +46,21 @@ pub fn inject(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<
     wait_until_healthy(cluster)?;
 
     let large = Gray::Links(LinkFault::LosesLarge);
-    let mut faults =
-        vec![large, Gray::HungDisk, Gray::WrongSecret, Gray::Links(LinkFault::Narrow(50_000)), Gray::SlowDns];
+    let mut faults = vec![
+        large,
+        Gray::HungDisk,
+        Gray::HungStore,
+        Gray::WrongSecret,
+        Gray::Links(LinkFault::Narrow(50_000)),
+        Gray::SlowDns,
+    ];
     faults.extend(cluster.members[0].disk.is_some().then_some(Gray::FullDisk));
     // Even a short run then has different faults.
     let fault = faults[run.counted("gray faults") as usize % faults.len()];
     let victim = cluster.position(run.victim(random));
     run.note(&format!("{fault:?} at member {}", cluster.members[victim].id));
     begin(cluster, fault, victim, random)?;
+    let stopped = matches!(fault, Gray::HungStore).then(|| cluster.members[victim].stop_workers());
     keep_writing(cluster);
 
     // A leader may stay while its links advance, however slowly.
@@ -58,8 +69,12 @@ pub fn inject(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<
     }
     let ports = reachable_ports(cluster, fault, victim);
     ports.iter().try_for_each(|port| check_failing_member(*port))?;
+    if stopped.is_some() {
+        ports.iter().try_for_each(|port| check_hung_store(*port, cluster.members[victim].id))?;
+    }
     check_tolerance(cluster, &ports, victim, random)?;
 
+    drop(stopped);
     end(cluster, fault, victim)?;
     run.count("gray faults", 1);
     cluster.wait_ready()
@@ -106,6 +121,8 @@ fn begin(cluster: &mut Cluster<'_>, fault: Gray, victim: usize, random: &mut Ran
             cluster.run.note(&format!("{links:?}"));
             cluster.network.set(links)
         }
+        // `inject` holds the stopped threads.
+        Gray::HungStore => Ok(()),
         Gray::HungDisk => Ok(fs::write(member.trigger("hang"), "")?),
         Gray::FullDisk => {
             member.disk.as_ref().expect("the member has its own disk").fill()?;
@@ -127,6 +144,7 @@ fn end(cluster: &mut Cluster<'_>, fault: Gray, victim: usize) -> anyhow::Result<
     let member = &cluster.members[victim];
     match fault {
         Gray::Links(_) => cluster.network.set(LinkFaults::new()),
+        Gray::HungStore => Ok(()),
         Gray::HungDisk => Ok(fs::remove_file(member.trigger("hang"))?),
         Gray::FullDisk => member.disk.as_ref().expect("the member has its own disk").free_space(),
         Gray::SlowDns => Ok(fs::remove_file(member.trigger("dns"))?),
@@ -149,11 +167,11 @@ fn keep_writing(cluster: &Cluster<'_>) {
     });
 }
 
-/// Returns the client ports that are open.
+/// Returns the client ports that respond.
 fn reachable_ports(cluster: &Cluster<'_>, fault: Gray, victim: usize) -> Vec<u16> {
     let members = cluster.members.iter().enumerate();
     members
-        .filter(|(at, _)| *at != victim || !matches!(fault, Gray::WrongSecret))
+        .filter(|(at, _)| *at != victim || !matches!(fault, Gray::WrongSecret | Gray::HungStore))
         .map(|(_, member)| member.port)
         .collect()
 }
@@ -181,6 +199,15 @@ fn check_failing_member(port: u16) -> anyhow::Result<()> {
     }
     ensure!(write(port), "the writes at port {port} keep failing, but its verdict is {last:?}");
     Ok(())
+}
+
+fn check_hung_store(port: u16, id: u64) -> anyhow::Result<()> {
+    poll(&format!("another member leads, and the verdict names the store of member {id}"), TIMEOUT, || {
+        let Verdict { problems, members, .. } = verdict(port)?;
+        let hung = problems.iter().find(|problem| problem.name == ProblemKind::StoreHung.name())?.member?;
+        let leader = members.iter().find(|member| member.role == Some(RaftRole::Leader))?.id;
+        (hung.0 == id && leader != hung).then_some(())
+    })
 }
 
 /// Kills as many of the healthy members as the most confident verdict allows.

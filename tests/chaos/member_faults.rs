@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use raftkv_test_support::segments::tear;
 
 use crate::cluster::{Cluster, TIMEOUT};
@@ -18,6 +18,7 @@ pub fn inject(cluster: &mut Cluster<'_>, fault: Fault, random: &mut Random) -> a
     match fault {
         Fault::Kill => kill(cluster, random),
         Fault::Pause => pause(cluster, random),
+        Fault::Stall => stall(cluster, random),
         Fault::Wipe => wipe(cluster, random),
         Fault::Flip => flip_bit(cluster, random),
         Fault::Tear => tear_writes(cluster, random),
@@ -84,6 +85,20 @@ fn pause(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {
         cluster.resume(*at)?;
     }
     cluster.run.count("pauses", victims.len() as u64);
+    Ok(())
+}
+
+fn stall(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {
+    // A member that is still starting lacks some threads.
+    cluster.wait_ready()?;
+    let id = cluster.run.victim(random);
+    let name = random.pick(&["worker", "worker", "raft", "wal"]);
+    let hold = random.millis(50..5_000);
+    cluster.run.note(&format!("stop a {name} thread of {id} for {} ms", hold.as_millis()));
+    let stopped = cluster.members[cluster.position(id)].stop_thread(name, random);
+    let _stopped = stopped.with_context(|| format!("member {id} has no {name} thread"))?;
+    cluster.run.stop_faults.wait(hold);
+    cluster.run.count("stopped threads", 1);
     Ok(())
 }
 

@@ -12,6 +12,8 @@ pub enum Fault {
     Kill,
     /// Pause a member, the leader or a majority for up to 4 s with SIGSTOP and SIGCONT
     Pause,
+    /// Stop one thread of a member for up to 5 s, while its other threads run on. Needs ptrace
+    Stall,
     /// Split the members into groups that cannot reach each other
     Partition,
     /// Block all messages to a member, or all messages from it
@@ -41,8 +43,8 @@ pub enum Fault {
     /// Exceed the quota, then isolate a member. It must reject puts, accept deletes, and serve no
     /// stale reads
     FullStore,
-    /// Hold a bad link, a hung or full disk, slow DNS or a wrong secret steady for about 15 s, and
-    /// check the verdicts against real writes. Needs a C compiler
+    /// Hold a bad link, a hung store, a hung or full disk, slow DNS or a wrong secret steady for
+    /// about 15 s, and check the verdicts against real writes. Needs a C compiler and ptrace
     Gray,
     /// Fail one fsync of the log. The member must exit. Needs a C compiler
     Fsync,
@@ -89,7 +91,7 @@ impl Fault {
             Fault::Partition | Fault::PowerCut => 6,
             Fault::Pause | Fault::Packets => 4,
             Fault::OneWay | Fault::Loss | Fault::Slow | Fault::Narrow | Fault::Mtu => 2,
-            Fault::Fsync | Fault::Churn | Fault::Tear => 2,
+            Fault::Stall | Fault::Fsync | Fault::Churn | Fault::Tear => 2,
             Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::FullStore | Fault::DiskFull | Fault::Gray => 1,
         }
     }

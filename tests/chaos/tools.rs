@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context as _, ensure};
+use raftkv_test_support::threads::can_stop_threads;
 
 use crate::options::Fault;
 use crate::requirements::succeeds;
@@ -20,6 +21,9 @@ pub fn missing(fault: Fault) -> Option<&'static str> {
     }
     if fault.needs_c_compiler() && !succeeds("cc --version") {
         return Some("a C compiler named cc");
+    }
+    if matches!(fault, Fault::Stall | Fault::Gray) && !can_stop_threads() {
+        return Some("Linux and permission for ptrace");
     }
     if !fault.needs_root() {
         return None;

@@ -10,4 +10,5 @@ pub mod redis_port;
 pub mod requirements;
 pub mod segments;
 pub mod shell;
+pub mod threads;
 pub mod walkthrough;
