@@ -319,6 +319,9 @@ impl Core {
             self.raft.set_election_timeout(self.election_timeout());
             self.raft.tick();
         }
+        // Raft tells the target of a transfer only once to campaign. The message may be lost, or
+        // arrive before the target can act on it.
+        self.raft.repeat_timeout_now();
 
         // A learner never campaigns, so raft would remember an unreachable leader forever.
         let knows_leader = self.raft.leader().is_some();

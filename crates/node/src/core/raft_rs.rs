@@ -260,6 +260,15 @@ impl RaftRs {
         self.raw.raft.bcast_append();
     }
 
+    /// Sends `MsgTimeoutNow` again, if the target of a leadership transfer has the whole log.
+    pub fn repeat_timeout_now(&mut self) {
+        if let Some(target) = self.transferee()
+            && self.progress(target).is_some_and(|progress| progress.matched == self.last_index())
+        {
+            self.raw.raft.send_timeout_now(target.0);
+        }
+    }
+
     /// Corrects the index of the snapshot that raft has asked this leader to send to a follower.
     pub fn set_snapshot_index(&mut self, to: MemberId, index: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(to.0) {

@@ -374,12 +374,18 @@ mod tests {
         fn transfers(&mut self, ticks: Range<u64>) -> Vec<(u64, u64)> {
             let mut transfers = Vec::new();
             for now in ticks.map(Tick) {
-                self.core.tick();
+                self.tick_core();
                 ALL.into_iter().for_each(|id| self.table.note_message(MemberId(id), now));
                 self.succession.tick(&mut self.core, &self.table, now);
                 transfers.extend(self.targets().into_iter().map(|to| (now.0, to)));
             }
             transfers
+        }
+
+        /// Ticks the core, and ignores the message that a transfer in progress repeats.
+        fn tick_core(&mut self) {
+            self.core.tick();
+            self.targets();
         }
 
         /// Responds to the heartbeats, and returns the members that are told to take over.
@@ -471,7 +477,7 @@ mod tests {
             cluster.core.step(agree(&append).unwrap());
             let mut transfers = Vec::new();
             for now in (0..700).map(Tick) {
-                cluster.core.tick();
+                cluster.tick_core();
                 reachable.iter().for_each(|id| cluster.table.note_message(MemberId(*id), now));
                 cluster.succession.transfer_to_better_connected(&mut cluster.core, &cluster.table, now);
                 transfers.extend(cluster.targets().into_iter().map(|to| (now.0, to)));

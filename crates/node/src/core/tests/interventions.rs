@@ -63,6 +63,34 @@ fn removed_follower_forgets_leader_and_votes() {
     }
 }
 
+/// Ticks once, and returns the members that are told to campaign.
+fn told_to_campaign(core: &mut Core) -> Vec<u64> {
+    core.tick();
+    let messages = core.handle_ready().messages;
+    messages.iter().filter(|sent| sent.msg_type == MsgTimeoutNow).map(|sent| sent.to).collect()
+}
+
+#[test]
+fn transfer_repeats_timeout_now_until_it_ends() {
+    let mut core = leader();
+    core.transfer_leadership(|id| id == MemberId(2));
+    core.handle_ready();
+    for tick in 1..10 {
+        assert_eq!(told_to_campaign(&mut core), [2], "tick {tick}");
+    }
+
+    assert!(told_to_campaign(&mut core).is_empty());
+    assert!(core.is_leader() && !core.is_transferring());
+}
+
+#[test]
+fn target_without_whole_log_gets_no_timeout_now() {
+    let mut core = leader();
+    core.transfer_leadership(|id| id == MemberId(3));
+    assert!(told_to_campaign(&mut core).is_empty());
+    assert!(core.is_transferring());
+}
+
 #[test]
 fn replication_resumes_after_the_sent_snapshot() {
     let mut core = leader();
