@@ -76,6 +76,9 @@ pub enum PeerEvent {
     /// The transport accepts the peer once the node has returned `Ok`. Otherwise, it asks again
     /// when the peer reconnects.
     CheckPeer { peer: MemberId, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
+    /// A process without a member's certificate claims to be `peer`. The node replies only if that
+    /// member was removed, and records nothing.
+    CheckRemoved { peer: MemberId, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
     /// The inbound stream is open: the peer has accepted this member's request for it. `leader` is
     /// the peer's current leader, if it knows one.
     Accepted { peer: MemberId, leader: Option<MemberId> },

@@ -89,7 +89,7 @@ fn untrusted_caller_of_the_peer_ca_stops_bootstrap() {
     let log = pki.dir.path().join("a.log");
     let _member = spawn(raftkv(&[]).args(flags.split_whitespace()).current_dir(&pki.dir), &log);
     wait_logged(&log, "needs 2 of its 2 members");
-    pki.client("later").request(peers[0], "GET /v1/discovery", "").unwrap_err();
+    assert_eq!(pki.client("later").request(peers[0], "GET /v1/discovery", "").unwrap().0, 400);
     wait_logged(&log, &format!("later.raftkv.invalid:{} has data", peers[0]));
 }
 
@@ -109,7 +109,7 @@ fn peer_certificate_works_only_as_in_etcd() {
         wait_logged(&pki.dir.path().join("a.log"), READY);
         let mut copy = Https { host: "kv.raftkv.invalid", ..pki.client("peer") };
         Arc::make_mut(&mut copy.config).alpn_protocols = vec![b"raftkv-member".to_vec()];
-        assert_eq!(copy.request(peer, "GET /v1/discovery", "").is_ok(), is_accepted, "{host}");
+        assert_eq!(copy.request(peer, "GET /v1/discovery", "").unwrap().0 == 200, is_accepted, "{host}");
         assert!(copy.request(client, "GET /key", "").is_err(), "the client port has no peer handshake");
     }
 }

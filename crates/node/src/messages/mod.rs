@@ -115,6 +115,7 @@ impl<A: Send + 'static> Node<A> {
             PeerEvent::ForeignMembers { urls } => self.foreign_members = urls,
             PeerEvent::PeerVoters { voters } => return self.check_voters(&voters),
             PeerEvent::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
+            PeerEvent::CheckRemoved { peer, log, reply } => self.confirm_removal(peer, log, reply),
             PeerEvent::Accepted { peer, leader } => {
                 self.members.vote_guard.accepted(peer);
                 self.peer_table.note_accepted(peer, leader);
@@ -550,9 +551,7 @@ impl<A: Send + 'static> Node<A> {
                 }
                 channel::respond(reply, Err(PeerRejection::OtherDirectory));
             }
-            // A rejected peer leaves for good. Without a response, it retries.
-            DirectoryCheck::Removed if !self.core.may_confirm_removals() => drop(reply),
-            DirectoryCheck::Removed => channel::respond(reply, self.check_removed(peer, log)),
+            DirectoryCheck::Removed => self.confirm_removal(peer, log, reply),
             // The leader knows all members, but a follower may have missed a join. It must accept
             // the new member's messages to catch up. Raft ignores responses from non-members.
             DirectoryCheck::NotAMember if self.core.is_leader() => {
@@ -562,6 +561,13 @@ impl<A: Send + 'static> Node<A> {
                 self.members.note_unlisted(peer);
                 channel::respond(reply, Ok(()));
             }
+        }
+    }
+
+    /// Rejects a peer if it was removed, and may leave for good. Without a response, it retries.
+    fn confirm_removal(&self, peer: MemberId, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck>) {
+        if self.members.is_removed(peer) && self.core.may_confirm_removals() {
+            channel::respond(reply, self.check_removed(peer, log));
         }
     }
 }

@@ -190,6 +190,22 @@ async fn removed_member_does_not_come_back() {
     assert!(is_conflict(&node.change(ClusterChange::Add(member(3))).await, "cannot be reused"));
 }
 
+/// The caller has no member's certificate, so it can claim any ID.
+#[tokio::test(start_paused = true)]
+async fn non_member_gets_response_only_if_removed() {
+    let node = TestNode::leader().await;
+    let claim = |id| {
+        let (reply, response) = oneshot::channel();
+        node.others.emit(PeerEvent::CheckRemoved { peer: MemberId(id), log: None, reply });
+        response
+    };
+    assert!(claim(3).await.is_err() && claim(9).await.is_err());
+
+    assert_eq!(node.change(ClusterChange::Remove(MemberId(3))).await, Ok(()));
+    assert_eq!(claim(3).await, Ok(Err(raftkv_transport::PeerRejection::Removed)));
+    assert!(claim(2).await.is_err());
+}
+
 /// The first response may be lost, so a retry must be idempotent.
 #[tokio::test(start_paused = true)]
 async fn retried_change_is_applied_once() {

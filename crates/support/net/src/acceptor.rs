@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::connection::{Connection, Plain, Secured, Stream};
+use super::connection::{Connection, Plain, Secured};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
 use super::peer_address;
@@ -34,6 +34,14 @@ impl Drop for Counted {
     fn drop(&mut self) {
         self.0.dec();
     }
+}
+
+/// What a client has turned out to be, on a port with TLS.
+enum Negotiated {
+    Plain(Socket),
+    Trusted(Box<Encrypted>),
+    /// The peer CA has signed its certificate, but that is not a member's, for the given reason.
+    NotAMember(Box<Encrypted>, io::Error),
 }
 
 impl Acceptor {
@@ -63,45 +71,55 @@ impl Acceptor {
         let negotiated = timeout(self.limits.handshake_timeout, self.negotiate(socket, from, protocol));
         // Boxed, so that the connection's task does not keep the memory of the handshake.
         let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
-        match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(stream @ Secured(_)) => Some((connection(stream), None)),
-            Ok(stream @ Plain(_)) if self.tls.allows_plain => {
-                Some((connection(stream), Some(self.count_plain(P::PORT))))
+        let (stream, why) = match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(Negotiated::Trusted(encrypted)) => return Some((connection(Secured(encrypted)), None)),
+            Ok(Negotiated::Plain(socket)) if self.tls.allows_plain => {
+                return Some((connection(Plain(socket)), Some(self.count_plain(P::PORT))));
             }
-            Ok(stream @ Plain(_)) => {
-                self.warn(P::PORT, from, why_plain_is_rejected(P::PORT));
-                Box::pin(protocol.clone().reject(connection(stream), ConnectionRejection::NeedsTls)).await;
-                None
-            }
+            Ok(Negotiated::Plain(socket)) => (Plain(socket), why_plain_is_rejected(P::PORT).to_owned()),
+            Ok(Negotiated::NotAMember(encrypted, why)) => (Secured(encrypted), why.to_string()),
             Err(error) => {
                 match raftkv_tls::explain(&error) {
                     Some(why) => self.warn(P::PORT, from, &why),
                     None => debug!(%from, %error, "a TLS handshake did not complete"),
                 }
-                None
+                return None;
             }
-        }
+        };
+        self.warn(P::PORT, from, &why);
+        Box::pin(protocol.clone().reject(connection(stream), ConnectionRejection::NeedsTls)).await;
+        None
     }
 
     /// Waits for the client's first byte, and performs the TLS handshake if it begins one.
-    async fn negotiate<P: Protocol>(&self, socket: Socket, from: SocketAddr, protocol: &P) -> io::Result<Stream> {
+    async fn negotiate<P: Protocol>(&self, socket: Socket, from: SocketAddr, protocol: &P) -> io::Result<Negotiated> {
         let mut first = [0];
         if socket.stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first != [TLS_FIRST_BYTE] {
-            return Ok(Plain(socket));
+            return Ok(Negotiated::Plain(socket));
         }
         let _charge = socket.account.charge(HANDSHAKE_MEMORY_BYTES);
         // Boxed, so that a silent connection takes little memory.
         let handshake =
             Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), protocol.prefers_http1()));
         let encrypted = handshake.await?;
-        if P::PORT == Port::Peer && self.tls.verifies_peer_address {
-            let address = from.ip().to_canonical();
-            Box::pin(peer_address::verify(encrypted.remote_hosts(), address, &self.tls.peer_names)).await?;
+        if P::PORT == Port::Peer
+            && let Err(why) = Box::pin(self.check_member(&encrypted, from)).await
+        {
+            return Ok(Negotiated::NotAMember(encrypted, why));
         }
-        Ok(Secured(encrypted))
+        Ok(Negotiated::Trusted(encrypted))
+    }
+
+    /// Checks that a certificate from the peer CA is a member's.
+    async fn check_member(&self, encrypted: &Encrypted, from: SocketAddr) -> io::Result<()> {
+        encrypted.check_hosts(&self.tls.credentials.borrow())?;
+        if self.tls.verifies_peer_address {
+            peer_address::verify(encrypted.remote_hosts(), from.ip().to_canonical(), &self.tls.peer_names).await?;
+        }
+        Ok(())
     }
 
     fn count_plain(&self, port: Port) -> Counted {

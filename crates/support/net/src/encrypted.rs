@@ -67,7 +67,8 @@ impl Encrypted {
         Ok(Encrypted::new(stream.into(), Remote::Member))
     }
 
-    /// Performs the server's side of the handshake.
+    /// Performs the server's side of the handshake. At the peer port, [`Encrypted::check_hosts`]
+    /// must follow.
     pub async fn accept(
         socket: Socket,
         port: Port,
@@ -123,6 +124,12 @@ impl Encrypted {
             // The credentials will never change again.
             std::future::pending().await
         }));
+    }
+
+    /// Fails unless the remote party's certificate names a member's host.
+    pub fn check_hosts(&self, credentials: &MemberCredentials) -> io::Result<()> {
+        let checked = credentials.check_hosts(self.remote_chain().unwrap_or_default());
+        checked.map_err(|error| annotate(io::Error::new(io::ErrorKind::InvalidData, error), Remote::Member))
     }
 
     /// Returns the hosts in the remote party's certificate.

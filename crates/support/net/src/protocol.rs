@@ -26,6 +26,7 @@ pub trait Protocol: Clone + Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionRejection {
     TooManyConnections,
-    /// The client has sent plain text to a port that requires TLS.
+    /// The client has sent plain text to a port that requires TLS. Or it has connected to the peer
+    /// port with a certificate from the peer CA that is not a member's.
     NeedsTls,
 }

@@ -134,7 +134,9 @@ impl Tls {
         let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT, Budget::unlimited().open());
         let stream = if is_tls {
             let prefers_http1 = false;
-            Secured(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), prefers_http1).await?)
+            let encrypted = Encrypted::accept(socket, Port::Peer, self.credentials.clone(), prefers_http1).await?;
+            encrypted.check_hosts(&self.credentials.borrow())?;
+            Secured(encrypted)
         } else {
             Plain(socket)
         };

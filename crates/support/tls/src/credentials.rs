@@ -73,10 +73,12 @@ struct ForClients {
 
 #[derive(Debug)]
 struct ForPeers {
+    /// The peer handshake at the client port.
     accept: Arc<ServerConfig>,
+    /// The handshake at the peer port. It leaves the hosts to [`MemberCredentials::check_hosts`].
+    accept_any_host: Arc<ServerConfig>,
     dial: Arc<ClientConfig>,
-    /// Verifies the certificate chain of a peer, but not its host names.
-    chain: Arc<dyn ClientCertVerifier>,
+    verifier: Arc<PeerVerifier>,
 }
 
 impl MemberCredentials {
@@ -112,18 +114,19 @@ impl MemberCredentials {
         names: Option<Arc<PeerNames>>,
     ) -> Result<(), Error> {
         let verifier = Arc::new(PeerVerifier::new(authorities, names, host_names(&own.cert[0]))?);
-        let chain = verifier.chain.clone();
         let accept = server_config(&own, verifier.clone(), provider(), &[&TLS13], &[])?;
+        let any_host = Arc::new(PeerVerifier::new(authorities, None, Vec::new())?);
+        let accept_any_host = server_config(&own, any_host, provider(), &[&TLS13], &[])?;
         let mut dial = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(verifier)
+            .with_custom_certificate_verifier(verifier.clone())
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));
         dial.alpn_protocols = vec![MEMBER_PROTOCOL.to_vec()];
         dial.resumption = Resumption::disabled();
         self.record_expiry("peer", &own.cert);
         self.record_expiry("peer-ca", authorities);
-        self.peers = Some(ForPeers { accept, dial: Arc::new(dial), chain });
+        self.peers = Some(ForPeers { accept, accept_any_host, dial: Arc::new(dial), verifier });
         Ok(())
     }
 
@@ -144,17 +147,28 @@ impl MemberCredentials {
 
     /// Returns the configuration that answers `hello`, and whom it authenticates. Returns `None` if
     /// the port has no TLS.
+    ///
+    /// At the peer port, the handshake also succeeds for a removed member, so that it can be told
+    /// to stop. The remote party is a member only if [`MemberCredentials::check_hosts`] succeeds.
     pub fn accept(&self, port: Port, hello: &ClientHello<'_>) -> Option<(Arc<ServerConfig>, Remote)> {
         let is_member = hello.alpn().is_some_and(|mut offered| offered.any(|name| name == MEMBER_PROTOCOL));
         let member = self.peers.as_ref().map(|peers| (peers.accept.clone(), Remote::Member));
         // A member may use the peer handshake at the client port, where it counts as root.
         let allows_members = self.clients.as_ref().is_none_or(|clients| clients.allows_members);
         match port {
-            Port::Peer => member,
+            Port::Peer => Some((self.peers.as_ref()?.accept_any_host.clone(), Remote::Member)),
             Port::Client if is_member && allows_members && member.is_some() => member,
             Port::Client => Some((self.clients.as_ref()?.http.clone(), Remote::Client)),
             Port::Redis => Some((self.clients.as_ref()?.redis.clone(), Remote::Client)),
         }
+    }
+
+    /// Checks that the certificate of a handshake at the peer port names a member's host.
+    pub fn check_hosts(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        let (peers, certificate) =
+            self.peers.as_ref().zip(chain.first()).ok_or(rustls::Error::NoCertificatesPresented)?;
+        let is_dialing = false;
+        peers.verifier.check_hosts(certificate, is_dialing)
     }
 
     /// Returns the configuration for connecting to another member, at its peer or client port.
@@ -166,7 +180,7 @@ impl MemberCredentials {
     pub fn still_trusts(&self, remote: Remote, chain: &[CertificateDer<'_>], then: UnixTime) -> bool {
         let verifier = match remote {
             Remote::Client => self.clients.as_ref().map(|clients| &clients.chain),
-            Remote::Member => self.peers.as_ref().map(|peers| &peers.chain),
+            Remote::Member => self.peers.as_ref().map(|peers| &peers.verifier.chain),
         };
         let (Some(verifier), [certificate, intermediates @ ..]) = (verifier, chain) else { return false };
         verifier.verify_client_cert(certificate, intermediates, then).is_ok()

@@ -195,6 +195,11 @@ impl PeerVerifier {
         let parsed = certificate.try_into()?;
         let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        self.check_hosts(certificate, is_dialing)
+    }
+
+    /// Checks that a certificate from the peer CA names a member's host, if it has to.
+    pub fn check_hosts(&self, certificate: &CertificateDer<'_>, is_dialing: bool) -> Result<(), Error> {
         // A certificate with exactly this member's names is as good as its own. That lets members
         // share a wildcard certificate.
         if !self.own_hosts.is_empty() && host_names(certificate) == self.own_hosts {

@@ -11,7 +11,7 @@ use hyper::{Request, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
-use raftkv_net::{DialError, Tls, explain, is_other_protocol};
+use raftkv_net::{DialError, Port, Tls, explain, is_other_protocol};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::timeout;
 
@@ -19,7 +19,7 @@ use super::dial::{dial_url, drive, handshake};
 use super::exchange::{describe_failure, read_response};
 use crate::IO_TIMEOUT;
 use crate::protocol::handshake::{discovery_request, invitation, join_request};
-use crate::protocol::rejection::needs_tls;
+use crate::protocol::rejection::{CERTIFICATE_REJECTED, needs_tls};
 use crate::protocol::versioned_report::parse_report;
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
@@ -158,6 +158,8 @@ async fn exchange<T: DeserializeOwned>(
         && let Ok(body) = serde_json::from_slice(response.body())
     {
         Ok(body)
+    } else if needs_tls(response.headers()) && tls.secures(Port::Peer) {
+        Err(DiscoveryError::Untrusted(format!("request to {url}: {CERTIFICATE_REJECTED}")))
     } else if needs_tls(response.headers()) {
         Err(DiscoveryError::NeedsTls(url.clone()))
     } else if response.status() == StatusCode::NOT_FOUND {

@@ -17,7 +17,10 @@ pub const NEEDS_TLS_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nx-raft-rejection: needs-tls\r\nconnection: close\r\n\
     content-length: 55\r\n\r\nthis peer port requires TLS and a member's certificate\n";
 
-/// Returns whether these are the headers of [`NEEDS_TLS_RESPONSE`].
+/// What `needs-tls` means to a requester that has used TLS.
+pub const CERTIFICATE_REJECTED: &str = "the peer rejected this member's certificate; see the peer's log for the reason";
+
+/// Returns whether a response says that the requester lacks TLS, or a member's certificate.
 pub fn needs_tls(headers: &HeaderMap) -> bool {
     headers.get(REJECTION).is_some_and(|code| code == "needs-tls")
 }
@@ -130,6 +133,8 @@ pub(crate) enum RequestError {
     Method(Method),
     #[error("{0}")]
     Rejected(#[from] PeerRejection),
+    #[error("this peer port requires TLS and a member's certificate")]
+    NeedsTls,
     #[error("malformed: {0}")]
     Malformed(&'static str),
     #[error("{0}")]
@@ -160,6 +165,7 @@ impl RequestError {
             RequestError::Frame(error) => error.code(),
             RequestError::NotFound { .. } => "not-found",
             RequestError::Method(_) => "method",
+            RequestError::NeedsTls => "needs-tls",
             RequestError::Malformed(_) => "malformed",
             RequestError::TooLarge => "too-large",
             RequestError::SnapshotCorrupt => "snapshot-corrupt",
@@ -176,7 +182,8 @@ impl RequestError {
             RequestError::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             RequestError::Rejected(rejection) => rejection.status(),
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            RequestError::Malformed(_)
+            RequestError::NeedsTls
+            | RequestError::Malformed(_)
             | RequestError::Frame(
                 FrameError::TooShort(_)
                 | FrameError::TooManyEntries

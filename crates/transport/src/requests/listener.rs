@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Either, Full, LengthLimitError, Limited};
 use hyper::body::{Body, Incoming};
-use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
+use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -31,8 +31,10 @@ use crate::connections::probe::Probe;
 use crate::connections::reverse;
 use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
-use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, PROBING, REVERSE, SNAPSHOT, STREAM, check_host_and_version};
-use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
+use crate::protocol::handshake::{
+    CALL, DISCOVERY, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
+};
+use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
 use crate::protocol::versioned_report::VersionedReport;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -89,9 +91,41 @@ impl Protocol for PeerProtocol {
                      reached; check what else connects to this port"
                 )
             }
+            ConnectionRejection::NeedsTls if connection.is_tls() => {
+                let shared = &self.0.shared;
+                shared.tasks.stop.run_until_cancelled(reject_non_member(shared, connection)).await;
+            }
             ConnectionRejection::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,
         }
     }
+}
+
+/// Rejects one request of a process whose certificate is from the peer CA, but is not a member's.
+///
+/// A removed member is such a process, and must learn that it was removed.
+async fn reject_non_member(shared: &Shared, connection: Connection) {
+    let service = service_fn(|request: Request<Incoming>| async move {
+        let Some(rejection) = removal(shared, request.headers()).await else {
+            return Ok::<_, Infallible>(error_response(&RequestError::NeedsTls));
+        };
+        let mut response = error_response(&rejection.into());
+        // The removed member believes only a peer that identifies itself.
+        shared.identity.insert_response_headers(response.headers_mut(), None);
+        Ok(response)
+    });
+    let served = hyper::server::conn::http1::Builder::new()
+        .keep_alive(false)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(connection), service);
+    if let Ok(Err(error)) = timeout(IO_TIMEOUT, served).await {
+        tracing::debug!(%error, "a rejected connection ended");
+    }
+}
+
+/// Returns the node's rejection if the headers name a removed member of this cluster as the sender.
+async fn removal(shared: &Shared, headers: &HeaderMap) -> Option<PeerRejection> {
+    let Requester { id, sender, .. } = shared.identity.check_request(headers).ok()?;
+    shared.events.ask(|reply| PeerEvent::CheckRemoved { peer: id, log: sender.log, reply }).await?.err()
 }
 
 async fn serve_connection(supervisor: &Arc<PeerSupervisor>, connection: Connection, stop: CancellationToken) {
@@ -286,6 +320,7 @@ fn error_response(error: &RequestError) -> Response<PeerResponseBody> {
         }
         // The rest of the body may still be on the connection, or the sender is broken.
         RequestError::Frame(_)
+        | RequestError::NeedsTls
         | RequestError::Malformed(_)
         | RequestError::TooLarge
         | RequestError::SnapshotCorrupt

@@ -14,6 +14,9 @@ use super::{give_secret, peer_urls};
 use crate::harness::{Cluster, Node, free_port, wait_for};
 use crate::requirements::require_loopback_addresses;
 
+/// The peer port's response to a certificate from its CA that names no member's host.
+const NOT_A_MEMBER: &str = "this peer port requires TLS and a member's certificate\n";
+
 /// A CA, and a directory with its certificates.
 pub struct Pki {
     pub ca: CertifiedIssuer<'static, KeyPair>,
@@ -100,7 +103,8 @@ fn client_of_same_ca_cannot_open_peer_port() {
     pki.issue_for(&[ClientAuth], "client-on-member", &["127.0.0.1"], 2100);
     let discover = |name| pki.client(name).request(cluster.nodes[0].peer_port, "GET /v1/discovery", "");
     assert_eq!(discover("peer").unwrap().0, 200);
-    for name in ["web", "apiserver-etcd-client", "127.0.0.1", "client-on-member"] {
+    assert_eq!(discover("web"), Ok((400, NOT_A_MEMBER.to_owned())));
+    for name in ["apiserver-etcd-client", "127.0.0.1", "client-on-member"] {
         assert!(discover(name).is_err(), "{name}");
     }
     cluster.nodes[0].wait_logged(r#"it names ["web.example"], which matches no member's host"#, 1);
@@ -126,7 +130,7 @@ fn join_host_is_not_a_member() {
     start(node, pki.dir.path(), "peer", &["--join=https://balancer.raftkv.invalid:9121"]);
     let is_member = |host| {
         pki.issue("caller", &[host], 2100);
-        pki.client("caller").request(node.peer_port, "GET /v1/discovery", "").is_ok()
+        pki.client("caller").request(node.peer_port, "GET /v1/discovery", "").unwrap().0 == 200
     };
     pki.client("healthcheck-client").wait_ready(node);
     assert!(is_member("127.0.0.1") && !is_member("balancer.raftkv.invalid"));
@@ -190,11 +194,46 @@ fn new_host_joins_only_if_operator_names_it() {
         start(&mut cluster.nodes[new], pki.dir.path(), host, &[&join, &format!("--advertise-peer={url}")]);
         if !is_matched {
             cluster.nodes[0].wait_logged(&format!("it names [\"{host}\"], which matches no member's host"), 1);
+            cluster.nodes[new].wait_logged("the peer rejected this member's certificate", 1);
             admin.until(&cluster.nodes[0], "POST /v1/members", &url, 201);
         }
         admin.wait_ready(&cluster.nodes[new]);
     }
     cluster.nodes.iter().for_each(|node| admin.put(node, "key", "value"));
+}
+
+/// The member returns when its certificate no longer counts as a member's.
+#[test]
+fn member_removed_while_down_exits_without_access() {
+    if !require_loopback_addresses() {
+        return;
+    }
+    let pki = Pki::new();
+    let (mut cluster, admin) = (pki.start(2, &[]), pki.client("healthcheck-client"));
+    let (new, url) = (cluster.new_machine(0), format!("https://127.0.2.3:{}", free_port()));
+    let join = format!("--join=https://127.0.0.1:{}", cluster.nodes[0].port);
+    pki.issue("removed", &["127.0.2.3"], 2100);
+    admin.until(&cluster.nodes[0], "POST /v1/members", &url, 201);
+    start(&mut cluster.nodes[new], pki.dir.path(), "removed", &[&join, &format!("--advertise-peer={url}")]);
+    admin.wait_ready(&cluster.nodes[new]);
+    cluster.nodes[new].stop();
+    admin.until(&cluster.nodes[0], "DELETE /3", "", 204);
+
+    let mut removed = pki.client("removed");
+    std::sync::Arc::make_mut(&mut removed.config).alpn_protocols = vec![b"raftkv-member".to_vec()];
+    for node in &cluster.nodes[..new] {
+        let discover = || removed.request(node.peer_port, "GET /v1/discovery", "");
+        wait_for("the end of the trust", || (!matches!(discover(), Ok((200, _)))).then_some(()));
+    }
+    cluster.nodes[new].start();
+    assert!(cluster.nodes[new].wait().success());
+    cluster.nodes[new].wait_logged("removed from the cluster", 1);
+
+    let node = &cluster.nodes[0];
+    for line in ["GET /v1/discovery", "GET /raft/probing", "GET /raft/stream", "POST /raft/join"] {
+        assert_eq!(removed.request(node.peer_port, line, ""), Ok((400, NOT_A_MEMBER.to_owned())), "{line}");
+    }
+    assert!(removed.request(node.port, "GET /key", "").is_err(), "a member would be root at the client port");
 }
 
 /// Kubernetes updates a mounted Secret by swapping a symlink.

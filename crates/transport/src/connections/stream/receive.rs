@@ -15,7 +15,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::{Method, Response, StatusCode};
 use raftkv_cluster::MemberId;
-use raftkv_net::Connection;
+use raftkv_net::{Connection, Port};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::reconnect::Reconnect;
@@ -26,7 +26,7 @@ use crate::connections::reverse;
 use crate::events::PeerEvent;
 use crate::protocol::frame::{FrameDecoder, FrameError};
 use crate::protocol::handshake::STREAM;
-use crate::protocol::rejection::{PeerRejection, needs_tls};
+use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
 use crate::state::peer::{Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
 
@@ -173,6 +173,9 @@ async fn check_stream_response<T>(
     peer: &Peer,
     response: &Response<T>,
 ) -> Result<Option<MemberId>, Ended> {
+    if needs_tls(response.headers()) && shared.tls.secures(Port::Peer) {
+        return Err(Ended::NotOpened(format!("cannot open the raft stream: {CERTIFICATE_REJECTED}")));
+    }
     if needs_tls(response.headers()) {
         return Err(Ended::TlsFailed(
             "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
