@@ -203,6 +203,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     }
     count_reached("probe: equally slow disks");
     let before = newest(&lock(world));
+    let voters_before = lock(world).oracle.voters().clone();
     let end = lock(world).now() + SLOW_WRITES_MILLIS_MAX;
     set_disks(SLOW_SYNC_MILLIS);
     let (shared, ids) = (world.clone(), members.clone());
@@ -219,7 +220,8 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     // An operator's last addition may still be in progress, and bring in the only fit voter.
     let [was_last_resort, is_last_resort] =
         [before, after].map(|known| Some(lock(world).hosts.get(&known?.leader?.0)?.settings.is_last_resort));
-    let has_fitter_leader = was_last_resort == Some(true) && is_last_resort == Some(false);
+    let is_new_voter = after.and_then(|known| known.leader).is_some_and(|id| !voters_before.contains(&id.0));
+    let has_fitter_leader = is_new_voter && was_last_resort == Some(true) && is_last_resort == Some(false);
     if !writes.is_finished() || (after != before && !has_fitter_leader) {
         let done = writes.is_finished();
         lock(world).oracle.fail(format!(

@@ -1,15 +1,16 @@
 //! Checks that the cluster recovers after the faults: all members serve requests, agree with each
-//! other, and have no work left.
+//! other, and have no work left. Removed members have exited.
 
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_cluster::{Member, MemberId, Profile};
+use raftkv_cluster::{Member, MemberId, PeerUrl, Profile};
 use raftkv_log::status::{NodeStatus, Queues};
 use raftkv_store::Consistency;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 
 use crate::checkers::costs;
+use crate::reached::count_exempt;
 use crate::workloads::clients::{read, write};
 use crate::world::host::{Host, State};
 use crate::world::{Millis, Shared, World, faults, lock, run_until, run_while};
@@ -86,6 +87,7 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
     if faults::close_old_addresses(&mut lock(&world), &members)? {
         return Err("members that have moved were restarted at their new addresses".to_owned());
     }
+    check_removed_have_exited(&lock(&world))?;
     check_limits(&lock(&world))?;
     costs::check_disks(&lock(&world))
 }
@@ -187,6 +189,25 @@ fn check_peers(world: &World, id: u64, listed: &[ListedMember]) -> Result<(), St
     Ok(())
 }
 
+/// Checks that no removed member still runs, unless it knows the address of no running voter.
+fn check_removed_have_exited(world: &World) -> Result<(), String> {
+    let running = faults::expected(world);
+    let is_running_voter = |(id, urls): (&u64, &Vec<PeerUrl>)| {
+        let is_at_url = || urls.iter().any(|url| world.hosts[id].urls.contains(url));
+        running.contains(id) && world.oracle.voters().contains(id) && is_at_url()
+    };
+    for process in world.hosts.values().filter_map(|host| host.process.as_ref()) {
+        if world.oracle.members().contains(&process.member) {
+            continue;
+        }
+        if process.peer_table.peers.iter().any(is_running_voter) {
+            return Err(format!("member {} was removed, but still runs", process.member));
+        }
+        count_exempt("exempt: a removed member knows the address of no running voter");
+    }
+    Ok(())
+}
+
 /// Checks that each member applies the voters' largest limits, unless the memory of one caps them.
 fn check_limits(world: &World) -> Result<(), String> {
     let running = faults::expected(world);
@@ -209,4 +230,41 @@ fn check_limits(world: &World) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_channels::ClusterChange;
+
+    use super::*;
+    use crate::checkers::progress::tests::healthy_cluster;
+    use crate::run::{bootstrap_cluster, run_scenario};
+    use crate::workloads::clients::reconfigure;
+    use crate::world::run_for;
+
+    #[test]
+    fn member_removed_in_partition_exits_after_it() {
+        let parameters = healthy_cluster(1);
+        let outcome = run_scenario(0, parameters.settings.clone(), false, async |world| {
+            bootstrap_cluster(&mut lock(world), &parameters);
+            run_for(world, 3000).await;
+            lock(world).net.separate(3, &[1, 2]);
+            run_for(world, 5000).await;
+
+            lock(world).removals.insert(3, false);
+            lock(world).oracle.may_leave(3);
+            let service = lock(world).service(1).unwrap();
+            let removal = tokio::spawn(async move { reconfigure(&service, ClusterChange::Remove(MemberId(3))).await });
+            run_while(world, 50, |_| !removal.is_finished()).await;
+            assert_eq!(lock(world).oracle.failure(), None);
+            removal.await.unwrap().unwrap();
+            let check = || check_removed_have_exited(&lock(world));
+            assert_eq!(check(), Err("member 3 was removed, but still runs".to_owned()));
+
+            lock(world).net.cut.clear();
+            run_for(world, 1000).await;
+            assert_eq!(check(), Ok(()));
+        });
+        assert_eq!(outcome.failure, None);
+    }
 }

@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 
 use crate::startup;
 use crate::world::observer::Observation;
-use crate::world::slow_link::SlowLink;
+use crate::world::slow_link::{SlowLink, is_bulk};
 use crate::world::{Millis, Shared, World, lock};
 
 /// Size of the deduplication window for reordered frames.
@@ -80,6 +80,24 @@ struct Handshake {
     boot: u64,
 }
 
+/// Identifies a message by the process that has sent it, its receiver and its sequence number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FrameId {
+    link: Link,
+    generation: u64,
+    peer: u64,
+    sequence: u64,
+}
+
+/// A message in the transport's outbox, where the transport can still drop it.
+struct Queued {
+    frame: FrameId,
+    /// The last millisecond in the outbox. A stream takes a message only after the node's
+    /// iteration, and later on a slow link.
+    until: Millis,
+    is_bulk: bool,
+}
+
 /// The state of the network. Probabilities are per mille.
 #[derive(Debug, Clone)]
 pub struct Network {
@@ -102,6 +120,8 @@ pub struct Network {
     /// When each link last lost a message or failed a snapshot transfer. Members back off for a few
     /// seconds before they retry.
     lost_at: BTreeMap<Link, Millis>,
+    /// The messages that were dropped from an outbox.
+    discarded: BTreeSet<FrameId>,
     pub snapshots_lost: bool,
     pub snapshots_corrupt: bool,
     /// When each host last received a snapshot.
@@ -122,6 +142,7 @@ impl Default for Network {
             streams: BTreeMap::new(),
             stalled: BTreeSet::new(),
             lost_at: BTreeMap::new(),
+            discarded: BTreeSet::new(),
             snapshots_lost: false,
             snapshots_corrupt: false,
             snapshot_received_at: BTreeMap::new(),
@@ -198,6 +219,8 @@ pub struct PeerTable {
     received: BTreeMap<u64, (u64, Window)>,
     /// The number of frames sent to each peer.
     sent: BTreeMap<u64, u64>,
+    /// The outboxes of all peers.
+    outbox: Vec<Queued>,
     /// Events that do not fit into the queue of the node yet, and when they arrived.
     queued_events: VecDeque<(Millis, PeerEvent)>,
     /// Peers that are receiving a snapshot.
@@ -261,7 +284,12 @@ impl Peers for SimulatedPeers {
     }
 
     fn set_leader(&self, leader: Option<MemberId>) {
-        self.with(|world| world.peer_table(self.id).leader = leader);
+        self.with(|world| {
+            world.peer_table(self.id).leader = leader;
+            if leader != Some(MemberId(self.member)) {
+                world.discard_queued(self.id, |queued| queued.is_bulk);
+            }
+        });
     }
 
     fn set_log_summary(&self, log: Option<LogSummary>) {
@@ -352,6 +380,7 @@ impl Peers for SimulatedPeers {
     }
 
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        self.with(|world| world.discard_queued(self.id, |_| true));
         Box::pin(async {})
     }
 }
@@ -365,7 +394,19 @@ impl World {
         &mut self.process_mut(id).peer_table
     }
 
+    /// Drops the selected messages of a host, unless they have left its outboxes.
+    fn discard_queued(&mut self, id: u64, is_selected: impl Fn(&Queued) -> bool) {
+        let now = self.now();
+        let outbox = &mut self.peer_table(id).outbox;
+        let discarded = Vec::from_iter(outbox.extract_if(.., |queued| now <= queued.until && is_selected(queued)));
+        for Queued { frame, .. } in discarded {
+            self.net.lost_at.insert(frame.link, now);
+            self.net.discarded.insert(frame);
+        }
+    }
+
     fn disconnect(&mut self, id: u64, peer: u64) {
+        self.discard_queued(id, |queued| queued.frame.peer == peer);
         let known = self.peer_table(id);
         known.accepted.remove(&peer);
         known.dropped += 1;
@@ -535,14 +576,17 @@ impl World {
         };
         let sent = self.peer_table(from).sent.entry(peer).or_default();
         *sent += 1;
-        let sequence = *sent;
+        let frame = FrameId { link: Link { from, to }, generation, peer, sequence: *sent };
+        let outbox = &mut self.peer_table(from).outbox;
+        outbox.retain(|queued| now <= queued.until);
+        outbox.push(Queued { frame, until: now + sends, is_bulk: is_bulk(message) });
         let sender = self.process_id(from).expect("the sender is running");
         let boot = self.process(from, generation).expect("the sender is running").process.boot;
         let duplicates = self.net.duplicates;
         let twice = self.chance(duplicates);
         for copy in if twice { vec![packet.clone(), packet] } else { vec![packet] } {
             let delay = sends + self.delay();
-            self.after(delay, move |world| world.deliver(sender, boot, receiver, sequence, copy));
+            self.after(delay, move |world| world.deliver(sender, boot, receiver, frame, copy));
         }
     }
 
@@ -573,15 +617,17 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, sequence: u64, mut packet: Packet) {
+    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, frame: FrameId, mut packet: Packet) {
         let message = &packet.message;
         let (from, to) = (sender.host, receiver.host);
-        if !self.net.reaches(from, to) || self.process(to, receiver.generation).is_none() {
+        // A process that has dropped a peer no longer reads that peer's stream.
+        let is_read = self.process(to, receiver.generation).is_some_and(|own| own.peer_table.knows(sender.member));
+        if !self.net.reaches(from, to) || !is_read || self.net.discarded.contains(&frame) {
             return self.observe(|| Observation::Dropped { message: Box::new(message.clone()) });
         }
         // Drop duplicates and messages from an earlier boot.
         let Some((newest, window)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
-        if *newest != boot || window.insert(sequence) != Seen::New {
+        if *newest != boot || window.insert(frame.sequence) != Seen::New {
             return;
         }
         let kind = message.get_msg_type() as u64;

@@ -25,8 +25,7 @@ impl SlowLink {
     ///
     /// Small messages overtake entries and forwarded writes, as in the transport.
     pub fn queue(&mut self, message: &Message, now: Millis) -> Option<Millis> {
-        let is_forwarded = message.msg_type == MessageType::MsgPropose && !message.entries.is_empty();
-        if message.msg_type != MessageType::MsgAppend && !is_forwarded {
+        if !is_bulk(message) {
             return Some(0);
         }
         let start = self.is_free_at.max(now);
@@ -37,4 +36,10 @@ impl SlowLink {
         self.is_free_at = start + size * 1000 / self.bytes_per_second;
         Some(self.is_free_at - now)
     }
+}
+
+/// Whether a message is an append or has forwarded writes.
+pub fn is_bulk(message: &Message) -> bool {
+    let is_forwarded = message.msg_type == MessageType::MsgPropose && !message.entries.is_empty();
+    message.msg_type == MessageType::MsgAppend || is_forwarded
 }
