@@ -16,12 +16,13 @@ use bytes::Bytes;
 use raftkv_log::internal::{Memory, request_timeout};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle, Rejection, Space};
 use raftkv_memory_budget::Charge;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 use super::results;
 use crate::service::error::Error;
 use crate::service::retry::ProposalResult;
+use crate::state::KEPT_MILLIS;
 use crate::state_machine::Store;
 
 /// The window may fill a quarter of the log's limit on bytes in flight, and take a quarter of the
@@ -34,11 +35,17 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 /// The window of a member without recent large writes.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
 
+/// The longest wait for the window. A write that waited until the store has forgotten the result of
+/// its retry on another member would be applied twice.
+const WAIT_MAX: Duration = Duration::from_millis(KEPT_MILLIS / 4);
+
 /// The way into the log for large writes.
 pub struct LargeWrites {
     log: Handle<Store>,
-    /// Keeps the waiting writes in arrival order. The clients' memory budget bounds their number.
-    turn: tokio::sync::Mutex<()>,
+    /// Keeps the writes that free space in arrival order. Other writes wait while it is locked.
+    deletion_turn: Mutex<()>,
+    /// Keeps the other writes in arrival order. The clients' memory budget bounds both queues.
+    put_turn: Mutex<()>,
     /// A finished write wakes the one whose turn it is.
     window: watch::Sender<WriteWindow>,
 }
@@ -50,15 +57,20 @@ impl LargeWrites {
             drain_time: DRAIN_TIME_MAX.min(request_timeout(&log) / SHARE_DIVISOR),
             ..WriteWindow::default()
         };
-        LargeWrites { log, turn: Default::default(), window: watch::Sender::new(window) }
+        LargeWrites {
+            log,
+            deletion_turn: Mutex::default(),
+            put_turn: Mutex::default(),
+            window: watch::Sender::new(window),
+        }
     }
 
-    /// Writes an envelope to the log once it fits into the window. Rejects it if that takes longer
-    /// than the request timeout, unless it frees space. `reservation` is the memory for its results.
+    /// Writes an envelope to the log once it fits into the window. Rejects it if that takes too
+    /// long. `reservation` is the memory for its results.
     pub async fn write(self: Arc<Self>, encoded: Bytes, space: Space, reservation: Option<Charge>) -> ProposalResult {
         let bytes = encoded.len();
-        let wait_max = if space == Space::Frees { Duration::MAX } else { request_timeout(&self.log) };
-        if timeout(wait_max, self.admit(bytes)).await.is_err() {
+        let wait_max = if space == Space::Frees { WAIT_MAX } else { WAIT_MAX.min(request_timeout(&self.log)) };
+        if timeout(wait_max, self.admit(bytes, space)).await.is_err() {
             let has_leader = self.log.leadership().leader.is_some();
             return Err(Error::NotApplied(if has_leader { Rejection::Busy } else { Rejection::NoLeader }));
         }
@@ -75,10 +87,17 @@ impl LargeWrites {
         task.await.unwrap_or(Err(Error::Unknown))
     }
 
-    async fn admit(&self, bytes: usize) {
-        let _turn = self.turn.lock().await;
+    async fn admit(&self, bytes: usize, space: Space) {
+        let is_deletion = space == Space::Frees;
+        let _turn = if is_deletion { self.deletion_turn.lock().await } else { self.put_turn.lock().await };
         let mut finished = self.window.subscribe();
-        while !self.window.send_if_modified(|window| window.try_admit(bytes, Instant::now())) {
+        loop {
+            if !is_deletion {
+                drop(self.deletion_turn.lock().await);
+            }
+            if self.window.send_if_modified(|window| window.try_admit(bytes, Instant::now())) {
+                return;
+            }
             finished.changed().await.expect("this value has the sender");
         }
     }

@@ -222,8 +222,14 @@ impl Session<'_> {
         // A reservation is capped, so the results may exceed it. Such an envelope needs the same
         // permit as a long one, so that only one at a time overdraws the budget.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
-        let permit = if runs_alone { Some(self.acquire_long_write_permit(envelope).await?) } else { None };
-        let reservation = results::reserve(self.account(), result_bytes).await?;
+        let acquire = async {
+            let permit = if runs_alone { Some(self.acquire_long_write_permit(envelope).await?) } else { None };
+            Ok::<_, Error>((permit, results::reserve(self.account(), result_bytes).await?))
+        };
+        // The client may retry on another member, and the store keeps that result only for a minute.
+        let wait_max = if envelope.idempotency_key.is_some() { QUEUE_TIMEOUT } else { Duration::MAX };
+        let (permit, reservation) =
+            timeout(wait_max, acquire).await.map_err(|_| Error::NotApplied(Rejection::Busy))??;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
 
         if runs_alone || is_audited(envelope) {
