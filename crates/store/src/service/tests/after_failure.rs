@@ -70,6 +70,19 @@ async fn compaction_succeeds_after_a_failed_one() {
     }
 }
 
+/// The log holds back the first compaction, so the others wait for their turn.
+#[tokio::test(start_paused = true)]
+async fn long_write_with_a_key_stops_waiting_in_time() {
+    let mut member = Member::start();
+    let (service, caller) = (member.service.clone(), caller());
+    let compact = async |key| timeout(6 * WAIT, service.session(&caller).compact(1, key)).await.ok();
+    let mut held = Vec::new();
+    let clients = async { tokio::join!(compact(None), compact(None), compact(Some(b"once"))) };
+    let (_, without_key, with_key) = member.serve(clients, |_, request| held.push(request)).await;
+    assert!(without_key.is_none(), "it still waits");
+    assert_eq!(with_key.unwrap().unwrap_err().value, Error::NotApplied(Rejection::Busy));
+}
+
 /// Authentication is off in the member's empty store, but on in its cluster.
 #[tokio::test(start_paused = true)]
 async fn new_member_awaits_users_after_a_failed_barrier() {
