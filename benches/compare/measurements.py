@@ -2,7 +2,6 @@
 It returns its markdown, and its numbers as {system: {key: [value]}}. The caller stops the remaining
 clusters."""
 
-import functools
 import itertools
 import json
 import os
@@ -16,9 +15,10 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from support.members import Failed, wait_for
+from support.members import CONNECTION_ERRORS, Failed, wait_for
 
-from . import pages, redis
+from . import pages, redis, slow_faults
+from .go import build_go, run_go
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
 from .servers import (
@@ -40,8 +40,6 @@ SLOW_SYNC_MILLIS = 4
 # Writes per second. A system is saturated when it completes less than this share of them in all runs.
 OFFERED_RATES = [1000 * rate for rate in (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512)]
 SUSTAINED_SHARE = 0.9
-# The time that a Go client may take. etcd needs ten minutes to list a million objects.
-CLIENT_SECONDS_MAX = 1200
 # `space` overwrites 10 MB of data until it has sent about twice the quota.
 QUOTA_MIB = 128
 OVERWRITES = 25_000
@@ -94,9 +92,10 @@ LONE_LOADS = {"get", "count", "page", "old-page", "update"}
 class Bench:
     """The programs and settings that all measurements share, and the running clusters."""
 
-    def __init__(self, programs, pairs, seconds, trials, many_keys, requests):
+    def __init__(self, programs, pairs, seconds, trials, many_keys, requests, faults, jobs):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
         self.trials, self.many_keys, self.requests = trials, many_keys, requests
+        self.faults, self.jobs = faults, jobs
         # For the measurements whose runs take much longer than `seconds`.
         self.long_pairs = (pairs + 1) // 2
         self.generator = Generator(programs["raftkv"])
@@ -185,20 +184,6 @@ class Bench:
                     values = self.generator.measure(cluster, self.seconds, *state, *flags, clients=clients)
                     collect(results, cluster.name, values, load)
         return results
-
-
-@functools.cache
-def build_go(name):
-    """Builds a program of benches/compare. Returns its path."""
-    program = HOME.resolve() / name
-    subprocess.run(["go", "build", "-C", f"benches/compare/{name}", "-o", str(program), "."], check=True)
-    return str(program)
-
-
-def run_go(name, *arguments):
-    """Runs a program of benches/compare. Returns the JSON that it prints."""
-    done = subprocess.run([build_go(name), *arguments], check=True, stdout=subprocess.PIPE, timeout=CLIENT_SECONDS_MAX)
-    return json.loads(done.stdout)
 
 
 def collect(results, system, values, load=None):
@@ -574,7 +559,7 @@ def overload(bench):
 
     def count_elections(cluster):
         def term():
-            return cluster.status(cluster.leader())["term"]
+            return cluster.term(cluster.leader())
 
         first_term, operations, end = term(), 0, time.monotonic() + OVERLOAD_SECONDS
         for clients, flags in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(loads)):
@@ -722,6 +707,34 @@ def kilobytes_per_node(cluster):
     cluster.wait_idle()
     run("sync", "--file-system", HOME)
     return written_bytes() / 1000 / len(cluster.nodes)
+
+
+def under_slow_faults(bench):
+    """Failed requests, latency and lost locks of a light load, while disks, links or CPUs are slow."""
+    build_go("clients")
+    runs = list(itertools.product(range(bench.long_pairs), bench.faults, bench.systems))
+
+    def attempt(pair, fault, system):
+        try:
+            values = slow_faults.measure(bench, system, slow_faults.ROWS[fault], f"{system.name}-{fault}-{pair + 1}")
+        except (Failed, *CONNECTION_ERRORS) as error:  # The other rows are still worth their time.
+            return error
+        print(f"pair {pair + 1}: {system.name}, {fault}", flush=True)
+        return values
+
+    with ThreadPoolExecutor(bench.jobs) as pool:
+        outcomes = list(pool.map(attempt, *zip(*runs)))
+    results, errors = {system.name: {} for system in bench.systems}, ""
+    for (_, fault, system), outcome in zip(runs, outcomes):
+        if isinstance(outcome, Exception):
+            errors += f"\n{system.name}, {fault}: {outcome}"
+        else:
+            collect(results, system.name, outcome, fault)
+    text = f"\nThree members; runs of each system: {bench.long_pairs}; clusters at a time: {bench.jobs}. "
+    text += slow_faults.describe(bench.faults, results)
+    if errors:
+        raise Failed(f"{text}\nThese runs have no results:{errors}")
+    return text, results
 
 
 def snapshot(bench):
@@ -1014,7 +1027,7 @@ OVERHEAD = {
     "floors": floors,
     "peak-memory": peak_memory,
 }
-PUBLISHED = SPEED | OVERHEAD | MAINTENANCE
+PUBLISHED = SPEED | OVERHEAD | MAINTENANCE | {"slow-faults": under_slow_faults}
 # These only print their results.
 ON_REQUEST = {
     "capacity": capacity,

@@ -47,7 +47,7 @@ class Cluster:
         """Routes the traffic between the nodes through a proxy. Call it before they start."""
         links = []
         for node in self.nodes:
-            listen = f"127.0.0.1:{node.port + PROXIED_PORT_OFFSET}"
+            listen = node.proxied_address()
             links.append(f"127.0.0.1:{node.port + PEER_PORT_OFFSET}={listen}")
             self.listen_for_peers(node, listen)
         self.proxy = Node(f"{self.name}-links", None, [*link_command, *links])
@@ -177,6 +177,9 @@ class Raftkv(Cluster):
     def applied(self, node):
         return self.status(node)["applied"]
 
+    def term(self, node):
+        return self.status(node)["term"]
+
     def snapshots(self, node):
         """Returns a number that changes with each snapshot."""
         return self.status(node)["snapshot"]["index"]
@@ -260,6 +263,9 @@ class Etcd(Cluster):
 
     def applied(self, node):
         return int(self.status(node)["raftAppliedIndex"])
+
+    def term(self, node):
+        return int(self.status(node)["raftTerm"])
 
     def snapshots(self, node):
         return node.metric("etcd_debugging_snap_save_total_duration_seconds_count")
@@ -370,6 +376,10 @@ class Node(Member):
     def __init__(self, name, port, command):
         self.dir = HOME / name
         super().__init__(name, port, command, self.dir.with_suffix(".log"))
+
+    def proxied_address(self):
+        """Returns where the node listens for its peers after `Cluster.separate`."""
+        return f"127.0.0.1:{self.port + PROXIED_PORT_OFFSET}"
 
     def disk_bytes(self):
         return sum(path.stat().st_blocks * 512 for path in self.dir.rglob("*") if path.is_file())

@@ -73,9 +73,14 @@ func (l load) run(request func(client int)) results {
 		})
 	}
 	done.Wait()
-	all := slices.Sorted(slices.Values(slices.Concat(millis...)))
+	return summarize(slices.Concat(millis...), time.Since(begin))
+}
+
+// summarize returns the number, the rate and the latencies of the requests of a period.
+func summarize(millis []float64, period time.Duration) results {
+	all := slices.Sorted(slices.Values(millis))
 	count := float64(len(all))
-	return results{"requests": count, "rate": count / time.Since(begin).Seconds(), "p50": all[len(all)/2], "p99": all[len(all)*99/100]}
+	return results{"requests": count, "rate": count / period.Seconds(), "p50": all[len(all)/2], "p99": all[len(all)*99/100]}
 }
 
 // times returns a condition that holds for `count` requests.

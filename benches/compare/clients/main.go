@@ -3,6 +3,7 @@
 //	clients [FLAGS] LOAD ENDPOINT...        see `loads`; each endpoint gets one etcd client
 //	clients [FLAGS] redis ADDRESS KIND...   see `redisRequest`
 //	clients [FLAGS] links LISTEN=TARGET...  delays the traffic between members
+//	clients [FLAGS] exec COMMAND...         runs a member whose syncs a fault can delay
 package main
 
 import (
@@ -19,6 +20,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 )
 
 const (
@@ -36,7 +38,8 @@ var (
 	duration  = flag.Duration("duration", 10*time.Second, "how long a load runs")
 	keys      = flag.Int("keys", updatedObjects, "the number of Kubernetes objects")
 	roundTrip = flag.Duration("round-trip", 0, "the delay of a link")
-	lightRate = flag.Float64("rate", 10, "the requests per second of a light load")
+	lightRate = flag.Float64("rate", 10, "the requests per second of the loads that have no fixed rate")
+	faultFile = flag.String("fault", "", "the file that describes a fault, once it has begun")
 )
 
 type results map[string]float64
@@ -61,13 +64,21 @@ var loads = map[string]func(store) results{
 	// One client at `-rate`.
 	"light-update": func(s store) results { return load{clients: 1, rate: *lightRate}.update(s) },
 	"light-renew":  func(s store) results { return load{clients: 1, rate: *lightRate}.renew(s) },
+	// These call `awaitStart` after their warm-up.
+	"application": application,
 }
 
 func main() {
 	log.SetFlags(0)
 	flag.Parse()
-	if flag.Arg(0) == "links" {
+	// These never return.
+	switch flag.Arg(0) {
+	case "links":
 		serveLinks(flag.Args()[1:])
+	case "exec":
+		execWithSlowSyncs(flag.Args()[1:])
+	case "delay-syncs":
+		delaySyncs()
 	}
 	if flag.Arg(0) == "redis" && flag.NArg() > 2 {
 		check(json.NewEncoder(os.Stdout).Encode(redisMix(flag.Arg(1), flag.Args()[2:])))
@@ -79,9 +90,20 @@ func main() {
 	}
 	var s store
 	for _, endpoint := range flag.Args()[1:] {
-		s = append(s, must(clientv3.New(clientv3.Config{Endpoints: []string{endpoint}})))
+		s = append(s, connect(endpoint))
 	}
 	check(json.NewEncoder(os.Stdout).Encode(measure(s)))
+}
+
+// connect returns a client that does not log its retries. The loads report all errors themselves.
+func connect(endpoints ...string) *clientv3.Client {
+	return must(clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}))
+}
+
+// awaitStart reports the end of the warm-up, and waits for a line that starts the measurement.
+func awaitStart() {
+	fmt.Println("ready")
+	must(os.Stdin.Read(make([]byte, 1)))
 }
 
 func must[T any](value T, err error) T {
