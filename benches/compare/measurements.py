@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from support.members import CONNECTION_ERRORS, Failed, wait_for
 
 from . import pages, redis, slow_faults
-from .go import build_go, run_go
+from .go import build_go, run_go, warm_up
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
 from .servers import (
@@ -666,8 +666,6 @@ def starts_and_votes(cluster, node):
 def wear(bench):
     """What a member writes to its disk for each update and each lease renewal, at low rates. Only
     one cluster runs at a time, because the kernel counts for the whole disk."""
-    if written_bytes() is None:
-        raise Failed(f"the kernel does not count the writes to {HOME}: put it on a block device")
     results = {}
     for pair, system in itertools.product(range(bench.long_pairs), bench.systems):
         print(f"pair {pair + 1}: {system.name}, disk writes", flush=True)
@@ -705,8 +703,57 @@ def light_load(cluster, load, rate):
 def kilobytes_per_node(cluster):
     """Waits for delayed writes. Returns the disk's count of kilobytes, divided among the nodes."""
     cluster.wait_idle()
+    return synced_kilobytes() / len(cluster.nodes)
+
+
+def synced_kilobytes():
+    """Syncs the file system. Returns the disk's count of kilobytes."""
+    if written_bytes() is None:
+        raise Failed(f"the kernel does not count the writes to {HOME}: put it on a block device")
     run("sync", "--file-system", HOME)
-    return written_bytes() / 1000 / len(cluster.nodes)
+    return written_bytes() / 1000
+
+
+def renewals(bench):
+    """Leases that are renewed every third of their TTL, beside the loads of `objects` and `wear`,
+    which mostly send a lease's first renewal."""
+    results = {}
+    for pair, system in itertools.product(range(bench.long_pairs), bench.systems):
+        print(f"pair {pair + 1}: {system.name}, renewals", flush=True)
+        for rate, seconds in ((1000, bench.seconds), (10, WEAR_SECONDS)):
+            collect(results, system.name, regular_renewals(bench.start(system, 3), rate, seconds), f"regular-{rate}")
+            bench.stop()
+        cluster = bench.start(system, 3)
+        bench.client("grant", cluster)
+        collect(results, system.name, light_load(cluster, "light-renew", 10), "light-renew")
+        bench.run_loads(results, cluster, ["renew"])
+        bench.stop()
+
+    def table(fast, slow):
+        metrics = [
+            ("p50 of 1,000 renewals per second", f"{fast}-p50", "ms"),
+            ("CPU of all servers for each", f"{fast}-cpu", "µs"),
+            ("actual rate", f"{fast}-rate", "1/s"),
+            ("written to disk per renewal and member, at 10 per second", f"{slow}-written", "kB"),
+            ("actual rate", f"{slow}-rate", "1/s"),
+        ]
+        return pages.compare(metrics, results)
+
+    text = f"\nThree members; runs of each system: {bench.long_pairs}. Each lease has a TTL of 10 s, and is renewed "
+    text += "every third of it:\n\n" + table("regular-1000", "regular-10")
+    return text + "\nRandom leases out of 10,000, with a TTL of an hour:\n\n" + table("renew", "light-renew"), results
+
+
+def regular_renewals(cluster, rate, seconds):
+    """Returns {metric: value} for the renewals after each lease's first."""
+    with warm_up(cluster, f"-duration={seconds}s", f"-rate={rate}", "regular-renew") as load:
+        kilobytes = synced_kilobytes()
+        cpu = cluster.cpu_cost()["cpu"]
+        load.start()
+        values = load.results()
+    values["cpu"] = 1e6 * (cluster.cpu_cost()["cpu"] - cpu) / values["requests"]
+    values["written"] = (synced_kilobytes() - kilobytes) / len(cluster.nodes) / values["requests"]
+    return values
 
 
 def under_slow_faults(bench):
@@ -1022,6 +1069,7 @@ MAINTENANCE = {
     "space": space,
     "rejoin": rejoin,
     "wear": wear,
+    "renewals": renewals,
 }
 OVERHEAD = {
     "floors": floors,

@@ -400,6 +400,6 @@ def written_bytes():
 
     `write_bytes` in /proc/PID/io is unsuitable: for each changed byte, it counts the whole
     folio of the page cache, which can be megabytes."""
-    device = HOME.parent.stat().st_dev
+    device = HOME.stat().st_dev
     stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
     return int(stat.read_text().split()[6]) * 512 if stat.exists() else None

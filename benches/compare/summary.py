@@ -122,6 +122,9 @@ MAINTENANCE_ROWS = [
     Row("Rejoin after a lost disk, with the same command", "rejoin", "time", TIME, "s", is_in_readme=True),
     Row("Disk bytes per write and member, at 10 per second", "wear", "update-10-written", COST, "kB", is_in_readme=True),
     Row("Disk bytes per lease renewal, at 10 per second", "wear", "renew-10-written", COST, "kB"),
+    Row("Disk bytes per regular lease renewal, at 10 per second", "renewals", "regular-10-written", COST, "kB"),
+    Row("Median regular lease renewal, at 1,000 per second", "renewals", "regular-1000-p50", TIME, "ms"),
+    Row("CPU time of a regular lease renewal, at 1,000 per second", "renewals", "regular-1000-cpu", COST, "µs"),
 ]
 
 
@@ -137,7 +140,7 @@ def load(names, commit):
 
 
 def write_maintenance(records):
-    """Replaces the table of space, rejoin and wear."""
+    """Replaces the table of space, rejoin, wear and renewals."""
     commit, etcd = (common(records, field) for field in ("commit", "etcd"))
     head = [f"Commit `{commit}`", "raftkv", etcd, "raftkv vs. etcd"]
     replace(Path("docs/performance.md"), {"maintenance": linked_table(head, MAINTENANCE_ROWS, records)})
@@ -190,7 +193,7 @@ def write_readme(records):
     rows = [row for rows in (*TABLES.values(), PEAK_MEMORY_ROWS, MAINTENANCE_ROWS) for row in rows]
     compared = [row for row in rows if None not in row.medians(records)]
     memory = [row for row in compared if row.unit == "MB"]
-    disk = [row for row in compared if row.measurement in ("space", "wear")]
+    disk = [row for row in compared if row.measurement == "space" or row.unit == "kB"]
     speed = [row for row in compared if row not in memory + disk]
     weakest = [min(group, key=lambda row: row.lead(records)) for group in (speed, memory, disk)]
 

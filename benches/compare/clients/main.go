@@ -65,7 +65,8 @@ var loads = map[string]func(store) results{
 	"light-update": func(s store) results { return load{clients: 1, rate: *lightRate}.update(s) },
 	"light-renew":  func(s store) results { return load{clients: 1, rate: *lightRate}.renew(s) },
 	// These call `awaitStart` after their warm-up.
-	"application": application,
+	"regular-renew": renewRegularly,
+	"application":   application,
 }
 
 func main() {
