@@ -2,8 +2,8 @@
 //!
 //! A write of 100 kB takes 600 ms both on a narrow link and on a fast disk with a slow fsync. Only
 //! the disk could take more at no cost. To tell them apart, the member lets its window drain, and
-//! times an empty write, the *probe*. That is the log's *latency*. The rest of a write's time is its
-//! *transfer time*, which gives a lower bound on the bandwidth.
+//! times an empty write, the *probe*. That is the log's *latency*. The rest of a write's time is
+//! its *transfer time*, which gives a lower bound on the bandwidth.
 //!
 //! For example, the probe takes 600 ms, and the 100 kB took 650 ms. So the log transfers at least
 //! 2 MB/s, and a window of 2 MB delays a small write by at most a second. On the narrow link, the
@@ -105,7 +105,9 @@ impl LatencyWindow {
     pub fn on_probed(&mut self, probe: Option<Probe>, applied: &VecDeque<(Instant, Sent)>, now: Instant) {
         let is_first = self.probed_at.replace(now).is_none();
         let Some(probe) = probe else { return self.on_failed() };
-        self.latency = probe.latency().unwrap_or(self.latency);
+        // No write is faster than the latency, so a faster one corrects a delayed probe.
+        let write_times = applied.iter().map(|(at, sent)| *at - sent.burst_began);
+        self.latency = write_times.fold(probe.latency().unwrap_or(self.latency), Duration::min);
         self.growth_time = VALID_COMMITS * if is_first { probe.elapsed } else { self.latency };
         self.step_bytes = STEP_BYTES_MAX;
         for &(applied_at, sent) in applied {

@@ -226,7 +226,7 @@ impl Session<'_> {
             let permit = if runs_alone { Some(self.acquire_long_write_permit(envelope).await?) } else { None };
             Ok::<_, Error>((permit, results::reserve(self.account(), result_bytes).await?))
         };
-        // The client may retry on another member, and the store keeps that result only for a minute.
+        // The client may retry on another member, and the store keeps that result only for 60 s.
         let wait_max = if envelope.idempotency_key.is_some() { QUEUE_TIMEOUT } else { Duration::MAX };
         let (permit, reservation) =
             timeout(wait_max, acquire).await.map_err(|_| Error::NotApplied(Rejection::Busy))??;
