@@ -1,6 +1,7 @@
 package main
 
-// The light load of the slow faults: a writer and a reader, and for each member a watcher and a lock holder.
+// The light load of the slow faults: a writer and a reader, and for each member a watcher and a
+// lock holder.
 
 import (
 	"context"
@@ -27,7 +28,8 @@ const (
 	writtenBytes    = 1000
 )
 
-// application returns the failures and the p99 of writes, reads and watch events, and the lost locks.
+// application returns the failures and the p99 of writes, reads and watch events, and the lost
+// locks.
 func application(s store) results {
 	var endpoints []string
 	var watchers []*watcher
@@ -101,8 +103,8 @@ func (r request) hasSucceeded() bool {
 	return r.took < requestTimeout
 }
 
-// openLoop sends `-rate` requests per second, however slow the responses are. Their times are random,
-// but the same for each seed.
+// openLoop sends `-rate` requests per second, however slow the responses are. Their times are
+// random, but the same for each seed.
 func openLoop(seed uint64, length time.Duration, send func(ctx context.Context, number int) error) []request {
 	random := rand.New(rand.NewPCG(seed, 0))
 	offsets := make([]time.Duration, int(length.Seconds()**lightRate))

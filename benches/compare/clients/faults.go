@@ -1,6 +1,7 @@
 package main
 
-// Makes the disks and links of running members slow. It needs no privileges, and treats all systems alike.
+// Makes the disks and links of running members slow. It needs no privileges, and treats all systems
+// alike.
 
 import (
 	"encoding/json"
@@ -59,10 +60,11 @@ func confirmFault(pid int) {
 	check(must(os.OpenFile(fmt.Sprintf("%s.%d", *faultFile, pid), os.O_CREATE, 0o644)).Close())
 }
 
-// execWithSlowSyncs replaces this process with a server. A seccomp filter makes each of the server's
-// syncs wait for a child process, which runs `delaySyncs`.
+// execWithSlowSyncs replaces this process with a server. A seccomp filter makes each of the
+// server's syncs wait for a child process, which runs `delaySyncs`.
 //
-// strace cannot do this, because it keeps one delay from the start, when the leader is still unknown.
+// strace cannot do this, because it keeps one delay from the start, when the leader is still
+// unknown.
 func execWithSlowSyncs(command []string) {
 	// The filter and the child's death signal belong to this thread, which `exec` keeps.
 	runtime.LockOSThread()

@@ -52,8 +52,9 @@ type end func(fault) int
 // A route is one direction of a connection.
 type route struct{ from, to end }
 
-// callerOf returns the end that has opened a connection. All members have the same IP address, so it
-// looks for the socket among their open files. A cluster has only one fault, so it looks only once.
+// callerOf returns the end that has opened a connection. All members have the same IP address, so
+// it looks for the socket among their open files. A cluster has only one fault, so it looks only
+// once.
 func callerOf(client net.Conn) end {
 	socket := sync.OnceValue(func() string { return remoteSocket(client) })
 	if *faultFile != "" {

@@ -17,8 +17,8 @@ use crate::state::{GAP_MILLIS_MAX, State, TICK_INTERVAL_MILLIS_MAX, TICK_INTERVA
 /// TTL of an open lease, so this bounds what an election adds to a long TTL.
 const IDLE_MILLIS_MAX: Threshold<u64> = Threshold { normal: 30_000, tiny: 3000 };
 
-/// A lease that is idle for nearly as long is closed in the same entry, which saves fsyncs.
-const IDLE_MILLIS_MIN: Threshold<u64> = Threshold { normal: 29_000, tiny: 2000 };
+/// The leases that reach that limit within this time are closed together, which saves fsyncs.
+const EARLY_MILLIS_MAX: u64 = 1000;
 
 /// The most leases in one command.
 const CLOSINGS_MAX: Threshold = Threshold { normal: 1000, tiny: 2 };
@@ -70,7 +70,8 @@ pub enum Due {
 impl OpenLeases {
     /// Sets the time, and takes in the leases that the store has opened since the last call.
     pub fn update(&mut self, state: &State, now: Timestamp) {
-        self.clock.cluster_millis = now.clock_millis;
+        // A leader that has just been deposed follows its successor's clock, which may be behind.
+        self.clock.cluster_millis = self.clock.cluster_millis.max(now.clock_millis);
         if self.leases.is_empty() {
             self.clock.note_query();
         }
@@ -127,11 +128,11 @@ impl OpenLeases {
 
     fn begin_closing(&mut self, state: &State) -> Vec<Closing> {
         let now = self.clock.now();
-        let horizon = now + IDLE_MILLIS_MAX.get() - IDLE_MILLIS_MIN.get();
+        let horizon = now + EARLY_MILLIS_MAX;
         let mut closings = Vec::new();
         for &(close_at, id) in self.closing_order.range(..(horizon, 0)).take(CLOSINGS_MAX.get()) {
             let lease = self.leases.get_mut(&id).expect("both have the same leases");
-            let is_due = close_at < now || lease.renewed_at + IDLE_MILLIS_MIN.get() < now;
+            let is_due = close_at < now || lease.renewed_at + IDLE_MILLIS_MAX.get() < horizon;
             if is_due && state.leases().opening(id) == Some(lease.opening) {
                 count_reached("leases: the leader closes a lease");
                 // A log that rejects this command rejects the lease's renewals, too.
@@ -173,7 +174,7 @@ impl RenewalClock {
     }
 
     fn silent_millis(&self) -> u64 {
-        self.cluster_millis.saturating_sub(self.last_query_millis)
+        self.cluster_millis - self.last_query_millis
     }
 
     fn skipped_millis(&self) -> u64 {
