@@ -28,22 +28,58 @@ pub struct LeaderQuery {
 
 /// The channel from the leader's node to its service. Each term has a new one.
 #[derive(Debug, Default)]
-pub struct QueryChannel(Mutex<Option<(u64, mpsc::Sender<LeaderQuery>)>>);
+pub struct QueryChannel(Mutex<Option<TermChannel>>);
+
+#[derive(Debug)]
+struct TermChannel {
+    term: u64,
+    sender: mpsc::Sender<LeaderQuery>,
+    sent: u64,
+}
 
 impl QueryChannel {
     /// Returns the queries that this member gets as the leader of `term`. Call it once per term.
     pub fn open(&self, term: u64) -> mpsc::Receiver<LeaderQuery> {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
-        *self.0.lock() = Some((term, sender));
+        *self.0.lock() = Some(TermChannel { term, sender, sent: 0 });
         receiver
     }
 
     /// Passes a query to the service. Drops it and returns false if the channel of `term` is not
     /// open, or is full.
     pub fn send(&self, term: u64, query: LeaderQuery) -> bool {
-        match &*self.0.lock() {
-            Some((opened_in, sender)) if *opened_in == term => sender.try_send(query).is_ok(),
-            Some(_) | None => false,
-        }
+        let mut channel = self.0.lock();
+        let Some(channel) = channel.as_mut().filter(|channel| channel.term == term) else { return false };
+        let is_sent = channel.sender.try_send(query).is_ok();
+        channel.sent += u64::from(is_sent);
+        is_sent
+    }
+
+    /// Returns the number of the oldest query that the service has not taken yet, if there is one.
+    pub fn oldest_waiting(&self) -> Option<u64> {
+        let channel = self.0.lock();
+        let channel = channel.as_ref().filter(|channel| !channel.sender.is_closed())?;
+        let waiting = (QUEUED_MAX - channel.sender.capacity()) as u64;
+        (waiting > 0).then(|| channel.sent - waiting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_waits_until_the_terms_service_takes_it() {
+        let query = || LeaderQuery { body: Bytes::new(), unapplied: Vec::new(), reply: oneshot::channel().0 };
+        let channel = QueryChannel::default();
+        let mut service = channel.open(2);
+        assert!(!channel.send(3, query()));
+        assert_eq!(channel.oldest_waiting(), None);
+        assert!(channel.send(2, query()) && channel.send(2, query()));
+        assert_eq!(channel.oldest_waiting(), Some(0));
+        service.try_recv().unwrap();
+        assert_eq!(channel.oldest_waiting(), Some(1));
+        drop(service);
+        assert_eq!(channel.oldest_waiting(), None);
     }
 }

@@ -411,6 +411,7 @@ impl<A: Send + 'static> Node<A> {
             pulses: checks.pulses.load(Ordering::Relaxed),
             applied,
             has_entries: applied < self.commits.published() && !self.commits.is_loading(),
+            waiting_query: self.queries.service.oldest_waiting(),
             is_behind: self.peer_table.highest_applied() > applied,
         });
         self.peer_table.note_hung_service(self.hung_service.should_not_lead());

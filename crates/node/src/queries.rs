@@ -49,7 +49,7 @@ pub struct Queries {
     leader_heard_at: Tick,
 
     unconfirmed: Vec<Unconfirmed>,
-    service: Arc<QueryChannel>,
+    pub service: Arc<QueryChannel>,
     /// The index up to which the service has been told of the committed entries.
     reported: u64,
     /// The followers' queries that the service has, oldest first.

@@ -1,8 +1,8 @@
 //! Detects a hung service, whose thread is stuck in a deadlock or a blocking call while the node
 //! runs on.
 //!
-//! A service *advances* if its pulse continues, and it applies the entries that wait. The pulse
-//! shows that an idle service still runs its timers and can read its state.
+//! A service *advances* if its pulse continues, and it takes the entries and the queries that
+//! wait. The pulse shows that an idle service still runs its timers and can read its state.
 //!
 //! A long command stops a service too, but does so on all members. So the rule is that of a
 //! [hung disk](crate::disk::hung_disk). A service that does not advance counts as hung in two
@@ -31,6 +31,8 @@ pub struct ServiceProgress {
     /// Whether an entry waits to be applied. Entries behind a snapshot do not count, because a
     /// snapshot may take minutes to load.
     pub has_entries: bool,
+    /// The number of the oldest query that waits. Another task than the applier serves the queries.
+    pub waiting_query: Option<u64>,
     /// Whether another member has applied an entry that this one has not.
     pub is_behind: bool,
 }
@@ -82,7 +84,9 @@ impl HungService {
     pub fn tick(&mut self, progress: ServiceProgress) {
         let was_hung = self.hangs();
         let last = self.wait.last;
-        if progress.pulses > last.pulses && (progress.applied > last.applied || !progress.has_entries) {
+        let takes_entries = progress.applied > last.applied || !progress.has_entries;
+        let takes_queries = progress.waiting_query.is_none() || progress.waiting_query != last.waiting_query;
+        if progress.pulses > last.pulses && takes_entries && takes_queries {
             self.wait = Wait { last: progress, ..Wait::default() };
         } else {
             self.wait.ticks += 1;
@@ -135,6 +139,13 @@ mod tests {
         assert_eq!(first_ticks(|_| idle(0)), [Some(20), Some(30), Some(30)]);
         let only_applies = |now| ServiceProgress { applied: now, ..idle(0) };
         assert_eq!(first_ticks(only_applies), [Some(20), Some(30), Some(30)]);
+    }
+
+    #[test]
+    fn service_that_takes_no_queries_hangs() {
+        assert_eq!(first_ticks(|now| ServiceProgress { waiting_query: Some(now), ..idle(now) }), [None; 3]);
+        let stuck = |now| ServiceProgress { waiting_query: Some(7), ..idle(now) };
+        assert_eq!(first_ticks(stuck), [Some(30), Some(40), Some(40)]);
     }
 
     #[test]
