@@ -84,6 +84,16 @@ impl<S> SharedState<S> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs a loop that applies commits. The pulse shares its task, so that it also stops if only
+    /// this task's thread is stuck.
+    pub(crate) async fn with_pulse<T>(self: Arc<Self>, applying: impl Future<Output = T>) -> T {
+        tokio::select! {
+            biased;
+            never = self.pulse() => match never {},
+            outcome = applying => outcome,
+        }
+    }
+
     /// Shows the node that the state is readable, and that this runtime still polls its timers. One
     /// stuck thread can stop all timers and sockets, while the other threads still apply entries.
     async fn pulse(&self) -> Infallible {
@@ -169,13 +179,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Applies commits until the node ends.
     pub async fn run(self, commit_channel: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
-        // Both share a task, so the pulse also stops if only this task's thread is stuck.
-        let view = self.view();
-        tokio::select! {
-            biased;
-            never = view.pulse() => match never {},
-            outcome = self.apply_commits(commit_channel) => outcome,
-        }
+        self.view().with_pulse(self.apply_commits(commit_channel)).await
     }
 
     async fn apply_commits(self, mut commit_channel: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {

@@ -253,7 +253,7 @@ impl<S: StateMachine> TestCluster<S> {
                 assert!(stopped.mark() == Some(Mark::Removed), "member {id} has stopped: {stopped}");
             }
         });
-        tasks.spawn(Checker::run(self.checker.clone(), applier, commit_channel));
+        tasks.spawn(applier.view().with_pulse(Checker::run(self.checker.clone(), applier, commit_channel)));
         self.running.insert(id, (handle, tasks));
         self.reconnect(id);
     }
