@@ -93,17 +93,21 @@ fn raft_moves_to_its_thread_when_a_member_joins() {
         return;
     }
     let mut cluster = Cluster::start(1);
-    let switches_of_writes = |node: &Node| {
-        let before = node.context_switches("raft");
-        (0..WRITES).for_each(|_| node.must_put("key", "value"));
-        node.context_switches("raft").saturating_sub(before)
+    // Timers and preemption also cause switches, many on a busy machine. So a write counts once.
+    let waking_writes = |node: &Node| {
+        let wakes_thread = || {
+            let before = node.context_switches("raft");
+            node.must_put("key", "value");
+            node.context_switches("raft") > before
+        };
+        (0..WRITES).map(|_| u64::from(wakes_thread())).sum::<u64>()
     };
-    let alone = switches_of_writes(&cluster.nodes[0]);
-    assert!(alone < WRITES / 2, "raft's thread woke up {alone} times");
+    let alone = waking_writes(&cluster.nodes[0]);
+    assert!(alone < WRITES / 2, "raft's thread woke up in {alone} writes");
 
     // A member that never starts sends nothing, so only the writes wake the thread.
     let second = cluster.new_member(2);
     cluster.nodes[0].must_add(2, &cluster.nodes[second].url());
-    let with_peer = switches_of_writes(&cluster.nodes[0]);
-    assert!(with_peer > WRITES / 2, "raft's thread woke up {with_peer} times");
+    let with_peer = waking_writes(&cluster.nodes[0]);
+    assert!(with_peer > WRITES / 2, "raft's thread woke up in {with_peer} writes");
 }
