@@ -9,8 +9,7 @@
 //! ```
 //!
 //! The leader only ever confirms renewals. If it has any doubt, it declines, and the client's
-//! member renews through the log. So each error, including "not found", comes from a committed
-//! entry.
+//! member renews through the log. So only a committed entry ever says that a lease is gone.
 
 mod open_leases;
 mod unapplied;
