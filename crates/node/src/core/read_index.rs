@@ -52,7 +52,7 @@ impl Core {
         if !self.raft.has_committed_in_term() {
             // Raft would drop the request, and the follower would retry only on its next tick.
             self.early_reads.insert(follower, request);
-        } else if self.raft.is_quorum_with([follower]) {
+        } else if self.is_confirmed_by(follower) {
             self.raft.respond_to_read_index(request);
         } else if let Err(error) = self.raft.step(request) {
             tracing::debug!(%error, "raft ignored a read-index request");
