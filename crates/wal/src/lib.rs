@@ -16,7 +16,8 @@
 //! 1. Write: `record` encodes frames, `sector` stores them in checksummed sectors, and `segment` is
 //!    a file of those. `log` appends frames to segments, `spare` prepares the next segment, and
 //!    [`writer`] runs the log on its own thread.
-//! 2. Read: `recovery` reads the segments back, and returns the entries.
+//! 2. Read: `recovery` reads the segments back, and returns the entries. `reader` reads old
+//!    entries while the log is open.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
 //!    [`set_aside`] keeps the bad ones. `other_format` refuses directories of unknown formats.
@@ -33,6 +34,7 @@ pub mod locked_disk;
 mod log;
 pub mod mark;
 mod other_format;
+mod reader;
 pub mod record;
 mod recovery;
 mod scrubber;
@@ -59,6 +61,7 @@ use self::disk::Disk;
 pub use self::error::Error;
 pub use self::log::Wal;
 pub use self::other_format::reject_other_format;
+pub use self::reader::EntryReader;
 pub use self::recovery::entries::Entries;
 use self::recovery::replay::RecordReplay;
 pub use self::scrubber::{ScrubError, Scrubber};

@@ -23,6 +23,7 @@ use raftkv_cluster::{LogPosition, Member, MemberId};
 use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
 use crate::identity::IDENTITY;
+use crate::reader::{EntryReader, FrameIndex, IndexedFrame};
 use crate::record::FRAME_BYTES_MAX;
 use crate::recovery::replay::RecordReplay;
 use crate::segment::{ClosedSegment, FIRST_ID, Segment};
@@ -41,6 +42,8 @@ pub struct Wal {
     pub(crate) spare: Arc<Spare>,
     /// The frame that is being built. The buffer is reused.
     frame: Vec<u8>,
+    /// The lowest entry index in `frame`, if it has entries.
+    frame_first_index: Option<u64>,
     /// The highest entry index in `frame`.
     frame_last_index: u64,
     /// `frame` contains a snapshot that replaces the log.
@@ -79,7 +82,7 @@ impl Checkpoint {
     }
 }
 
-/// Statistics that the log thread shares with the node and the scrubber. See `WalStatus`.
+/// Statistics that the log thread shares with the node and the readers. See `WalStatus`.
 #[derive(Debug, Default)]
 pub(crate) struct WalStats {
     pub(crate) segments: AtomicU64,
@@ -90,6 +93,7 @@ pub(crate) struct WalStats {
     pub(crate) written_bytes: AtomicU64,
     pub(crate) cut_bytes: AtomicU64,
     pub(crate) extent: Mutex<Extent>,
+    pub(crate) frames: Mutex<FrameIndex>,
 }
 
 /// The segments that the log needs, and the sequence number after its last durable frame.
@@ -121,6 +125,11 @@ impl Wal {
 
     pub fn directory(&self) -> &Path {
         &self.options.dir
+    }
+
+    /// Returns a reader for the durable entries, which other threads may use.
+    pub fn reader(&self) -> EntryReader {
+        EntryReader { disk: self.disk.clone(), dir: self.options.dir.clone(), stats: self.stats.clone() }
     }
 
     /// Creates a new log. It is durable when this returns.
@@ -196,6 +205,7 @@ impl Wal {
         let recovered = Recovered::new(found.replay, disk.clone(), &options.dir, first..=found.active.header.id);
 
         let mut wal = Wal::new(disk, options, metrics, found.closed, found.active, spare, checkpoint);
+        *wal.stats.frames.lock() = found.index;
         wal.begin_frame();
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
         wal.flush()?;
@@ -221,6 +231,7 @@ impl Wal {
             active,
             spare,
             frame: Vec::new(),
+            frame_first_index: None,
             frame_last_index: 0,
             frame_resets_log: false,
             checkpoint,
@@ -347,6 +358,7 @@ impl Wal {
             "entry {index} does not follow a log that begins after {base} and ends at {last}"
         );
         self.checkpoint.last_index = index;
+        self.frame_first_index = Some(index.min(self.frame_first_index.unwrap_or(u64::MAX)));
         self.frame_last_index = self.frame_last_index.max(index);
     }
 
@@ -403,6 +415,7 @@ impl Wal {
             let oldest = self.closed.pop_front().expect("the loop condition checked it");
             // Update the extent first, or the scrubber would report the file as missing.
             self.update_stats();
+            self.stats.frames.lock().remove_through(oldest.id);
             let path = segment::path(&self.options.dir, oldest.id);
             if oldest.id < self.first_trusted {
                 self.disk.remove_if_exists(&path)?
@@ -419,6 +432,7 @@ impl Wal {
 
     fn begin_frame(&mut self) {
         record::begin_frame(&mut self.frame);
+        self.frame_first_index = None;
         self.frame_last_index = 0;
         self.frame_resets_log = false;
     }
@@ -475,6 +489,10 @@ impl Wal {
             self.active.last_index = 0;
         }
         self.active.last_index = self.active.last_index.max(self.frame_last_index);
+        if let Some(first_index) = self.frame_first_index {
+            let frame = IndexedFrame { first_index, segment: self.active.header.id, position: self.active.last_frame };
+            self.stats.frames.lock().push(frame);
+        }
         self.count_write(self.frame.len());
         Ok(())
     }

@@ -33,7 +33,7 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
 pub struct Spare {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    segment_bytes: u64,
+    pub segment_bytes: u64,
     state: Mutex<SpareState>,
     /// True if the state is `Ready`. It can be read without the lock, which is held during file
     /// operations.
@@ -42,7 +42,7 @@ pub struct Spare {
     full: AtomicBool,
     /// Why the last attempt failed, unless the disk was full.
     error: Mutex<Option<String>>,
-    /// The free disk space, measured when the last spare became ready.
+    /// The free disk space, measured when a segment was last allocated or freed.
     free_bytes: AtomicU64,
     metrics: Arc<Metrics>,
 }
@@ -110,11 +110,10 @@ impl Spare {
             self.disk.rename(old_segment, &self.dir.join(NAME))?;
             self.set_state(&mut state, SpareState::Ready);
             self.set_full(false);
-            self.measure_free_space()?;
         } else {
             self.disk.remove(old_segment)?;
         }
-        Ok(())
+        self.measure_free_space()
     }
 
     /// Preallocates a spare if there is none.
@@ -165,7 +164,7 @@ impl Spare {
         Ok(())
     }
 
-    /// Returns the free disk space, measured when the last spare became ready.
+    /// Returns the free disk space, measured when a segment was last allocated or freed.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }

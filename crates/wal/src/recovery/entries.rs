@@ -4,6 +4,7 @@
 //! entry, and startup then reads the segments a second time to apply the entries one by one.
 
 use std::collections::VecDeque;
+use std::mem;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::error::Error;
 use crate::record::Record;
 use crate::{record, recovery, segment};
 
-/// The entries that a log held when it was opened.
+/// A range of entries in the segments of a log, such as all that it held when it was opened.
 #[derive(Clone)]
 pub struct Entries {
     disk: Arc<dyn Disk>,
@@ -70,10 +71,23 @@ impl Entries {
     ///
     /// Read them before the log is compacted: a compaction removes the files of old entries.
     pub fn read(&self) -> Reader<'_> {
+        self.read_from(0)
+    }
+
+    /// Like [`Entries::read`], but skips the frames before `position` in the first segment.
+    pub(crate) fn read_from(&self, position: u64) -> Reader<'_> {
         let next_index = self.terms.first().unwrap_or(0);
         let remaining = self.len();
         let segments = self.segments.clone();
-        Reader { entries: self, remaining, next_index, segments, frame_reader: None, buffered: VecDeque::new() }
+        Reader {
+            entries: self,
+            remaining,
+            next_index,
+            segments,
+            position,
+            frame_reader: None,
+            buffered: VecDeque::new(),
+        }
     }
 }
 
@@ -90,6 +104,8 @@ pub struct Reader<'a> {
     next_index: u64,
     /// The segments that are not open yet.
     segments: RangeInclusive<u64>,
+    /// Where to begin in the next segment.
+    position: u64,
     frame_reader: Option<FrameReader>,
     /// The remaining entries of the last frame.
     buffered: VecDeque<Entry>,
@@ -123,11 +139,13 @@ impl Reader<'_> {
             }
 
             let Some(id) = self.segments.next() else {
-                let why = format!("entry {} was in the log when it was opened, but is missing now", self.next_index);
+                let why = format!("entry {} was in the log, but is missing or corrupt now", self.next_index);
                 return Err(Error::Corrupt { file: self.entries.dir.clone(), offset: 0, why });
             };
             let path = segment::path(&self.entries.dir, id);
-            self.frame_reader = Some(recovery::open_segment(self.entries.disk.as_ref(), &path, id)?.frames);
+            let mut frames = recovery::open_segment(self.entries.disk.as_ref(), &path, id)?.frames;
+            frames.seek(mem::take(&mut self.position));
+            self.frame_reader = Some(frames);
         }
     }
 }

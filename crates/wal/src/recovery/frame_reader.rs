@@ -1,7 +1,7 @@
 //! Reads the frames of a segment in order. Only a part of the file is in memory at a time.
 //!
 //! The *tail* of a [segment](crate::segment) is the [position](sector) after the last valid
-//! [frame](crate::record) that was read. Recovery and the scrubber use this reader.
+//! [frame](crate::record) that was read. All reads of the log use this reader.
 
 use raftkv_base::rare_paths::Threshold;
 
@@ -30,6 +30,13 @@ impl FrameReader {
     pub fn new(file: Box<dyn DiskFile>, salt: u64, file_bytes: u64) -> Self {
         let capacity = sector::capacity(file_bytes);
         FrameReader { file, capacity, salt, tail: 0, buffer: Vec::new(), buffer_position: 0 }
+    }
+
+    /// Continues at `position`, where a frame begins.
+    pub fn seek(&mut self, position: u64) {
+        self.tail = position;
+        self.buffer_position = position;
+        self.buffer.clear();
     }
 
     /// Returns the next frame, or `None` if the bytes at the tail are not a complete frame with a

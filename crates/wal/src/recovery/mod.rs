@@ -29,6 +29,7 @@ use self::frame_reader::{FrameReader, READ_BYTES};
 use self::replay::RecordReplay;
 use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
+use crate::reader::{FrameIndex, IndexedFrame};
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
 use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
 use crate::{record, sector, segment};
@@ -39,6 +40,7 @@ pub struct RecoveredLog {
     /// The segments before the last one, oldest first.
     pub closed: VecDeque<ClosedSegment>,
     pub active: Segment,
+    pub index: FrameIndex,
     /// Offset and bytes of the sectors with the last frame. `Wal::open` writes them again, because
     /// they may exist only in the page cache.
     pub last_frame: (u64, Vec<u8>),
@@ -57,7 +59,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         return Err(corrupt(&segment::path(dir, pair[0] + 1), 0, "this segment in the middle of the log is missing"));
     }
 
-    let mut scanner = Scanner { replay: RecordReplay::new(first == FIRST_ID), closed: VecDeque::new(), previous: None };
+    let mut scanner = Scanner { replay: RecordReplay::new(first == FIRST_ID), ..Scanner::default() };
     for id in first..last {
         let path = segment::path(dir, id);
         let (segment, scan) = scanner.scan_segment(disk, &path, id)?;
@@ -96,7 +98,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         return Err(invalid("is invalid, and a torn write cannot explain that at the start of a segment".to_owned()));
     };
 
-    let Scanner { replay, closed, .. } = scanner;
+    let Scanner { replay, closed, index, .. } = scanner;
     // The oldest segments are gone, and no compaction record accounts for that.
     if replay.base.is_none() {
         let missing = segment::path(dir, first.saturating_sub(1));
@@ -107,13 +109,13 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     let sectors = sector::covering(last_frame..scan.tail);
     let last_frame = (sectors.start, read(file.as_ref(), sectors.start, sectors.end)?);
     let active = Segment::resume(file, header, scan.tail, scan.next_sequence, scan.last_index)?;
-    Ok(RecoveredLog { replay, closed, active, last_frame, cut_bytes })
+    Ok(RecoveredLog { replay, closed, active, index, last_frame, cut_bytes })
 }
 
 /// Replays the segments up to the first corruption. The oldest segments may be missing.
 pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> RecordReplay {
     let replay = RecordReplay::new(ids.first() == Some(&FIRST_ID));
-    let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
+    let mut scanner = Scanner { replay, ..Scanner::default() };
     // Stop at the first gap: of the IDs 3, 4 and 6, read 3 and 4.
     let consecutive = ids.chunk_by(|id, next| id + 1 == *next).next().unwrap_or_default();
     for id in consecutive {
@@ -186,8 +188,10 @@ fn find_later_frame(
 }
 
 /// Reads segments in order and checks that each one continues the log.
+#[derive(Default)]
 struct Scanner {
     replay: RecordReplay,
+    index: FrameIndex,
     closed: VecDeque<ClosedSegment>,
     /// The segment that was read last, which the next one must continue.
     previous: Option<(PathBuf, SegmentScan)>,
@@ -242,9 +246,11 @@ impl Scanner {
                 let why = format!("found WAL write {}, expected write {}", frame.sequence, scan.next_sequence);
                 return Err(corrupt(path, offset, why));
             }
+            let mut first_index = None;
             for record in record::records(frame.payload) {
                 let record = record.map_err(|why| corrupt(path, offset, why.to_string()))?;
                 if let Record::Entry(entry) = &record {
+                    first_index = Some(entry.index.min(first_index.unwrap_or(u64::MAX)));
                     scan.last_index = scan.last_index.max(entry.index);
                 }
                 if RecordReplay::is_reset(&record) {
@@ -252,6 +258,9 @@ impl Scanner {
                     scan.is_reset = true;
                 }
                 self.replay.apply(record).map_err(|why| corrupt(path, offset, why))?;
+            }
+            if let Some(first_index) = first_index {
+                self.index.push(IndexedFrame { first_index, segment: segment.header.id, position: scan.tail });
             }
             scan.last_frame = Some(scan.tail);
             scan.next_sequence += 1;

@@ -18,6 +18,11 @@ pub struct Terms {
 }
 
 impl Terms {
+    /// Returns the entries from the index `first` to `last`, which all have the same term.
+    pub fn run(first: u64, last: LogPosition) -> Self {
+        Terms { first, len: last.index + 1 - first, runs: vec![LogPosition { index: first, ..last }] }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }

@@ -6,6 +6,7 @@
 mod corruption;
 mod history;
 mod last_frame;
+mod reader;
 mod repair;
 
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@
 pub(crate) mod log_thread;
 pub(crate) mod spare_thread;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
@@ -32,7 +32,7 @@ use self::log_thread::{EventHandler, LogThread, Work};
 use crate::log::WalStats;
 use crate::record::FRAME_BYTES_MAX;
 use crate::spare::Spare;
-use crate::{Append, Error, FreeSpace, Wal};
+use crate::{Append, EntryReader, Error, FreeSpace, Wal};
 
 /// The handle to the log thread.
 ///
@@ -42,7 +42,7 @@ pub struct Writer {
     thread: Option<JoinHandle<()>>,
     queued_bytes: Arc<Preemptible<AtomicU64>>,
     current_write: Arc<AtomicU64>,
-    directory: PathBuf,
+    reader: EntryReader,
     stats: Arc<WalStats>,
     spare: Arc<Spare>,
     metrics: Arc<Metrics>,
@@ -69,7 +69,7 @@ impl Writer {
         let metrics = wal.metrics.clone();
         let queued_bytes = Arc::<Preemptible<AtomicU64>>::default();
         let current_write = Arc::<AtomicU64>::default();
-        let directory = wal.directory().to_owned();
+        let reader = wal.reader();
         let log_thread = LogThread {
             wal,
             queue,
@@ -82,7 +82,7 @@ impl Writer {
             spare_requests,
             spare_requested_at: 0,
         };
-        (Writer { work, thread: None, queued_bytes, current_write, directory, stats, spare, metrics }, log_thread)
+        (Writer { work, thread: None, queued_bytes, current_write, reader, stats, spare, metrics }, log_thread)
     }
 
     /// Queues an append. This never blocks. After the log has failed, the append is discarded.
@@ -117,7 +117,17 @@ impl Writer {
     }
 
     pub fn directory(&self) -> &Path {
-        &self.directory
+        &self.reader.dir
+    }
+
+    /// See [`Wal::reader`].
+    pub fn reader(&self) -> EntryReader {
+        self.reader.clone()
+    }
+
+    /// Estimates the disk space that a compaction to the index `to` frees, after one to `from`.
+    pub fn reclaimable_bytes(&self, from: u64, to: u64) -> u64 {
+        self.stats.frames.lock().segments_between(from, to) * self.spare.segment_bytes
     }
 
     /// Returns true if `bytes` more bytes fit into the existing segments, after everything that is
@@ -144,7 +154,7 @@ impl Writer {
         self.spare.available_bytes() == 0 && self.stats.active_available_bytes.load(Ordering::Relaxed) < bytes
     }
 
-    /// Returns the free disk space, measured when the last spare became ready.
+    /// Returns the free disk space, measured when a segment was last allocated or freed.
     pub fn free_bytes(&self) -> u64 {
         self.spare.free_bytes()
     }
