@@ -158,6 +158,7 @@ pub trait Peers: Send {
     /// Sets the leader that this member reports to its peers.
     ///
     /// If this member is not that leader, its queued appends and forwarded writes may be dropped.
+    /// Each call ends the snapshot transfers that this member has begun before it.
     fn set_leader(&self, leader: Option<MemberId>);
 
     /// Sets the summary of the log that this member sends in its handshakes.

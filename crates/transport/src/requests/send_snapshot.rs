@@ -35,19 +35,25 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// Starts to send the snapshot that `message` names.
 ///
 /// The node receives one [`PeerEvent::SnapshotSent`], however the transfer ends. Snapshots are not
-/// queued: without a free slot, the transfer fails immediately.
+/// queued: without a free slot, the transfer fails immediately. It also fails when this member
+/// stops leading, because the peer would ignore the snapshot, and its link is needed for the next.
 pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Message, snapshot: OutgoingSnapshot) {
     assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "only a MsgSnapshot comes with a file");
     assert!(message.get_snapshot().data.is_empty(), "the snapshot is in the file, not in the message");
 
     let slot = SendPermits::acquire(shared, peer.clone());
+    let mut leader = shared.watch_leader();
     let owned = shared.clone();
     shared.tasks.spawn(async move {
         let shared = owned;
         let result = match slot {
             // `send` frees the slot before the event below, on which the node may send the next
             // snapshot.
-            Ok(slot) => slot.send(&shared, &message, snapshot).await,
+            Ok(slot) => tokio::select! {
+                biased;
+                sent = slot.send(&shared, &message, snapshot) => sent,
+                _ = leader.changed() => Err("this member is no longer the leader".to_owned()),
+            },
             Err(error) => Err(error.to_owned()),
         };
 

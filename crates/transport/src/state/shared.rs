@@ -4,14 +4,13 @@
 //! the node, and the limits that apply across peers. The state of a single peer is in [`Peer`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_base::LogThrottle;
 use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_net::{Connection, Port, Tls};
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::inbound_peers::InboundPeers;
@@ -51,7 +50,7 @@ pub struct Shared {
     pub snapshots_sending: Arc<Semaphore>,
     /// One permit for each snapshot that this member receives.
     pub snapshots_receiving: Arc<Semaphore>,
-    leader: AtomicU64,
+    leader: watch::Sender<Option<MemberId>>,
     pub inbound_peers: InboundPeers,
     pub failed_join_throttle: LogThrottle,
     pub tls: Tls,
@@ -84,7 +83,7 @@ impl Shared {
             body_bytes: Semaphore::new(BODY_BYTES_MAX),
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
-            leader: AtomicU64::new(0),
+            leader: watch::Sender::new(None),
             inbound_peers: settings.inbound_peers,
             tls: settings.tls,
         })
@@ -92,11 +91,16 @@ impl Shared {
 
     /// Returns the leader that this member reports to its peers.
     pub fn leader(&self) -> Option<MemberId> {
-        MemberId::from_optional(self.leader.load(Ordering::Relaxed))
+        *self.leader.borrow()
     }
 
     pub fn set_leader(&self, leader: Option<MemberId>) {
-        self.leader.store(MemberId::or_zero(leader), Ordering::Relaxed);
+        self.leader.send_replace(leader);
+    }
+
+    /// Returns a receiver that sees a change whenever the node reports a new leader or term.
+    pub fn watch_leader(&self) -> watch::Receiver<Option<MemberId>> {
+        self.leader.subscribe()
     }
 
     /// Sends the message in a peer's frame to the node, unless it is a duplicate.

@@ -453,6 +453,20 @@ async fn removal_of_the_receiver_ends_the_transfer() {
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn former_leader_stops_its_transfer() {
+    let files = Files::new(SIZE_BYTES);
+    let (mut one, two, _) = pair(&files).await;
+    files.writing.close();
+    one.transport.set_leader(Some(MemberId(1)));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
+    one.until("bytes in flight", |_| files.in_flight.load(Ordering::SeqCst) > 1 << 20).await;
+    one.transport.set_leader(None);
+    files.writing.open();
+    assert_eq!(sent(&mut one).await, (2, false));
+    two.until("the removal of the file", |_| files.has_no_received_file()).await;
+}
+
 /// The receiver is verifying the file, for which the sender would wait a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_of_either_side_ends_the_transfer() {
