@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::{Payload, RequestId};
 use raftkv_cluster::{BOOTSTRAP, LogPosition, MemberId};
-use raftkv_node::core::{Core, Effects, Start};
+use raftkv_node::core::{Core, Effects, MemoryLog, Start};
 
 use super::{COMPACT_EVERY, Run, command, request};
 
@@ -33,10 +33,9 @@ impl Leader {
         let voters: Vec<u64> = (ID..ID + voters).collect();
         let core = Core::new(Start {
             id: MemberId(ID),
-            base: BOOTSTRAP,
+            log: MemoryLog::new(BOOTSTRAP, Vec::new()),
             applied: snapshot(BOOTSTRAP, &voters),
             hard_state: HardState::default(),
-            entries: Vec::new(),
             election_ticks: 10,
             seed: 1,
             message_bytes_max: 1 << 20,
@@ -58,7 +57,8 @@ impl Leader {
         let position = self.core.status();
         if position.commit - self.compacted >= COMPACT_EVERY {
             self.compacted = position.commit;
-            self.core.shrink(position.commit, 0);
+            self.core.shrink(position.commit, 8 << 10);
+            self.core.compact(position.commit);
         }
         committed
     }

@@ -244,7 +244,7 @@ pub struct Config {
 
     /// Take a snapshot after this many bytes of log
     ///
-    /// An eighth of this size is retained, so that lagging followers can catch up.
+    /// An eighth of this size also stays in memory, for followers that lag behind.
     #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = bytes(ranges::SNAPSHOT_LOG_BYTES))]
     #[arg(default_value_if("temporary", "true", "4MiB"), help_heading = "Snapshots")]
     pub snapshot_log_bytes: u64,

@@ -8,7 +8,7 @@ use raftkv_wal as wal;
 use raftkv_wal::testing::{ManualWriter, MemoryDisk};
 use tokio::sync::mpsc;
 
-use crate::core::{Core, Effects, Start, bootstrap};
+use crate::core::{Core, Effects, MemoryLog, Start, bootstrap};
 use crate::disk::durable_log::DurableLog;
 pub use crate::testing::fake_peers::{FakePeers, agree, member};
 
@@ -16,10 +16,9 @@ pub use crate::testing::fake_peers::{FakePeers, agree, member};
 pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
     Core::new(Start {
         id: MemberId(1),
-        base: BOOTSTRAP,
+        log: MemoryLog::new(BOOTSTRAP, Vec::new()),
         applied: bootstrap(voters, learners),
         hard_state: HardState::default(),
-        entries: Vec::new(),
         election_ticks: 10,
         seed: 7,
         message_bytes_max: 1 << 20,

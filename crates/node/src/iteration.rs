@@ -208,7 +208,7 @@ impl<A: Send + 'static> Node<A> {
         has_responses && self.reads.need_request(self.now)
     }
 
-    /// Requests the snapshots that are due or that followers need, and frees old entries.
+    /// Requests the snapshots that are due or that followers need, and frees or fetches old entries.
     fn maintain(&mut self, snapshot_messages: Vec<Message>) {
         let now = self.now;
         self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.wal, now);
@@ -222,7 +222,11 @@ impl<A: Send + 'static> Node<A> {
             self.last_index_at_start = None;
             self.connect_members();
         }
-        self.snapshotter.shrink_memory(&mut self.core, &self.members, &self.peer_table, published, now);
+        let has_shrunk = self.snapshotter.shrink_memory(&mut self.core, published);
+        if has_shrunk {
+            self.trim_log();
+        }
+        self.fetcher.fetch_missing(&mut self.core, now);
     }
 
     /// Sends the batch of this iteration into the commit channel.

@@ -16,7 +16,7 @@
 //! | `queries` | requests that the leader's service answers from its memory |
 //! | `commits` | the commit channel, commit notifications, a hung service |
 //! | `messages` | what peers send, and its validation |
-//! | `disk` | appends in flight, free space, hung disks |
+//! | `disk` | appends in flight, free space, hung disks, reads of old entries |
 //! | `snapshots` | taking, sending and installing them, and how much of the log is kept |
 //! | `membership` | the members, and which of them are healthy |
 //! | `reconfiguration` | membership changes and their validation |
@@ -93,6 +93,7 @@ use self::commits::Commits;
 use self::commits::hung_service::{HungService, ServiceProgress};
 use self::core::Core;
 use self::disk::durable_log::DurableLog;
+use self::disk::fetcher::{FetchOutcome, Fetcher};
 use self::disk::hung_disk::HungDisk;
 use self::formats::notice::Notice;
 use self::integrity::Integrity;
@@ -100,6 +101,7 @@ use self::leadership::election::Election;
 use self::leadership::succession::Succession;
 use self::membership::members::Members;
 use self::membership::peer_table::PeerTable;
+use self::membership::trends::Trends;
 use self::queries::Queries;
 use self::reads::Reads;
 use self::reconfiguration::changes::Changes;
@@ -192,10 +194,12 @@ pub struct Node<A> {
     command_format: Arc<AtomicU32>,
     core: Core,
     peer_table: PeerTable,
+    trends: Trends,
     election: Election,
     succession: Succession,
     members: Members,
     wal: DurableLog,
+    fetcher: Fetcher,
     hung_disk: HungDisk,
     proposals: Proposals<A>,
     backlog: UncommittedBacklog,
@@ -247,10 +251,12 @@ impl<A: Send + 'static> Node<A> {
             stop_by: None,
             core,
             peer_table: PeerTable::new(id, election_ticks as u64),
+            trends: Trends::default(),
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
             succession: Succession::default(),
             members,
             changes: Changes::new(id, boot, applied_changes),
+            fetcher: Fetcher::new(io.wal.reader()),
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
@@ -340,6 +346,7 @@ impl<A: Send + 'static> Node<A> {
                 Some(event) = self.peer_events.recv() => self.on_peer(event)?,
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
+                Some(outcome) = self.fetcher.done() => self.on_fetched(outcome),
                 () = self.queries.forward_response(self.settings.id) => {}
                 // These timers only wake the loop. The next iteration does the work.
                 () = self.proposals.group_commit.due() => {}
@@ -383,6 +390,7 @@ impl<A: Send + 'static> Node<A> {
             self.succession.transfer_to_better_connected(&mut self.core, &self.peer_table, self.now);
         }
         self.expire_requests();
+        self.trim_log();
         self.check_integrity()
     }
 
@@ -397,10 +405,12 @@ impl<A: Send + 'static> Node<A> {
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
         self.observe_service();
         let voters = &self.core.configuration().voters;
-        let connected = self.peers.status().into_iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
+        let connections = self.peers.status();
+        let connected = connections.iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
         self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
         self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
+        self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
     }
 
     fn observe_service(&mut self) {
@@ -617,6 +627,18 @@ impl<A: Send + 'static> Node<A> {
         (unpublished + unapplied).max(self.wal.queued_bytes())
     }
 
+    fn on_fetched(&mut self, outcome: FetchOutcome) {
+        let is_intact = outcome.deliver(&mut self.core);
+        if !is_intact {
+            self.integrity.verifier.expedite();
+        }
+    }
+
+    /// Compacts the entries that are no longer worth keeping for followers.
+    fn trim_log(&mut self) {
+        self.snapshotter.trim_log(&mut self.core, &self.members, &self.peer_table, &self.wal, &self.usage, self.now);
+    }
+
     fn on_snapshot(&mut self, done: Result<Finished, JoinError>) -> Result<(), Stopped> {
         let Some(done) = blocking::outcome(done) else { return Ok(()) };
         match done {
@@ -626,7 +648,12 @@ impl<A: Send + 'static> Node<A> {
                 }
                 self.snapshotter.on_taken(taken, &self.core, &self.wal, self.now);
             }
-            Finished::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
+            Finished::Copied(message, snapshot) => {
+                // This member may have lost its leadership while the service made the copy.
+                if self.core.awaits_transfer(&message) {
+                    self.peers.send_snapshot(*message, snapshot);
+                }
+            }
             Finished::Removed(removed) => {
                 self.snapshotter.receiver.on_removed();
                 if let Err(error) = removed {

@@ -7,8 +7,6 @@
 //! the commit index 240. The service restores the snapshot and applies entries 101 to 240. The node
 //! continues with the last 10, which it must not apply before a leader commits them.
 
-use std::collections::VecDeque;
-
 use raft::eraftpb::{Entry, EntryType, HardState};
 use raftkv_channels::{Commit, Conflict};
 use raftkv_cluster::settings::SharedSettings;
@@ -19,8 +17,9 @@ use raftkv_wal::snapshot::{Meta, TermHashes};
 use tokio::sync::watch;
 
 use crate::commits::commit;
-use crate::core::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
-use crate::core::{Core, Start};
+use crate::core::log_hash::extend_hash;
+use crate::core::memory_log::entry_writes;
+use crate::core::{Core, MemoryLog, Start};
 use crate::formats::logged_change::{LoggedChange, members_with};
 use crate::membership::members::Members;
 use crate::reconfiguration::changes::AppliedChanges;
@@ -41,11 +40,8 @@ pub struct Replay {
     snapshot_bytes: u64,
     /// Index of the last entry compacted on disk.
     log_base: u64,
-    /// The log tail, which follows `kept_base`.
-    kept: VecDeque<Entry>,
-    kept_bytes: u64,
-    /// The position of the last entry that is not kept in memory.
-    kept_base: LogPosition,
+    /// The entries so far, of which only the tail is in memory.
+    kept: MemoryLog,
     /// The position of the last applied entry.
     applied: LogPosition,
     /// The hash of the log through that entry.
@@ -69,10 +65,9 @@ impl Replay {
         // This core never ticks or sends, so its timing and its limits do not matter.
         let raft = Core::new(Start {
             id,
-            base: meta.position(),
+            log: MemoryLog::new(meta.position(), Vec::new()),
             applied: metadata(meta),
             hard_state: HardState::default(),
-            entries: Vec::new(),
             election_ticks: 10,
             seed: 0,
             message_bytes_max: 0,
@@ -86,9 +81,7 @@ impl Replay {
             snapshot: meta.clone(),
             snapshot_bytes,
             log_base: base.index,
-            kept: VecDeque::new(),
-            kept_bytes: 0,
-            kept_base: base,
+            kept: MemoryLog::new(base, Vec::new()),
             applied: meta.position(),
             applied_hash: meta.log_hash,
             term_hashes: meta.term_hashes.clone(),
@@ -143,18 +136,11 @@ impl Replay {
         self.applied_changes.record(&logged);
     }
 
-    /// Keeps an entry in memory, and drops the oldest committed ones beyond the memory limit.
+    /// Keeps an entry in memory, and drops the committed ones before the tail.
     fn keep(&mut self, entry: Entry) {
-        self.kept_bytes += entry_memory_bytes(&entry);
-        self.kept.push_back(entry);
-        while let Some(oldest) = self.kept.front()
-            && oldest.index <= self.hard_state.commit
-            && self.kept_bytes > self.policy.tail_bytes()
-        {
-            self.kept_bytes -= entry_memory_bytes(oldest);
-            self.kept_base = LogPosition { term: oldest.term, index: oldest.index };
-            self.kept.pop_front();
-        }
+        self.kept.extend([entry]);
+        self.kept.shrink(self.hard_state.commit, self.policy.tail_bytes());
+        self.kept.free_dropped();
     }
 
     /// Returns the index of the last applied entry.
@@ -190,7 +176,7 @@ impl Replay {
     /// Returns the members to connect to at startup, including those added or moved by entries that
     /// may not be committed yet.
     pub fn members_in_log(&self) -> Vec<Member> {
-        let unapplied = self.kept.iter().filter(|entry| entry.index > self.applied.index);
+        let unapplied = (self.applied.index + 1..=self.kept.last()).filter_map(|index| self.kept.entry(index));
         members_with(self.members.addresses(), unapplied)
     }
 
@@ -204,10 +190,9 @@ impl Replay {
         let applied = self.meta();
         let mut core = Core::new(Start {
             id: self.id,
-            base: self.kept_base,
+            log: self.kept,
             applied: metadata(&applied),
             hard_state: self.hard_state,
-            entries: self.kept.into(),
             election_ticks: settings.election_ticks,
             seed: settings.seed,
             message_bytes_max: settings.message_bytes_max,
@@ -326,10 +311,9 @@ mod tests {
         let mut core = Core::new(Start {
             // No entry removes this ID. Unlike a replay, a core stops before its own removal.
             id: MemberId(9),
-            base: BOOTSTRAP,
+            log: MemoryLog::new(BOOTSTRAP, entries),
             applied: metadata(meta),
             hard_state: recovered.hard_state.clone(),
-            entries,
             election_ticks: 10,
             seed: 0,
             message_bytes_max: 1 << 20,
@@ -447,12 +431,9 @@ mod tests {
             let writes = after().filter(|entry| entry.index <= commit).map(entry_writes).sum();
             prop_assert_eq!(replay.log, Growth { writes, bytes }, "the log after the snapshot");
 
-            let kept = replay.kept.len() as u64;
-            prop_assert_eq!(replay.kept_bytes, replay.kept.iter().map(entry_memory_bytes).sum::<u64>());
-            prop_assert!(replay.kept_bytes <= memory || kept <= last - commit, "{} bytes kept", replay.kept_bytes);
-            let dropped = entries.iter().find(|entry| entry.index == replay.kept_base.index && entry.index > base);
-            let is_full = dropped.is_none_or(|entry| replay.kept_bytes + entry_memory_bytes(entry) > memory);
-            prop_assert!(is_full, "followers may need more than {} bytes", replay.kept_bytes);
+            let start = replay.kept.start();
+            let tail_bytes = replay.kept.memory_bytes_between(start.index, commit);
+            prop_assert!(start.index <= commit && tail_bytes <= memory, "{tail_bytes} bytes kept after {start:?}");
             let settings = Settings {
                 id: MemberId(ID),
                 bootstrap_hash: 1,
@@ -467,9 +448,11 @@ mod tests {
                 verify_interval: std::time::Duration::from_secs(1800),
                 message_bytes_max: 1 << 20,
             };
-            let start = replay.kept_base;
             let Replayed { mut core, applied, origin, .. } = replay.finish(&settings);
-            prop_assert_eq!((applied, core.compacted_to()), (commit, start));
+            prop_assert_eq!((applied, core.memory_start(), core.log_start().index), (commit, start, base));
+            for entry in entries.iter().filter(|entry| entry.index >= base) {
+                prop_assert_eq!(core.term_at(entry.index), Some(entry.term));
+            }
             prop_assert_eq!((core.log_hash(commit), core.term_hashes()), (Some(log_hash), &expected.term_hashes));
             prop_assert_eq!((origin.log_base, origin.retention.index()), (base, meta.index));
             let status = core.status();

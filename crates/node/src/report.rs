@@ -82,7 +82,7 @@ impl<A: Send + 'static> Node<A> {
         self.members.view(self.election.leader(), self.core.status().commit, last, self.settings.is_temporary)
     }
 
-    /// Returns the first in-memory entry of each recent term, newest first.
+    /// Returns the first retained entry of each recent term, newest first.
     fn log_terms(&self) -> Vec<LogPosition> {
         let mut starts = Vec::new();
         let mut last = self.core.last_index();
@@ -96,7 +96,7 @@ impl<A: Send + 'static> Node<A> {
         starts
     }
 
-    /// Returns the first in-memory entry that has the same term as the entry at `index`.
+    /// Returns the first retained entry that has the same term as the entry at `index`.
     fn start_of_term(&self, index: u64) -> Option<LogPosition> {
         let term = self.core.term_at(index)?;
         // Terms never decrease in a log, which allows a binary search.
@@ -161,6 +161,7 @@ impl<A: Send + 'static> Node<A> {
                 health: self.peer_table.health(id, self.now),
                 votes: self.core.configuration().voters.contains(&id),
                 is_receiving_snapshot: self.core.is_sending_snapshot(id),
+                trend: self.trends.get(id),
             };
             lags.insert(id, lag);
         }

@@ -177,6 +177,30 @@ fn check_catch_up_by_snapshot(flags: &[&str]) {
     cluster.must_hold(&acknowledged);
 }
 
+/// The member misses more than memory holds, but less than the store. The others restart meanwhile.
+#[test]
+#[ignore = "slow"]
+fn returning_member_needs_no_snapshot() {
+    let mut cluster = Cluster::with_flags(3, &["--snapshot-log-bytes", "4MiB", "--history-bytes", "32MiB"]);
+    cluster.start_all();
+    for n in 0..40 {
+        cluster.nodes[0].must_put(&format!("k{n}"), vec![b'v'; 1 << 20]);
+    }
+    cluster.must_agree();
+    cluster.nodes[2].kill();
+    cluster.leader();
+    for n in 0..10 {
+        cluster.nodes[0].must_put(&format!("k{n}"), vec![b'w'; 1 << 20]);
+    }
+    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
+
+    cluster.start_all();
+    cluster.must_agree();
+    assert_eq!(cluster.nodes[2].must_get("k9"), vec![b'w'; 1 << 20]);
+    let log = cluster.nodes[2].log();
+    assert!(!log.contains("snapshot installed"), "{log}");
+}
+
 /// The leader's snapshots are corrupt when a follower needs one. The leader takes a new snapshot
 /// and sends it.
 #[test]

@@ -257,6 +257,7 @@ impl Node {
                                 health: raftkv_log::status::MemberHealth::Healthy,
                                 votes: true,
                                 is_receiving_snapshot: false,
+                                trend: None,
                             },
                         )]
                         .into(),

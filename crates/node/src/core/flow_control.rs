@@ -75,7 +75,7 @@ impl Core {
 
             let progress = self.raft.progress(id).expect("the follower is a member");
             if progress.next_idx == next_before {
-                // Too many appends are in flight, or the follower needs a snapshot.
+                // Too many appends are in flight, or the follower needs a fetch or a snapshot.
                 self.raft.limit_appends(id, 0);
                 return;
             }
@@ -93,13 +93,14 @@ impl Core {
         let unstable = self.raft.unstable();
         let next = progress.next_idx;
         let window_bytes = WINDOW_MESSAGES * self.message_bytes_max;
-        // Fast path: the whole in-memory log fits in the window.
-        if self.raft.store().memory_bytes() + (unstable.entries_size as u64) < window_bytes {
+        let log = self.raft.store();
+        // Fast path: the follower only lacks entries in memory, and all of them fit in the window.
+        if progress.matched >= log.start().index && log.memory_bytes() + (unstable.entries_size as u64) < window_bytes {
             return true;
         }
         // This iteration's entries are not in the in-memory log yet.
         let new_bytes = if next > unstable.offset { unstable.entries_size as u64 } else { 0 };
-        let in_flight_bytes = self.raft.store().memory_bytes_between(progress.matched, next - 1) + new_bytes;
+        let in_flight_bytes = log.bytes_between(progress.matched, next - 1) + new_bytes;
         in_flight_bytes < window_bytes
     }
 

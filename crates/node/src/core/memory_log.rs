@@ -4,8 +4,8 @@
 //! them too, or will have them soon.
 //!
 //! Each entry is stored with the *log hash* up to its index, by which members compare their logs.
-//! Old entries leave in two steps: they are *dropped* from raft's view at once, and *freed* in
-//! small batches afterwards.
+//! Old entries leave in two steps: they are *dropped* to the [`DiskLog`] at once, and their memory
+//! is *freed* little by little afterwards.
 
 use std::collections::VecDeque;
 
@@ -15,13 +15,17 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_channels::Payload;
 use raftkv_cluster::LogPosition;
 use raftkv_wal::record::entry_bytes;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Configuration;
+use super::disk_log::DiskLog;
+use super::log_hash::extend_hash;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
 /// Freeing everything that a snapshot covers in one go would stall writes.
 const FREED_MAX: Threshold = Threshold { normal: 2048, tiny: 1 };
+
+/// The size at which a batch of dropped entries ends. A fetch reads one batch.
+const BATCH_BYTES_MAX: u64 = 2 << 20;
 
 /// Maximum capacity that [`Storage::entries`] preallocates. Most iterations need less.
 const RESERVED_MAX: usize = 512;
@@ -32,7 +36,9 @@ const ENTRY_BYTES: u64 = (size_of::<Entry>() + size_of::<Entry>() / 2) as u64;
 /// Entries that follow a known index and term.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
-    /// The position just before the first retained entry.
+    /// The entries up to `start` that can still be read from the WAL.
+    pub disk: DiskLog,
+    /// The position just before the first entry in memory.
     start: LogPosition,
     /// Dropped entries whose memory is not freed yet, then the entries after `start`.
     entries: VecDeque<Held>,
@@ -47,6 +53,7 @@ pub struct MemoryLog {
     /// Total on-disk size of the entries appended since startup.
     appended_bytes: u64,
     pub hard_state: HardState,
+    /// The membership as of the last applied entry.
     pub configuration: Configuration,
 }
 
@@ -62,10 +69,9 @@ struct Held {
 }
 
 impl MemoryLog {
-    /// Creates a log of contiguous `entries` after `start`. `configuration` is the membership as of
-    /// the last applied entry.
-    pub fn new(start: LogPosition, configuration: Configuration, hard_state: HardState, entries: Vec<Entry>) -> Self {
-        let mut log = MemoryLog { start, hard_state, configuration, ..MemoryLog::default() };
+    /// Creates a log of contiguous `entries` after `start`.
+    pub fn new(start: LogPosition, entries: Vec<Entry>) -> Self {
+        let mut log = MemoryLog { start, disk: DiskLog::new(start), ..MemoryLog::default() };
         log.extend(entries);
         log
     }
@@ -84,7 +90,8 @@ impl MemoryLog {
         self.extend(entries);
     }
 
-    fn extend(&mut self, entries: Vec<Entry>) {
+    /// Adds entries that the WAL already has.
+    pub fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
         let mut end_bytes = self.end_bytes();
         let mut hash = self.hash(self.last()).expect("the end of the log is in memory");
         self.entries.extend(entries.into_iter().map(|entry| {
@@ -117,23 +124,43 @@ impl MemoryLog {
     /// because the hash is a sum: see [`extend_hash`].
     pub fn set_hash(&mut self, index: u64, hash: u64) {
         let offset = hash.wrapping_sub(self.hash(index).expect("the entry is in memory"));
+        self.disk.shift_hashes(offset);
         self.start_hash = self.start_hash.wrapping_add(offset);
         for held in &mut self.entries {
             held.hash = held.hash.wrapping_add(offset);
         }
     }
 
-    /// Drops the oldest entries, up to `index`, until the log fits in `bytes_max`.
+    /// Drops the oldest entries until those up to `index` fit in `bytes_max`. These entries must be
+    /// committed and durable.
+    ///
+    /// They go a quarter of `bytes_max` at a time. If they went one by one, more would be gone
+    /// after each fetch, and a follower would never reach those in memory.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
-        while self.start.index < index
-            && self.memory_bytes() > bytes_max
-            && let Some(Held { entry, end_bytes, hash }) = self.entries.get(self.dropped)
-        {
+        while self.memory_bytes_between(self.start.index, index) > bytes_max {
+            self.drop_batch(index, BATCH_BYTES_MAX.min(bytes_max / 4));
+        }
+    }
+
+    /// Drops the oldest entry, and later ones of its term up to `index`, until `bytes` are gone.
+    fn drop_batch(&mut self, index: u64, bytes: u64) {
+        let previous_hash = self.start_hash;
+        let target_bytes = self.start_bytes + bytes;
+        let mut wal_bytes = 0;
+        loop {
+            let Held { entry, end_bytes, hash } = &self.entries[self.dropped];
+            wal_bytes += entry_bytes(entry) as u64;
             self.start = LogPosition { term: entry.term, index: entry.index };
             self.start_bytes = *end_bytes;
             self.start_hash = *hash;
             self.dropped += 1;
+
+            let has_same_term = self.entries.get(self.dropped).is_some_and(|next| next.entry.term == entry.term);
+            if !has_same_term || entry.index >= index || *end_bytes >= target_bytes {
+                break;
+            }
         }
+        self.disk.push(self.start, wal_bytes, previous_hash, self.start_hash);
     }
 
     /// Frees the memory of some dropped entries.
@@ -151,6 +178,7 @@ impl MemoryLog {
     /// wrong until `set_hash` is called.
     pub fn restore(&mut self, snapshot: &SnapshotMetadata) {
         self.start = LogPosition { term: snapshot.term, index: snapshot.index };
+        self.disk = DiskLog::new(self.start);
         self.dropped = self.entries.len();
         self.start_bytes = self.end_bytes();
         self.configuration = snapshot.get_conf_state().into();
@@ -166,9 +194,15 @@ impl MemoryLog {
         self.end_bytes() - self.start_bytes
     }
 
-    /// Estimates the memory usage of the retained entries in `after + 1..=last`.
+    /// Estimates the memory usage of the entries in `after + 1..=last`.
     pub fn memory_bytes_between(&self, after: u64, last: u64) -> u64 {
         self.end_bytes_at(last).saturating_sub(self.end_bytes_at(after))
+    }
+
+    /// Estimates the size of the entries in `after + 1..=last`, in memory or on the disk.
+    pub fn bytes_between(&self, after: u64, last: u64) -> u64 {
+        self.memory_bytes_between(after, last)
+            + self.disk.bytes_after(after).saturating_sub(self.disk.bytes_after(last))
     }
 
     /// Returns [`Held::end_bytes`] at `index`, or at the nearest end of the log.
@@ -192,7 +226,7 @@ impl MemoryLog {
     }
 
     /// Returns the index of the last entry.
-    fn last(&self) -> u64 {
+    pub fn last(&self) -> u64 {
         self.start.index + (self.entries.len() - self.dropped) as u64
     }
 
@@ -214,22 +248,13 @@ impl Storage for MemoryLog {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        if low <= self.start.index {
-            return Err(Error::Store(StorageError::Compacted));
-        }
         assert!(high <= self.last() + 1, "entries {low}..{high} of a log that ends at {}", self.last());
         let max_size = max_size.into().unwrap_or(u64::MAX);
-        let mut size = 0;
-        let mut taken = Vec::with_capacity(RESERVED_MAX.min((high - low) as usize));
-        for Held { entry, .. } in self.entries.range(self.position(low)..self.position(high)) {
-            // Raft expects at least one entry, however large.
-            size += u64::from(protobuf::Message::compute_size(entry));
-            if size > max_size && !taken.is_empty() {
-                break;
-            }
-            taken.push(entry.clone());
+        if low <= self.start.index {
+            return Ok(take_within(self.disk.entries(low)?.iter().take((high - low) as usize), max_size));
         }
-        Ok(taken)
+        let held = self.entries.range(self.position(low)..self.position(high));
+        Ok(take_within(held.map(|held| &held.entry), max_size))
     }
 
     fn term(&self, index: u64) -> Result<u64> {
@@ -237,14 +262,14 @@ impl Storage for MemoryLog {
             return Ok(self.start.term);
         }
         if index < self.start.index {
-            return Err(Error::Store(StorageError::Compacted));
+            return self.disk.term(index).ok_or(Error::Store(StorageError::Compacted));
         }
         let held = self.entries.get(self.position(index)).ok_or(StorageError::Unavailable)?;
         Ok(held.entry.term)
     }
 
     fn first_index(&self) -> Result<u64> {
-        Ok(self.start.index + 1)
+        Ok(self.disk.start().index + 1)
     }
 
     fn last_index(&self) -> Result<u64> {
@@ -260,15 +285,19 @@ impl Storage for MemoryLog {
     }
 }
 
-/// Returns the hash of a log through `entry`, given the hash before it. All members must agree.
-///
-/// For client writes, only the entry's context is hashed: the leader's time and the request IDs
-/// identify the writes, and the hash of the state covers their commands. The log hash is a sum over
-/// the entries, so the hashes before a snapshot follow from the snapshot's hash by subtraction.
-pub fn extend_hash(previous: u64, entry: &Entry) -> u64 {
-    let identity = if entry.context.is_empty() { &entry.data } else { &entry.context };
-    // The seed combines the term, in its upper 24 bits, with the index.
-    previous.wrapping_add(xxh3_64_with_seed(identity, entry.term.rotate_left(40) ^ entry.index))
+/// Returns the first entries that fit in a message of `bytes_max`.
+fn take_within<'a>(entries: impl ExactSizeIterator<Item = &'a Entry>, bytes_max: u64) -> Vec<Entry> {
+    let mut size = 0;
+    let mut taken = Vec::with_capacity(RESERVED_MAX.min(entries.len()));
+    for entry in entries {
+        // Raft expects at least one entry, however large.
+        size += u64::from(protobuf::Message::compute_size(entry));
+        if size > bytes_max && !taken.is_empty() {
+            break;
+        }
+        taken.push(entry.clone());
+    }
+    taken
 }
 
 /// Estimates the memory usage of an entry.
@@ -293,7 +322,7 @@ mod tests {
     }
 
     fn memory_log(entries: Vec<Entry>) -> MemoryLog {
-        MemoryLog::new(BOOTSTRAP, Configuration::default(), HardState::default(), entries)
+        MemoryLog::new(BOOTSTRAP, entries)
     }
 
     #[test]
@@ -308,17 +337,19 @@ mod tests {
     }
 
     #[test]
-    fn shrink_drops_the_oldest_and_keeps_their_last_term() {
+    fn shrink_drops_batches_and_keeps_their_terms() {
         let mut log = memory_log((2..12).map(|index| entry(index, index / 2)).collect());
         let one = log.memory_bytes() / 10;
         log.shrink(11, 7 * one);
-        assert_eq!((log.start(), log.memory_bytes()), (LogPosition { term: 2, index: 4 }, 7 * one));
-        assert_eq!((log.term(4).unwrap(), log.term(3).is_err(), log.first_index().unwrap()), (2, true, 5));
-        log.shrink(5, one);
-        assert_eq!((log.start().index, log.memory_bytes()), (5, 6 * one), "none above the index");
+        assert_eq!((log.start(), log.memory_bytes()), (LogPosition { term: 2, index: 5 }, 6 * one));
+        assert_eq!([1, 2, 3, 4, 5, 6].map(|index| log.term(index).unwrap()), [1, 1, 1, 2, 2, 3]);
+        log.shrink(6, 0);
+        assert_eq!((log.start().index, log.memory_bytes()), (6, 5 * one), "none above the index");
         log.shrink(3, 0);
         log.append(vec![entry(9, 9)]);
-        assert_eq!((log.start().index, log.memory_bytes()), (5, 4 * one));
+        assert_eq!((log.start().index, log.memory_bytes()), (6, 3 * one));
+        log.disk.compact(4);
+        assert_eq!((log.term(5).unwrap(), log.term(4).is_err(), log.first_index().unwrap()), (2, true, 6));
     }
 
     proptest! {
@@ -348,11 +379,12 @@ mod tests {
                     2 => {
                         let kept = list.len() / (1 + number as usize % 3);
                         log.shrink(index, kept as u64 * one);
-                        while list.len() > kept
-                            && let Some(oldest) = list.pop_front_if(|oldest| oldest.index <= index)
-                        {
+                        log.disk.compact(u64::MAX);
+                        while let Some(oldest) = list.pop_front_if(|oldest| oldest.index <= log.start().index) {
                             start = LogPosition { term: oldest.term, index: oldest.index };
                         }
+                        let left = list.iter().filter(|entry| entry.index <= index).count();
+                        prop_assert!(start.index <= index && left <= kept, "{left} entries are left up to {index}");
                     }
                     3 if number < 9000 => {
                         start = LogPosition { term: number, index };
@@ -379,7 +411,7 @@ mod tests {
         }
     }
 
-    /// Freeing 256 MiB of log in one go would stall the node.
+    /// Freeing 64 MiB of log in one go would stall the node.
     #[test]
     fn dropped_entries_are_freed_in_steps() {
         let mut log = memory_log((2..10_002).map(|index| entry(index, 1)).collect());
@@ -394,18 +426,6 @@ mod tests {
         let take = |max| log.entries(2, 5, max, GetEntriesContext::empty(false)).unwrap().len();
         assert_eq!((take(0), take(250), take(u64::MAX)), (1, 2, 3));
         assert!(log.entries(1, 2, None, GetEntriesContext::empty(false)).is_err());
-    }
-
-    /// Another hash would look like a diverged log during an upgrade.
-    #[test]
-    fn log_hash_keeps_its_format() {
-        let notice = entry(3, 2);
-        let empty = Entry { data: Vec::new().into(), ..entry(3, 2) };
-        let write = Entry { context: vec![9; 41].into(), ..entry(3, 2) };
-        assert_eq!(
-            [notice, empty, write].map(|entry| extend_hash(u64::MAX, &entry)),
-            [9_539_026_535_656_864_186, 4_859_409_970_389_842_781, 11_935_358_197_014_644_646]
-        );
     }
 
     #[test]

@@ -16,8 +16,11 @@
 #![warn(clippy::disallowed_methods)]
 
 mod configuration;
+pub mod disk_log;
 mod disk_writes;
+mod fetching;
 mod flow_control;
+pub mod log_hash;
 mod logger;
 pub mod memory_log;
 mod own_removal;
@@ -39,7 +42,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub use self::configuration::Configuration;
 use self::disk_writes::DiskWrites;
 use self::flow_control::APPENDS_MAX;
-use self::memory_log::MemoryLog;
+pub use self::memory_log::MemoryLog;
 use self::raft_rs::RaftRs;
 pub use self::ready::Effects;
 #[cfg(test)]
@@ -119,13 +122,11 @@ struct Vote {
 #[derive(Debug)]
 pub struct Start {
     pub id: MemberId,
-    /// The position just before `entries`.
-    pub base: LogPosition,
+    /// The entries, which extend at least to the last applied one.
+    pub log: MemoryLog,
     /// Index, term and membership of the last applied entry.
     pub applied: SnapshotMetadata,
     pub hard_state: HardState,
-    /// Contiguous entries that extend at least to the last applied one.
-    pub entries: Vec<Entry>,
     /// The minimum election timeout.
     pub election_ticks: usize,
     /// Seeds the randomized election timeouts.
@@ -148,7 +149,7 @@ pub struct CoreStatus {
 
 impl Core {
     pub fn new(start: Start) -> Self {
-        let Start { id, base, applied, mut hard_state, entries, election_ticks, seed, message_bytes_max } = start;
+        let Start { id, mut log, applied, mut hard_state, election_ticks, seed, message_bytes_max } = start;
         // The stored hard state may be older than the applied entry, which is committed.
         hard_state.term = hard_state.term.max(applied.term);
         hard_state.commit = hard_state.commit.max(applied.index);
@@ -174,8 +175,9 @@ impl Core {
         };
 
         let written_vote = Vote { term: hard_state.term, candidate: MemberId::from_optional(hard_state.vote) };
-        let last_written_index = base.index + entries.len() as u64;
-        let log = MemoryLog::new(base, applied.get_conf_state().into(), hard_state, entries);
+        let last_written_index = log.last();
+        log.hard_state = hard_state;
+        log.configuration = applied.get_conf_state().into();
         Core {
             raft: RaftRs::new(&config, log),
             election_ticks,
@@ -240,7 +242,7 @@ impl Core {
         members.voters.iter().chain(&members.voters_outgoing).all(|voter| *voter == id)
     }
 
-    /// Returns the term of the entry at `index` if the entry, or at least its term, is in memory.
+    /// Returns the term of the entry at `index` unless it is compacted or beyond the log.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.raft.term_at(index)
     }
@@ -250,6 +252,11 @@ impl Core {
     pub fn log_hash(&self, index: u64) -> Option<u64> {
         let is_stored = index < self.raft.unstable().offset && !self.is_restoring();
         if is_stored { self.raft.store().hash(index) } else { None }
+    }
+
+    /// Like [`Core::log_hash`], but also for an entry after which an append from the WAL begins.
+    pub fn previous_log_hash(&self, append: &Message) -> Option<u64> {
+        self.log_hash(append.index).or_else(|| self.raft.store().disk.hash(append.index))
     }
 
     /// Returns the term hashes of the published entries.
@@ -570,12 +577,16 @@ impl Core {
     /// Records the index of the snapshot that the node sends for raft's `message`. Returns false if
     /// raft no longer waits for that transfer.
     pub fn begin_snapshot_transfer(&mut self, message: &Message, index: u64) -> bool {
-        let to = MemberId(message.to);
-        let is_wanted = self.is_leader() && message.term == self.raft.term() && self.is_sending_snapshot(to);
+        let is_wanted = self.awaits_transfer(message);
         if is_wanted {
-            self.raft.set_snapshot_index(to, index);
+            self.raft.set_snapshot_index(MemberId(message.to), index);
         }
         is_wanted
+    }
+
+    /// Whether raft still waits for the transfer that its snapshot `message` asks for.
+    pub fn awaits_transfer(&self, message: &Message) -> bool {
+        self.is_leader() && message.term == self.raft.term() && self.is_sending_snapshot(MemberId(message.to))
     }
 
     /// Reports the result of a snapshot transfer.
@@ -602,8 +613,13 @@ impl Core {
     }
 
     /// Returns the position of the last entry dropped from memory.
-    pub fn compacted_to(&self) -> LogPosition {
+    pub fn memory_start(&self) -> LogPosition {
         self.raft.store().start()
+    }
+
+    /// Returns the position of the last compacted entry. A follower that lacks it needs a snapshot.
+    pub fn log_start(&self) -> LogPosition {
+        self.raft.store().disk.start()
     }
 
     /// Returns the size of the in-memory log.
@@ -630,10 +646,21 @@ impl Core {
         self.raft.store().memory_bytes_between(index, self.last_index())
     }
 
-    /// Drops the oldest entries, up to `index`, until the in-memory log fits in `bytes_max`. The
-    /// entries must be applied.
+    /// Drops the oldest entries from memory, until those up to `index` fit in `bytes_max`. These
+    /// entries must be applied. They stay part of the log.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
         self.raft.mut_store().shrink(index, bytes_max);
+    }
+
+    /// Compacts the oldest entries, up to `index`, until the log before those in memory fits in
+    /// `bytes_max`.
+    pub fn trim(&mut self, index: u64, bytes_max: u64) {
+        self.raft.mut_store().disk.trim(index, bytes_max);
+    }
+
+    /// Compacts at least the entries up to `index`, except those in memory.
+    pub fn compact(&mut self, index: u64) {
+        self.raft.mut_store().disk.compact(index);
     }
 
     /// Returns the total size of the entries appended since startup.

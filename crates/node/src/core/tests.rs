@@ -83,10 +83,9 @@ impl Disk {
         let Disk { hard_state, entries, .. } = self.clone();
         Core::new(Start {
             id: MemberId(id),
-            base: self.base(),
+            log: MemoryLog::new(self.base(), entries),
             applied: snapshot,
             hard_state,
-            entries,
             election_ticks: 10,
             seed: 7,
             message_bytes_max: 1 << 20,
@@ -629,6 +628,7 @@ fn follower_reaches_snapshot_while_it_is_sent() {
     core.campaign();
     settle(&mut core, &[2]);
     core.shrink(2, 0);
+    core.compact(2);
     for delivered in [false, true] {
         assert_eq!((core.reached(MemberId(3)), core.is_sending_snapshot(MemberId(3))), (Some(0), false));
         respond(&mut core, 3, MessageType::MsgHeartbeatResponse, 0);

@@ -317,6 +317,11 @@ impl DurableLog {
         self.writer.compact(position);
     }
 
+    /// Estimates the disk space that a compaction to `to` frees, after one to `from`.
+    pub fn reclaimable_bytes(&self, from: u64, to: u64) -> u64 {
+        self.writer.reclaimable_bytes(from, to)
+    }
+
     /// Makes the WAL continue in a new segment, so that a compaction can drop all current ones.
     pub fn retire_segments(&self) {
         self.writer.retire_segments();

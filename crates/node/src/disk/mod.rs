@@ -4,4 +4,5 @@
 //! neither complete nor fail.
 
 pub mod durable_log;
+pub mod fetcher;
 pub mod hung_disk;

@@ -15,7 +15,7 @@ use raftkv_wal::snapshot::Meta;
 
 use super::log_comparison::{LogComparison, PeerEntry, compare_logs, continues_log, term_hash};
 use crate::core::Core;
-use crate::core::memory_log::extend_hash;
+use crate::core::log_hash::extend_hash;
 use crate::formats::integrity_report::{Comparison, is_quorum};
 use crate::timer::Tick;
 

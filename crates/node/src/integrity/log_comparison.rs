@@ -55,7 +55,7 @@ pub fn compare_logs(core: &Core, entry: PeerEntry, must_match_through: u64) -> L
 /// Whether `entry` is no longer in this member's memory, and its term hash does not match this log.
 fn is_compacted_fork(core: &Core, entry: PeerEntry) -> bool {
     // During a restore, the log already begins at the snapshot, but has the old term hashes.
-    let is_compacted = entry.index < core.compacted_to().index && !core.is_restoring();
+    let is_compacted = entry.index < core.memory_start().index && !core.is_restoring();
     is_compacted && entry.term_hash.is_some_and(|hash| !core.term_hashes().agree_with(entry.index, hash))
 }
 

@@ -5,3 +5,4 @@
 
 pub mod members;
 pub mod peer_table;
+pub mod trends;

@@ -250,7 +250,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::core::{Start, bootstrap};
+    use crate::core::{MemoryLog, Start, bootstrap};
     use crate::fixtures::settle;
 
     fn core() -> Core {
@@ -258,10 +258,9 @@ mod tests {
         let hard_state = raft::eraftpb::HardState { term: 3, commit: 4, ..Default::default() };
         Core::new(Start {
             id: MemberId(1),
-            base: BOOTSTRAP,
+            log: MemoryLog::new(BOOTSTRAP, entries),
             applied: bootstrap(&[1, 2, 3], &[]),
             hard_state,
-            entries,
             election_ticks: 10,
             seed: 7,
             message_bytes_max: 1 << 20,

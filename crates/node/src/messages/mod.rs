@@ -54,7 +54,7 @@ impl<A: Send + 'static> Node<A> {
             }
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
-            let previous_log_hash = if is_append { self.core.log_hash(message.index) } else { None };
+            let previous_log_hash = if is_append { self.core.previous_log_hash(&message) } else { None };
             Packet { header: MessageHeader { previous_log_hash, ..header }, message }
         };
         self.peers.send(messages.into_iter().map(add_header).collect());

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::usage::Usage;
 use raftkv_cluster::MemberId;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::Snapshots;
@@ -38,7 +39,7 @@ use tracing::info;
 use self::meta::copy_state;
 pub use self::meta::metadata;
 use self::receiving::SnapshotReceiver;
-use self::retention::{SLOW_BYTES_MAX, SnapshotPolicy};
+use self::retention::{SnapshotPolicy, is_short_of_space, retained_bytes, retained_bytes_max};
 use self::sending::SnapshotSender;
 use self::taking::LocalSnapshots;
 pub use self::taking::StartupSnapshot;
@@ -164,22 +165,46 @@ impl Snapshotter {
         commits.restore(meta.index, meta.cluster_id, data);
     }
 
-    /// Trims the in-memory log. Each step drops entries up to an index, but only while the log
-    /// exceeds that step's size limit.
-    pub fn shrink_memory(&self, core: &mut Core, members: &Members, table: &PeerTable, published: u64, now: Tick) {
-        let policy = self.policy();
-        if core.log_memory_bytes() <= policy.tail_bytes() || core.is_restoring() {
+    /// Drops the entries before the tail from memory. Returns whether there were any.
+    pub fn shrink_memory(&self, core: &mut Core, published: u64) -> bool {
+        let start = core.memory_start();
+        if !core.is_restoring() {
+            core.shrink(published, self.policy().tail_bytes());
+        }
+        // A full disk or a repair may have compacted the WAL beyond the start of memory.
+        core.compact(self.local.log_base);
+        core.memory_start() != start
+    }
+
+    /// Compacts the log by the rules in [`retention`], and then the WAL behind it.
+    pub fn trim_log(
+        &mut self,
+        core: &mut Core,
+        members: &Members,
+        table: &PeerTable,
+        wal: &DurableLog,
+        usage: &Usage,
+        now: Tick,
+    ) {
+        if core.is_restoring() {
             return;
         }
+        let snapshot_bytes = self.local.retention.snapshot_bytes(usage);
+        let has_peers = members.iter().count() > 1;
+        let needed_after = slowest_follower(core, members, table, now).unwrap_or(u64::MAX);
+        core.trim(needed_after, if has_peers { retained_bytes(snapshot_bytes) } else { 0 });
+        core.trim(u64::MAX, retained_bytes_max(snapshot_bytes));
 
-        // First drop the entries that all reachable followers have.
-        let replicated = slowest_follower(core, members, table, now).unwrap_or(published);
-        core.shrink(published.min(replicated), policy.tail_bytes());
-        // Then drop the entries up to the newest snapshot. A slow follower gets a snapshot instead.
-        core.shrink(self.local.retention.index(), SLOW_BYTES_MAX);
-        // At the limit, drop any applied entry. A slow follower must wait until the writes slow
-        // down.
-        core.shrink(published, policy.memory_bytes_max);
+        let mut disk = usage.disk.lock();
+        let is_short = is_short_of_space(*disk, wal.free_bytes());
+        if is_short {
+            core.compact(self.local.retention.index());
+        }
+        let freed_bytes = self.local.release_segments(core, wal);
+        if is_short {
+            // Otherwise the health report would miss this space until the next measurement.
+            disk.free_bytes += freed_bytes;
+        }
     }
 
     /// Panics if the snapshots do not fit the log, or a job waits for a task that does not exist.

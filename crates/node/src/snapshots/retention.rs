@@ -5,20 +5,20 @@
 //! 1. A snapshot is due after a number of writes or log bytes ([`SnapshotPolicy`]). A large state
 //!    waits until the log has grown by four times its size, to limit write amplification. It waits
 //!    less if replaying that log at startup would take too long.
-//! 2. Memory holds the log tail: [`SnapshotPolicy::tail_bytes`], or more while a reachable member
-//!    needs it.
-//! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
-//!    memory holds.
+//! 2. Memory holds the entries that are not applied yet, and a tail of those that are
+//!    ([`SnapshotPolicy::tail_bytes`]).
+//! 3. The log goes back as far as sending it is about as cheap as sending a snapshot
+//!    ([`retained_bytes`]). A leader keeps more while a follower catches up
+//!    ([`retained_bytes_max`]).
 //!
-//! The in-memory log has three size limits. Above each one, it drops more of its applied entries:
-//!
-//! | limit | default | entries dropped above it |
-//! |---|---|---|
-//! | `SnapshotPolicy::tail_bytes` | 8 MiB | those that all reachable followers have |
-//! | `SLOW_BYTES_MAX` | 256 MiB | those that the newest snapshot covers |
-//! | `SnapshotPolicy::memory_bytes_max` | 1 GiB | any |
+//! The WAL holds that log, and what a restart needs: everything after the newest snapshot. It keeps
+//! only the latter on a disk that is [short of space](is_short_of_space).
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_channels::usage::Usage;
+use raftkv_cluster::health::DiskSpace;
 
 use crate::core::IN_FLIGHT_BYTES_MAX;
 
@@ -52,9 +52,12 @@ const STAGGER_STEPS: u64 = 8;
 /// The upper bound of `SnapshotPolicy::tail_bytes`.
 const TAIL_BYTES_MAX: u64 = 64 << 20;
 
-/// The size above which the in-memory log drops the entries that a snapshot covers, even if a slow
-/// member needs them. That member then gets a snapshot.
-pub const SLOW_BYTES_MAX: u64 = 256 << 20;
+/// A follower may get a snapshot that is this much larger than the entries that it has missed. So a
+/// small state needs no disk space for old entries.
+pub const EXCESS_BYTES_MAX: Threshold<u64> = Threshold { normal: 32 << 20, tiny: 0 };
+
+/// The log that a follower may lag behind during its catch-up, however small the state is.
+const CATCH_UP_BYTES_MIN: u64 = 64 << 20;
 
 /// When a member takes snapshots, and how many it keeps.
 ///
@@ -69,10 +72,10 @@ pub struct SnapshotPolicy {
     pub log_bytes: u64,
     /// Number of snapshot files to keep. The default is 2.
     pub files: usize,
-    /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
+    /// Limit for the log entries that wait to be applied, at least 8 MiB. The default is 1 GiB.
     ///
-    /// A follower that needs more gets a snapshot. Writes are rejected while more than this limit
-    /// or 64 MiB, whichever is lower, is waiting to be applied.
+    /// A follower accepts no entries beyond it. Writes are rejected while more than this limit or
+    /// 64 MiB, whichever is lower, is waiting.
     pub memory_bytes_max: u64,
 }
 
@@ -88,8 +91,8 @@ impl SnapshotPolicy {
         self.memory_bytes_max.min(IN_FLIGHT_BYTES_MAX)
     }
 
-    /// Returns the bytes of log kept in memory for members that are briefly offline: an eighth of
-    /// the growth that makes a snapshot due, within the limits.
+    /// Returns the bytes of applied entries that stay in memory for followers: an eighth of the
+    /// growth that makes a snapshot due, within the limits.
     pub fn tail_bytes(&self) -> u64 {
         (self.log_bytes / 8).min(TAIL_BYTES_MAX).min(self.memory_bytes_max)
     }
@@ -100,8 +103,33 @@ impl SnapshotPolicy {
     /// snapshot, those in memory before it, the old snapshots and the new one.
     pub fn disk_bytes_max(&self, state_bytes: u64) -> u64 {
         // The last member to take a staggered snapshot waits for up to twice the size of the state.
+        // The entries that are kept for followers overlap with that log, and fit in the same space.
         self.log_bytes.max(2 * state_bytes) + self.tail_bytes() + (self.files as u64 + 1) * state_bytes
     }
+}
+
+/// Returns how much log a member keeps before the tail in memory, if a snapshot would have
+/// `snapshot_bytes`.
+///
+/// For example, a member with a state of 200 MiB keeps 168 MiB. A follower that has missed more
+/// gets the state, which is then at most 32 MiB larger than those entries.
+pub fn retained_bytes(snapshot_bytes: u64) -> u64 {
+    snapshot_bytes.saturating_sub(EXCESS_BYTES_MAX.get())
+}
+
+/// Like [`retained_bytes`], for the entries that a reachable follower still needs.
+///
+/// A follower can catch up only if the writes are slower than its link. Then less than a snapshot
+/// is written during a transfer. The rest is for the time that the follower takes to load it.
+pub fn retained_bytes_max(snapshot_bytes: u64) -> u64 {
+    CATCH_UP_BYTES_MIN.max(2 * snapshot_bytes)
+}
+
+/// Whether the next snapshot or segment may need the space of the log that is kept for followers.
+/// The WAL may have a volume of its own, with `wal_free_bytes`.
+pub fn is_short_of_space(disk: DiskSpace, wal_free_bytes: u64) -> bool {
+    // The other half is for the growth of the log, which replaces the retained entries anyway.
+    disk.free_bytes.min(wal_free_bytes) < disk.needed_bytes / 2
 }
 
 /// An amount of log growth. Totals count from the snapshot that was loaded at startup.
@@ -149,6 +177,15 @@ impl LogRetention {
     /// Returns the size of the last snapshot, or 0 if it has no file.
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
+    }
+
+    /// Estimates the size of a snapshot of the current state, which may have grown or shrunk since
+    /// the last one. Not every state machine reports its size.
+    pub fn snapshot_bytes(&self, usage: &Usage) -> u64 {
+        match usage.state_bytes.load(Relaxed) + usage.history_bytes.load(Relaxed) {
+            0 => self.file_bytes,
+            bytes => bytes,
+        }
     }
 
     /// Whether a snapshot is due. `members_before` counts the members with lower IDs.

@@ -1,6 +1,6 @@
 //! The leader's side of snapshot transfers: retries, and snapshots for stuck followers.
 //!
-//! Raft asks for a transfer when a follower needs an entry that is no longer in memory. It then
+//! Raft asks for a transfer when a follower needs an entry that is compacted. It then
 //! sends that follower no entries until the node reports how the transfer has ended.
 
 use std::collections::BTreeMap;
@@ -85,9 +85,9 @@ fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTa
             && let Some(last_index) = core.reached(id)
         {
             info!(member = id.0, "a follower is not accepting log entries; sending it a snapshot");
-            // Drop all entries from memory up to the one that the member needs next (a size limit
-            // of 0). Raft can then only send a snapshot.
+            // Without the entry that the member needs next, raft can only send a snapshot.
             core.shrink(last_index + 1, 0);
+            core.compact(last_index + 1);
             table.reset_progress_timer(id);
         }
     }

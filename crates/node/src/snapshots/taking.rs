@@ -44,7 +44,9 @@ pub struct LocalSnapshots {
     /// The position of the snapshot that a restart would load.
     newest: LogPosition,
     /// Index of the last entry compacted on disk.
-    log_base: u64,
+    pub(super) log_base: u64,
+    /// The size of the segments that are kept only for followers.
+    pub retained_bytes: u64,
     /// Writes replayed or published since startup.
     writes: u64,
     /// Size of the log after the last snapshot, as of startup.
@@ -115,6 +117,7 @@ impl LocalSnapshots {
             retention: origin.retention,
             newest: origin.newest,
             log_base: origin.log_base,
+            retained_bytes: 0,
             writes: origin.log.writes,
             recovered_bytes: origin.log.bytes,
             running: None,
@@ -180,7 +183,7 @@ impl LocalSnapshots {
         }
 
         let index = commits.published();
-        self.retention.free_bytes = wal.free_bytes();
+        self.retention.free_bytes = wal.free_bytes().saturating_add(self.retained_bytes);
         let Some(reason) = self.reason(index, core, members, wal, now) else { return };
         self.triggers = Triggers::default();
         self.running = Some(SnapshotAttempt { growth: self.log_growth(core), started_at: now, is_overtaken: false });
@@ -248,10 +251,22 @@ impl LocalSnapshots {
         } else if wal.is_full() {
             self.compact(position, wal);
         } else {
-            // The entries in memory stay on disk too, for slow followers after a restart.
-            self.compact(position.min(core.compacted_to()), wal);
+            self.compact(position.min(core.log_start()), wal);
         }
         true
+    }
+
+    /// Compacts the WAL to the start of the log, if that frees a segment. Returns the space freed.
+    ///
+    /// A compaction costs an fsync, so it does not follow each move of that start.
+    pub(super) fn release_segments(&mut self, core: &Core, wal: &DurableLog) -> u64 {
+        let position = self.newest.min(core.log_start());
+        let freed_bytes = wal.reclaimable_bytes(self.log_base, position.index);
+        if freed_bytes > 0 {
+            self.compact(position, wal);
+        }
+        self.retained_bytes = wal.reclaimable_bytes(self.log_base, self.newest.min(core.memory_start()).index);
+        freed_bytes
     }
 
     /// Schedules the retry of a snapshot that could not be written.

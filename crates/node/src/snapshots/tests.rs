@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use raft::eraftpb::{Entry, HardState};
 use raftkv_channels as channel;
+use raftkv_cluster::health::DiskSpace;
 use raftkv_cluster::{BOOTSTRAP, Member, PeerUrl};
 use raftkv_wal::FreeSpace;
 use raftkv_wal::disk::DiskError;
@@ -14,7 +15,7 @@ use raftkv_wal::writer::WalEvent;
 use super::retention::{Growth, LogRetention};
 use super::taking::SnapshotAttempt;
 use super::*;
-use crate::core::{Start, bootstrap};
+use crate::core::{MemoryLog, Start, bootstrap};
 use crate::fixtures::{new_core, new_log, settle};
 
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
@@ -50,10 +51,9 @@ fn leader() -> Core {
     let entry = |index| Entry { index, term: 1, data: data.clone(), ..Entry::default() };
     let mut core = Core::new(Start {
         id: MemberId(1),
-        base: BOOTSTRAP,
+        log: MemoryLog::new(BOOTSTRAP, (2..=71).map(entry).collect()),
         applied: SnapshotMetadata { index: 71, ..bootstrap(&[1, 2, 3], &[]) },
         hard_state: HardState { term: 1, commit: 71, ..HardState::default() },
-        entries: (2..=71).map(entry).collect(),
         election_ticks: 10,
         seed: 7,
         message_bytes_max: 1 << 20,
@@ -64,20 +64,37 @@ fn leader() -> Core {
     core
 }
 
-/// Retention for a slow member is bounded. Entries after the newest snapshot always stay, or
-/// the member could never catch up.
-#[test]
-fn slow_member_holds_256_mib_of_log_at_most() {
+/// Returns the index after which the log of [`leader`] begins, once it is trimmed at this tick. The
+/// newest snapshot is at entry 30, and member 3 was last heard at tick 0.
+fn trimmed_log_start(usage: &Usage, now: Tick) -> u64 {
     let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
     let mut table = PeerTable::new(MemberId(1), 10);
     table.note_message(MemberId(3), Tick(0));
-    for (snapshot, dropped) in [(30, 8), (5, 5)] {
-        let snapshotter = new_snapshotter(1, snapshot, 0);
-        let mut core = leader();
-        snapshotter.shrink_memory(&mut core, &members, &table, 72, Tick(100));
-        assert_eq!(core.compacted_to().index, dropped, "the newest snapshot is at {snapshot}");
-        snapshotter.shrink_memory(&mut core, &members, &table, 72, Tick(101));
-        assert_eq!(core.compacted_to().index, 70, "member 3 is gone");
+    let (wal, _disk) = new_log(16 << 10, 100);
+    let mut snapshotter = new_snapshotter(1, 30, 0);
+    let mut core = leader();
+    assert!(snapshotter.shrink_memory(&mut core, 72));
+    snapshotter.trim_log(&mut core, &members, &table, &wal, usage, now);
+    assert_eq!(core.memory_start().index, 70, "memory holds only the tail");
+    core.log_start().index
+}
+
+#[test]
+fn retained_log_grows_with_the_state() {
+    for (state_mib, start_if_gone, start_if_slow) in [(1, 70, 55), (33, 70, 54), (101, 53, 20), (400, 1, 1)] {
+        let usage = Usage { state_bytes: (state_mib << 20).into(), ..Usage::default() };
+        let starts = [101, 100].map(|now| trimmed_log_start(&usage, Tick(now)));
+        assert_eq!(starts, [start_if_gone, start_if_slow], "{state_mib} MiB");
+    }
+}
+
+/// The entries after the snapshot take their space anyway.
+#[test]
+fn retained_log_makes_way_if_space_is_short() {
+    for (free_bytes, start) in [(500, 1), (499, 30)] {
+        let disk = DiskSpace { free_bytes, needed_bytes: 1000 };
+        let usage = Usage { state_bytes: (400 << 20).into(), disk: disk.into(), ..Usage::default() };
+        assert_eq!(trimmed_log_start(&usage, Tick(100)), start, "{free_bytes} bytes are free");
     }
 }
 

@@ -42,6 +42,10 @@ pub struct FakePeersState {
     pub slow: BTreeMap<u64, u64>,
     /// Members that have no space for entries, and where their logs end.
     pub full: BTreeMap<u64, u64>,
+    /// Members that accept only entries that continue their logs, and where those end.
+    pub log_ends: BTreeMap<u64, u64>,
+    /// The appends with entries that these members have accepted.
+    pub accepted: Vec<Packet>,
     /// The time that a failed transfer takes.
     pub transfer_time: Duration,
     /// The time and the index of each snapshot that the node has sent.
@@ -116,6 +120,24 @@ impl FakePeers {
         self.emit(PeerEvent::Message(Packet { header, message }));
     }
 
+    /// Handles an append to a member in `log_ends`. Returns false for any other packet.
+    fn append_to_log(&self, packet: &Packet) -> bool {
+        let append = &packet.message;
+        let mut state = self.state();
+        let is_append = append.msg_type == MessageType::MsgAppend && state.up.contains(&append.to);
+        let Some(end) = state.log_ends.get_mut(&append.to).filter(|_| is_append) else { return false };
+        let last = append.index + append.entries.len() as u64;
+        let mut response = response_to(append, MessageType::MsgAppendResponse, last);
+        if append.index > *end {
+            (response.reject, response.index, response.reject_hint) = (true, append.index, *end);
+        } else if last > *end {
+            *end = last;
+            state.accepted.push(packet.clone());
+        }
+        self.deliver(response);
+        true
+    }
+
     fn on_forward(&self, message: &Message) {
         match Forward::read(message).unwrap() {
             Forward::Writes { batch, writes } => {
@@ -132,7 +154,8 @@ impl FakePeers {
 
 impl Peers for FakePeers {
     fn send(&self, packets: Vec<Packet>) {
-        let mut messages: Vec<Message> = packets.into_iter().map(|packet| packet.message).collect();
+        let packets = packets.into_iter().filter(|packet| !self.append_to_log(packet));
+        let mut messages: Vec<Message> = packets.map(|packet| packet.message).collect();
         for forward in messages.extract_if(.., |message| message.msg_type == MessageType::MsgPropose) {
             self.on_forward(&forward);
         }
@@ -195,6 +218,7 @@ impl Peers for FakePeers {
             self.emit(PeerEvent::SnapshotSent { peer: MemberId(peer), delivered });
             state.without_log.remove(&peer);
             state.full.remove(&peer);
+            state.log_ends.remove(&peer);
             self.deliver(response_to(&message, MessageType::MsgAppendResponse, index));
         } else {
             let (others, transfer_time) = (self.clone(), state.transfer_time);

@@ -1,7 +1,7 @@
 //! A fake leader that the test controls.
 
 use raft::eraftpb::Entry;
-use raftkv_node::core::memory_log::extend_hash;
+use raftkv_node::core::log_hash::extend_hash;
 use raftkv_node::snapshots::metadata;
 use raftkv_wal::Recovered;
 

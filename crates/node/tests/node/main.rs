@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod after_failure;
+mod catch_up;
 mod changes;
 mod first_start;
 mod integrity;
@@ -66,6 +67,9 @@ const NOT_SERIALIZABLE: Bytes = Bytes::from_static(b"keep an unsupported value")
 const LARGE_STATE: Bytes = Bytes::from_static(b"keep a large state");
 const SLOW_LOAD: Duration = Duration::from_secs(8);
 
+/// While [`Counter`] retains this write, it reports a size of 33 MiB.
+const LARGE_SIZE: Bytes = Bytes::from_static(b"keep 33 MiB");
+
 /// [`Counter`] applies this write to a copy, as blocking work.
 const LONG_COMMAND: Bytes = Bytes::from_static(b"long");
 
@@ -104,6 +108,10 @@ impl StateMachine for Counter {
         }
         self.count += 1;
         self.count
+    }
+
+    fn size_bytes(&self) -> u64 {
+        if self.kept.contains(&LARGE_SIZE) { 33 << 20 } else { 0 }
     }
 
     fn copy_for(&self, _: &raftkv_log::Entry<'_>, commands: &[&[u8]]) -> Option<Self> {

@@ -15,7 +15,7 @@ use raftkv_base::counted;
 pub use raftkv_json_types::{MemberVerdict, Verdict};
 pub use raftkv_log::health::{ClusterProblem, Severity};
 use raftkv_log::health::{HealthReport, HealthReports};
-use raftkv_log::status::{Lag, MemberHealth, MemberStatus};
+use raftkv_log::status::{Lag, MemberHealth, MemberStatus, Trend};
 use raftkv_log::{MemberId, quorum};
 
 pub(crate) use self::advice::advise;
@@ -272,17 +272,28 @@ impl<'a> Evidence<'a> {
                 "",
                 "run `df` on its machine, and enlarge the volume or move other files away",
             ),
-            MemberHealth::Stuck if self.lag(*id).is_some_and(|lag| lag.is_receiving_snapshot) => problem(
-                ProblemKind::MemberStuck,
-                " until it has received a snapshot",
-                "wait, and run `raftkv status` again",
-            ),
-            MemberHealth::Stuck => problem(
-                ProblemKind::MemberStuck,
-                "",
-                "if it does not catch up, read its log, and check its disk and network",
-            ),
+            MemberHealth::Stuck => {
+                let (detail, action) = self.explain_stuck(*id);
+                problem(ProblemKind::MemberStuck, &detail, action)
+            }
         }
+    }
+
+    /// Returns whether a member that is far behind is catching up, and the action for the operator.
+    fn explain_stuck(&self, id: MemberId) -> (String, &'static str) {
+        const INVESTIGATE: &str = "if it does not catch up, read its log, and check its disk and network";
+        let lag = self.lag(id);
+        let (trend, action) = match lag.and_then(|lag| lag.trend) {
+            Some(Trend::Gaining) => (", but it is gaining ground", "wait, and run `raftkv status` again"),
+            Some(Trend::Losing) => (
+                ", and it is losing ground",
+                "it cannot catch up at this rate: reduce the writes, or give it a faster link or disk",
+            ),
+            Some(Trend::Stalled) => (", and it has made no progress in the last seconds", INVESTIGATE),
+            None => ("", INVESTIGATE),
+        };
+        let is_receiving = lag.is_some_and(|lag| lag.is_receiving_snapshot);
+        (format!("{}{trend}", if is_receiving { " until it has received a snapshot" } else { "" }), action)
     }
 
     /// Returns the details of why a member is unreachable, and the action for the operator.

@@ -40,7 +40,7 @@ fn follower(leader: u64) -> HealthReport {
 /// Returns the reports of a cluster that member 1 leads. The unreachable members send none.
 fn reports(health: &[MemberHealth]) -> HealthReports {
     let all = (1..).zip(health.iter().copied());
-    let lag = |health| Lag { entries: 0, health, votes: true, is_receiving_snapshot: false };
+    let lag = |health| Lag { entries: 0, health, votes: true, is_receiving_snapshot: false, trend: None };
     let lags = all.clone().map(|(id, health)| (MemberId(id), lag(health))).collect();
     let responding = all.filter(|(_, health)| *health != Unreachable);
     let mut reports = HealthReports::from_iter(responding.map(|(id, _)| (MemberId(id), follower(1))));
@@ -170,6 +170,22 @@ fn member_whose_writes_fail_is_not_counted_on() {
         let verdict = judge(MemberId(3), &members(3), &reports);
         assert_eq!((verdict.accepts_writes, verdict.tolerated_failures), (accepts_writes, 0));
         assert!(!verdict.accepts_writes_at(MemberId(id)));
+    }
+}
+
+#[test]
+fn only_a_member_that_gains_gets_advice_to_wait() {
+    for (trend, cause, action) in [
+        (Some(Trend::Gaining), "but it is gaining ground", "wait"),
+        (Some(Trend::Losing), "and it is losing ground", "it cannot catch up"),
+        (Some(Trend::Stalled), "no progress in the last seconds", "if it does not catch up"),
+        (None, "until it has received a snapshot", "if it does not catch up"),
+    ] {
+        let mut reports = reports(&[Healthy, Healthy, Stuck]);
+        let lag = reports.get_mut(&MemberId(1)).unwrap().lags.as_mut().unwrap().get_mut(&MemberId(3)).unwrap();
+        *lag = Lag { trend, is_receiving_snapshot: true, ..*lag };
+        let problem = judge(MemberId(1), &members(3), &reports).problems.remove(0);
+        assert!(problem.cause.ends_with(cause) && problem.action.starts_with(action), "{problem:?}");
     }
 }
 

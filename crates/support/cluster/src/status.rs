@@ -207,6 +207,22 @@ pub struct Lag {
     pub votes: bool,
     /// Whether the leader is sending it a snapshot.
     pub is_receiving_snapshot: bool,
+    /// Whether a [stuck](MemberHealth::Stuck) member is catching up. It is `None` for the first
+    /// three election timeouts, and under a leader of version 0.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trend: Option<Trend>,
+}
+
+/// How the lag of a member has changed in the last seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Trend {
+    /// The member receives its entries or its snapshot faster than clients write.
+    Gaining,
+    /// Clients write at least as fast.
+    Losing,
+    /// The member has acknowledged no entry, and has received no part of a snapshot.
+    Stalled,
 }
 
 impl Lag {

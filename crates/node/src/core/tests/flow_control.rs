@@ -1,11 +1,14 @@
 //! A leader and a follower behind a slow link.
 
 use super::*;
+use crate::core::disk_log::Fetched;
 
 /// Member 1 leads. Heartbeats to member 3 overtake the entries that wait for the link.
 struct SlowFollower {
     cluster: Cluster,
     link: VecDeque<Message>,
+    /// The most bytes that have waited for the link while it drained.
+    peak_bytes: usize,
 }
 
 impl SlowFollower {
@@ -14,7 +17,7 @@ impl SlowFollower {
         cluster.node(1).core.campaign();
         cluster.deliver_all(1);
         assert!(cluster.node(1).core.is_leader());
-        SlowFollower { cluster, link: VecDeque::new() }
+        SlowFollower { cluster, link: VecDeque::new(), peak_bytes: 0 }
     }
 
     /// Lets the leader send a heartbeat. Delivers all messages that do not wait for the link.
@@ -23,6 +26,7 @@ impl SlowFollower {
         loop {
             for id in 1..=3 {
                 self.cluster.handle_ready(id);
+                self.fetch(id);
                 while !self.cluster.node(id).cache.is_empty() {
                     self.cluster.persist(id);
                     self.cluster.handle_ready(id);
@@ -38,6 +42,16 @@ impl SlowFollower {
                     self.cluster.deliver(message);
                 }
             }
+        }
+    }
+
+    /// Keeps only 8 MiB in memory, and reads older entries from the disk when they are needed.
+    fn fetch(&mut self, id: u64) {
+        let TestNode { core, disk, committed, .. } = self.cluster.node(id);
+        core.shrink(committed.last().map_or(0, |entry| entry.index), 8 << 20);
+        for batch in core.update_fetched() {
+            let entries = disk.entries.iter().filter(|entry| (batch.first..=batch.last.index).contains(&entry.index));
+            core.on_fetched(batch, Some(Fetched::new(batch, entries.cloned().collect()).unwrap()));
         }
     }
 
@@ -61,9 +75,14 @@ impl SlowFollower {
     fn catch_up(&mut self) -> Vec<u64> {
         let mut received = Vec::new();
         while let Some(message) = self.link.pop_front() {
+            self.peak_bytes = self.peak_bytes.max(self.waiting_bytes());
             received.extend(message.entries.iter().map(|entry| entry.index));
             self.cluster.deliver(message);
+            // The second heartbeat repeats a probe that has waited for a fetch.
             self.tick();
+            if self.link.is_empty() {
+                self.tick();
+            }
         }
         let last = self.cluster.node(1).core.last_index();
         assert_eq!(self.cluster.node(3).core.last_index(), last, "member 3 has all entries");
@@ -80,6 +99,7 @@ fn slow_follower_receives_each_entry_once() {
     assert!((8 << 20..24 << 20).contains(&slow.waiting_bytes()), "{} bytes wait", slow.waiting_bytes());
     let last = slow.cluster.node(1).core.last_index();
     assert_eq!(slow.catch_up(), (first..=last).collect::<Vec<_>>());
+    assert!(slow.peak_bytes < 24 << 20, "{} bytes from the disk have waited", slow.peak_bytes);
 }
 
 /// The transport does not report each loss.

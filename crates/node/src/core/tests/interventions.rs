@@ -95,6 +95,7 @@ fn target_without_whole_log_gets_no_timeout_now() {
 fn replication_resumes_after_the_sent_snapshot() {
     let mut core = leader();
     core.shrink(2, 0);
+    core.compact(2);
     core.propose(write(1)).unwrap();
     settle(&mut core, &[2]);
     respond(&mut core, 3, MsgHeartbeatResponse, 0);

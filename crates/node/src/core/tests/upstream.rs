@@ -81,6 +81,7 @@ fn late_rejection_may_cost_a_needless_snapshot() {
         let mut late = LateRejection::new();
         let matched = late.acknowledged.end - 1;
         late.leader().shrink(matched, 0);
+        late.leader().compact(matched);
         late.deliver_rejection();
 
         let snapshot = late.cluster.network.pop().unwrap();

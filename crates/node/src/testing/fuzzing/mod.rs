@@ -18,7 +18,7 @@ use raftkv_wal::Append;
 use raftkv_wal::snapshot::Meta;
 
 use self::choices::{any_change, any_message};
-use crate::core::{Configuration, Core, Effects, Start};
+use crate::core::{Configuration, Core, Effects, MemoryLog, Start};
 use crate::formats::forward::Forward;
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
@@ -354,11 +354,12 @@ impl TestNode {
         if self.core.is_restoring() || meta.index <= self.disk.snapshot.index {
             return;
         }
-        let keep_from = meta.index.saturating_sub(kept % 8).max(self.core.compacted_to().index);
-        if keep_from > self.core.compacted_to().index {
+        let keep_from = meta.index.saturating_sub(kept % 8).max(self.core.memory_start().index);
+        if keep_from > self.core.memory_start().index {
             self.writing.push_back(DiskWrite::Compaction(keep_from));
         }
         self.core.shrink(keep_from, 0);
+        self.core.compact(keep_from);
         self.disk.snapshot = meta;
     }
 
@@ -377,10 +378,9 @@ impl Disk {
         let members = Members::new(MemberId(ID), &snapshot, BTreeMap::new(), false);
         let start = Start {
             id: MemberId(ID),
-            base,
+            log: MemoryLog::new(base, entries),
             applied: metadata(&snapshot),
             hard_state,
-            entries,
             election_ticks: 10,
             seed: 7,
             message_bytes_max: 1 << 20,

@@ -1,0 +1,162 @@
+//! The part of the log that has left memory, but that a leader can still read from its WAL.
+//!
+//! Entries leave memory in *batches* of one term. For each batch, only the term, the size and the
+//! log hashes at both ends stay, because raft and flow control need them at once. The entries
+//! themselves are *fetched* in the background, a whole batch at a time.
+//!
+//! For example, a follower needs entry 120, of the batch from 101 to 150. Raft is told that the
+//! entries are temporarily unavailable, and sends nothing. The node fetches the batch, raft's next
+//! attempt succeeds, and the batch is evicted once entry 150 is sent.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raft::StorageError;
+use raft::eraftpb::Entry;
+use raftkv_cluster::LogPosition;
+
+use super::log_hash::extend_hash;
+
+/// The batches between the start of the log and the entries in memory.
+#[derive(Debug, Default)]
+pub struct DiskLog {
+    /// The position just before the first batch.
+    start: LogPosition,
+    batches: VecDeque<Batch>,
+    /// The results of fetches, by the first index of the batch. `None` stands for a failure.
+    fetched: BTreeMap<u64, Option<Fetched>>,
+}
+
+/// Contiguous entries of one term. They are committed and durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Batch {
+    pub first: u64,
+    pub last: LogPosition,
+    /// The log hashes before the first entry, and through the last one.
+    previous_hash: u64,
+    hash: u64,
+    /// The cumulative size of the batches before this one, and including this one.
+    start_bytes: u64,
+    end_bytes: u64,
+}
+
+/// The entries of a batch, and the log hash through each.
+#[derive(Debug)]
+pub struct Fetched {
+    entries: Vec<Entry>,
+    hashes: Vec<u64>,
+}
+
+impl Fetched {
+    /// Returns `None` unless `entries` have the hash with which `batch` has left memory.
+    pub fn new(batch: Batch, entries: Vec<Entry>) -> Option<Self> {
+        let mut hashes = Vec::with_capacity(entries.len());
+        let mut hash = batch.previous_hash;
+        for entry in &entries {
+            hash = extend_hash(hash, entry);
+            hashes.push(hash);
+        }
+        (hash == batch.hash).then_some(Fetched { entries, hashes })
+    }
+}
+
+impl DiskLog {
+    /// Creates a log without batches, which begins after `start`.
+    pub fn new(start: LogPosition) -> Self {
+        DiskLog { start, ..DiskLog::default() }
+    }
+
+    /// Returns the position just before the first entry.
+    pub fn start(&self) -> LogPosition {
+        self.start
+    }
+
+    /// Appends the batch that ends at `last`, and takes `bytes` in the WAL.
+    pub fn push(&mut self, last: LogPosition, bytes: u64, previous_hash: u64, hash: u64) {
+        let first = self.batches.back().map_or(self.start.index, |batch| batch.last.index) + 1;
+        let start_bytes = self.end_bytes();
+        self.batches.push_back(Batch { first, last, previous_hash, hash, start_bytes, end_bytes: start_bytes + bytes });
+    }
+
+    /// Drops all batches that have an entry up to `index`.
+    pub fn compact(&mut self, index: u64) {
+        self.trim(self.batch(index).map_or(index, |batch| batch.last.index), 0);
+    }
+
+    /// Drops the oldest batches until the rest fits in `bytes_max`, but no entry after `index`.
+    pub fn trim(&mut self, index: u64, bytes_max: u64) {
+        let end_bytes = self.end_bytes();
+        let is_dropped = |batch: &mut Batch| batch.last.index <= index && end_bytes - batch.start_bytes > bytes_max;
+        while let Some(batch) = self.batches.pop_front_if(is_dropped) {
+            self.start = batch.last;
+            self.fetched.remove(&batch.first);
+        }
+    }
+
+    /// Adds `offset` to all log hashes. No batch may be fetched.
+    pub fn shift_hashes(&mut self, offset: u64) {
+        for batch in &mut self.batches {
+            batch.previous_hash = batch.previous_hash.wrapping_add(offset);
+            batch.hash = batch.hash.wrapping_add(offset);
+        }
+    }
+
+    /// Returns the batch that has the entry at `index`.
+    pub fn batch(&self, index: u64) -> Option<Batch> {
+        // Most calls are for an entry in memory.
+        if index <= self.start.index || index > self.batches.back()?.last.index {
+            return None;
+        }
+        Some(self.batches[self.batches.partition_point(|batch| batch.last.index < index)])
+    }
+
+    /// Returns the term of the entry at `index`, which may be the one at the start.
+    pub fn term(&self, index: u64) -> Option<u64> {
+        if index == self.start.index { Some(self.start.term) } else { Some(self.batch(index)?.last.term) }
+    }
+
+    /// Returns the log hash through `index`, if the next entry is fetched or begins a batch.
+    pub fn hash(&self, index: u64) -> Option<u64> {
+        let batch = self.batch(index + 1)?;
+        let Some(nth) = index.checked_sub(batch.first) else { return Some(batch.previous_hash) };
+        Some(self.fetched.get(&batch.first)?.as_ref()?.hashes[nth as usize])
+    }
+
+    /// Returns the entries from `index` to the end of its batch.
+    ///
+    /// After a failed fetch, they count as compacted, so raft sends a snapshot instead.
+    pub fn entries(&self, index: u64) -> Result<&[Entry], StorageError> {
+        let batch = self.batch(index).ok_or(StorageError::Compacted)?;
+        match self.fetched.get(&batch.first) {
+            Some(Some(fetched)) => Ok(&fetched.entries[(index - batch.first) as usize..]),
+            Some(None) => Err(StorageError::Compacted),
+            None => Err(StorageError::LogTemporarilyUnavailable),
+        }
+    }
+
+    /// Estimates the size of the entries after `index`, as if those of a batch had equal sizes.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let Some(batch) = self.batch(index.max(self.start.index) + 1) else { return 0 };
+        let count = batch.last.index + 1 - batch.first;
+        let remaining = (batch.last.index - index).min(count);
+        (batch.end_bytes - batch.start_bytes) * remaining / count + self.end_bytes() - batch.end_bytes
+    }
+
+    /// Whether the result of a fetch of this batch is in memory.
+    pub fn is_fetched(&self, batch: Batch) -> bool {
+        self.fetched.contains_key(&batch.first)
+    }
+
+    /// Stores the result of a fetch.
+    pub fn insert(&mut self, batch: Batch, fetched: Option<Fetched>) {
+        self.fetched.insert(batch.first, fetched);
+    }
+
+    /// Evicts all fetched batches but these.
+    pub fn retain(&mut self, batches: &[Batch]) {
+        self.fetched.retain(|first, _| batches.iter().any(|batch| batch.first == *first));
+    }
+
+    fn end_bytes(&self) -> u64 {
+        self.batches.back().map_or(0, |last| last.end_bytes)
+    }
+}

@@ -1,0 +1,45 @@
+//! Finds the batches of the [`DiskLog`](super::disk_log::DiskLog) that followers are waiting for.
+//!
+//! Raft needs no notification when a batch arrives. Flow control retries in the next iteration, and
+//! raft repeats a probe after the next heartbeat.
+
+use raft::ProgressState;
+
+use super::Core;
+use super::disk_log::{Batch, Fetched};
+
+impl Core {
+    /// Evicts the fetched batches that no follower needs next. Returns the batches to fetch.
+    ///
+    /// Call it after the messages of an iteration are sent, because they need the batches' hashes.
+    pub fn update_fetched(&mut self) -> Vec<Batch> {
+        let disk = &self.raft.store().disk;
+        let mut needed = Vec::new();
+        let mut missing = Vec::new();
+        for (_, progress) in self.raft.peers().filter(|_| self.is_leader()) {
+            let Some(batch) = disk.batch(progress.next_idx) else { continue };
+            // A follower that is down never responds to its probe.
+            let is_waiting = match progress.state {
+                ProgressState::Probe => !progress.paused,
+                ProgressState::Replicate => true,
+                ProgressState::Snapshot => continue,
+            };
+            needed.push(batch);
+            if is_waiting && !disk.is_fetched(batch) {
+                missing.push(batch);
+            }
+        }
+        self.raft.mut_store().disk.retain(&needed);
+        missing
+    }
+
+    /// Whether `batch` is still part of the log.
+    pub fn has_batch(&self, batch: Batch) -> bool {
+        self.raft.store().disk.batch(batch.first) == Some(batch)
+    }
+
+    /// Provides the entries of a batch. With `None`, the followers that need it get a snapshot.
+    pub fn on_fetched(&mut self, batch: Batch, fetched: Option<Fetched>) {
+        self.raft.mut_store().disk.insert(batch, fetched);
+    }
+}
