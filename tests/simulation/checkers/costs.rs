@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_log::StateMachine as _;
 use raftkv_log::status::SnapshotStatus;
 use raftkv_node::SMALL_STATE_BYTES;
+use raftkv_node::snapshots::retention::EXCESS_BYTES_MAX;
 use raftkv_store::Consistency;
 use raftkv_wal::disk::Disk as _;
 use tokio::task::JoinHandle;
@@ -202,9 +204,9 @@ pub fn check_disks(world: &World) -> Result<(), String> {
 
 /// Checks that a follower has compacted its log behind its newest snapshot.
 ///
-/// Of the entries that the snapshot covers, a follower keeps only the tail that it holds in memory:
-/// an eighth of `snapshot_log_bytes`. A leader keeps more for slow followers, so only the much wider
-/// limit of [`check_disks`] applies to it.
+/// Of the entries that the snapshot covers, a follower keeps the tail that it holds in memory, an
+/// eighth of `snapshot_log_bytes`, and what the size of its state justifies. A leader keeps more for
+/// slow followers, so only the much wider limit of [`check_disks`] applies to it.
 pub fn check_compaction(world: &World, id: u64, snapshot: &SnapshotStatus) -> Result<(), String> {
     let host = &world.hosts[&id];
     let Some(process) = &host.process else { return Ok(()) };
@@ -217,7 +219,12 @@ pub fn check_compaction(world: &World, id: u64, snapshot: &SnapshotStatus) -> Re
     count_reached("probe: the log behind a follower's snapshot");
     let log_bytes = world.oracle.bytes_after(snapshot.log_from - 1);
     let covered_bytes = log_bytes - world.oracle.bytes_after(snapshot.index);
-    let bytes_max = host.settings.snapshot_log_bytes / 8;
+    let mut bytes_max = host.settings.snapshot_log_bytes / 8;
+    if EXCESS_BYTES_MAX.is_tiny() {
+        // If the state has shrunk since the snapshot, the log follows a whole segment at a time.
+        let state_bytes = process.handle.read_stale(|store| store.size_bytes() + store.history_bytes());
+        bytes_max += state_bytes + host.settings.segment_bytes;
+    }
     if covered_bytes > bytes_max {
         return Err(format!("host {id} keeps {covered_bytes} bytes behind {snapshot:?}, more than {bytes_max}"));
     }
