@@ -48,6 +48,10 @@ pub trait Disk: Send + Sync {
     fn is_mount_point(&self, _dir: &Path) -> bool {
         false
     }
+    /// Returns whether overwriting a file needs free space that a newly allocated file would not.
+    fn is_copy_on_write(&self, _path: &Path) -> Result<bool, DiskError> {
+        Ok(false)
+    }
     /// Returns an open directory that was moved, replaced or mounted over, if any. One whose path
     /// leads to another store takes precedence.
     fn moved_dir(&self) -> Option<MovedDir> {
@@ -294,6 +298,15 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&mut self, len: u64) -> Result<(), DiskError> {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = crate::copy_on_write::turn_off(&self.file) {
+            tracing::warn!(
+                %error,
+                path = %self.path.display(),
+                "cannot turn off copy-on-write for a WAL segment, so a full disk would stop this member; \
+                 check that the directory has no compression attribute"
+            );
+        }
         let allocated = match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
             // The file system cannot preallocate, so write zeros. `OPNOTSUPP` and `NOTSUP` are the
             // same on Linux, but not on macOS.

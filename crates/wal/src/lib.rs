@@ -27,6 +27,8 @@
 #![cfg(unix)]
 #![warn(clippy::disallowed_types)]
 
+#[cfg(target_os = "linux")]
+mod copy_on_write;
 pub mod disk;
 mod error;
 pub mod identity;

@@ -293,6 +293,12 @@ impl Disk for LockedDisk {
         RealDisk.is_mount_point(dir)
     }
 
+    #[cfg(target_os = "linux")]
+    fn is_copy_on_write(&self, path: &Path) -> Result<bool, DiskError> {
+        let file = self.locate(path).and_then(|(dir, name)| open_at(&dir, name, OFlags::RDONLY));
+        file.and_then(|file| crate::copy_on_write::is_on(&file)).map_err(failed("read the attributes of", path))
+    }
+
     fn is_temporary(&self) -> bool {
         self.durability == Durability::Temporary
     }

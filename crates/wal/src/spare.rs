@@ -29,6 +29,18 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
     Ok(disk.remove_if_exists(&dir.join(NAME))?)
 }
 
+/// Returns whether the log can overwrite a file on a full disk. On btrfs, that is false for a file
+/// of version 0.4, and for a copy. If the check fails, a new file is the safe choice.
+fn reserves_space(disk: &dyn Disk, path: &Path) -> bool {
+    match disk.is_copy_on_write(path) {
+        Ok(is_copy_on_write) => !is_copy_on_write,
+        Err(error) => {
+            tracing::warn!(%error, "cannot reuse a WAL segment; preallocating a new one");
+            false
+        }
+    }
+}
+
 /// The spare segment of a log.
 pub struct Spare {
     disk: Arc<dyn Disk>,
@@ -61,8 +73,8 @@ impl Spare {
         disk.remove_if_exists(&dir.join(UNFINISHED))?;
         disk.remove_if_exists(&draft_path(&dir))?;
         let state = match disk.size(&dir.join(NAME))? {
-            Some(size) if size == segment_bytes => SpareState::Ready,
-            // The earlier run used another segment size.
+            Some(size) if size == segment_bytes && reserves_space(disk.as_ref(), &dir.join(NAME)) => SpareState::Ready,
+            // The earlier run used another segment size, or left copy-on-write on.
             Some(_) => {
                 disk.remove(&dir.join(NAME))?;
                 SpareState::Absent
@@ -103,10 +115,13 @@ impl Spare {
     }
 
     /// Turns an old segment into the spare, or removes it if a spare is ready or being prepared, or
-    /// if its size is not the configured one. The caller syncs the directory.
+    /// if it has another size or is copy-on-write. The caller syncs the directory.
     pub fn recycle(&self, old_segment: &Path) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if *state == SpareState::Absent && self.disk.size(old_segment)? == Some(self.segment_bytes) {
+        if *state == SpareState::Absent
+            && self.disk.size(old_segment)? == Some(self.segment_bytes)
+            && reserves_space(self.disk.as_ref(), old_segment)
+        {
             self.disk.rename(old_segment, &self.dir.join(NAME))?;
             self.set_state(&mut state, SpareState::Ready);
             self.set_full(false);
@@ -253,6 +268,20 @@ mod tests {
             assert_eq!((disk.size(old).unwrap(), disk.list(DIR.as_ref()).unwrap().len()), (None, recycled));
             assert_eq!(spare.disk_bytes(), SEGMENT_BYTES * recycled as u64);
         }
+    }
+
+    #[test]
+    fn copy_on_write_files_are_not_reused() {
+        let disk = MemoryDisk::new();
+        let old = Path::new("/data/wal/old");
+        open(&disk, SEGMENT_BYTES).prepare().unwrap();
+        disk.set_content(old, vec![7; SEGMENT_BYTES as usize]);
+        disk.set_copy_on_write();
+
+        let spare = open(&disk, SEGMENT_BYTES);
+        assert_eq!((spare.available_bytes(), disk.used_bytes()), (0, SEGMENT_BYTES), "the spare is gone");
+        spare.recycle(old).unwrap();
+        assert_eq!((spare.available_bytes(), disk.used_bytes()), (0, 0), "so is the old segment");
     }
 
     #[test]

@@ -32,6 +32,7 @@ struct Shared {
     syncs: u64,
     deletions: u64,
     moved_dir: Option<MovedDir>,
+    is_copy_on_write: bool,
     fail_at: Option<u64>,
     stop_at: Option<u64>,
     crashes: u64,
@@ -84,6 +85,12 @@ impl MemoryDisk {
     /// those of a directory that is held open.
     pub fn set_moved_dir(&self, dir: Option<MovedDir>) {
         self.shared().moved_dir = dir;
+    }
+
+    /// Reports all files as copy-on-write from now on.
+    #[cfg(test)]
+    pub fn set_copy_on_write(&self) {
+        self.shared().is_copy_on_write = true;
     }
 
     /// Returns the number of files that were removed or renamed so far.
@@ -416,6 +423,10 @@ impl Disk for MemoryDisk {
     fn free_bytes(&self, _: &Path) -> Result<u64, DiskError> {
         let used = self.used_bytes();
         Ok(self.shared().capacity_bytes.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
+    }
+
+    fn is_copy_on_write(&self, _: &Path) -> Result<bool, DiskError> {
+        Ok(self.shared().is_copy_on_write)
     }
 
     fn moved_dir(&self) -> Option<MovedDir> {
