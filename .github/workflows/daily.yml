@@ -72,6 +72,32 @@ jobs:
           name: chaos
           path: target/chaos
 
+  file-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        file-system: [ext4, xfs, btrfs]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      TEST_FILE_SYSTEM: ${{ matrix.file-system }}
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+      - run: .ci/install-tools system btrfs-progs xfsprogs
+      - run: .ci/install-tools python redis==8.2.1
+      - run: |
+          . .ci/env.sh
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/e2e disk::full::
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/chaos --only disk-full,power-cut,kill \
+            --file-system "$TEST_FILE_SYSTEM" --minutes 5 --seed "$SEED"
+      - if: failure()
+        run: sudo chown -R "$USER" target
+      - if: failure()
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: chaos-${{ matrix.file-system }}
+          path: target/chaos
+
   overload:
     runs-on: ubuntu-24.04
     timeout-minutes: 60

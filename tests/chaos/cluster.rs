@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::disk::Disk;
 use crate::harness::{Node, Response, free_port, must_run, write_private};
 use crate::network::Network;
-use crate::options::Options;
+use crate::options::{FileSystem, Options};
 use crate::random::Random;
 use crate::run::{Endpoint, Run, poll, send_request, status};
 use crate::tools::Tools;
@@ -118,7 +118,8 @@ pub struct Cluster<'a> {
     pub tools: Tools,
     pub network: &'a Network,
     home: &'a Path,
-    has_disks: bool,
+    /// It is `None` if the members have no disks of their own.
+    file_system: Option<FileSystem>,
     worker_threads: usize,
     /// URLs of all current and former members, in the order of their IDs. So new members get an
     /// outdated list, as in practice.
@@ -143,7 +144,7 @@ impl<'a> Cluster<'a> {
             tools,
             network,
             home,
-            has_disks,
+            file_system: has_disks.then_some(options.file_system),
             worker_threads: options.worker_threads(),
             urls: Vec::new(),
             removed_logs: Vec::new(),
@@ -166,7 +167,10 @@ impl<'a> Cluster<'a> {
         let (redis_port, listen) = (free_port(), free_port());
         let listen = self.network.add_proxy(id, port, listen)?;
         let home = self.home.join(format!("member-{id}"));
-        let disk = if self.has_disks { Some(Disk::new(home.with_extension("img"), &home)?) } else { None };
+        let disk = self
+            .file_system
+            .map(|file_system| Disk::new(file_system, home.with_extension("img"), &home))
+            .transpose()?;
         fs::create_dir_all(&home)?;
         let mut flags: Vec<String> = FLAGS.iter().map(ToString::to_string).collect();
         flags.push(format!("--worker-threads={}", self.worker_threads));

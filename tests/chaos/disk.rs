@@ -1,4 +1,4 @@
-//! A separate disk for a member: a small ext4 file system in a file, mounted at the data directory.
+//! A separate disk for a member: a small file system in a file, mounted at the data directory.
 //! It can be filled. Its power can be cut, and then only synced data is left after the next mount.
 
 use std::fs::File;
@@ -9,25 +9,28 @@ use std::time::Duration;
 use anyhow::Context as _;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
+use crate::options::FileSystem;
 use crate::run::poll;
-use crate::tools::run_command;
+use crate::tools::{run_command, stdout_of};
 
-/// Space for four segments of 16 MiB, and snapshots.
-const SIZE_BYTES: u64 = 160 << 20;
+/// Space for several segments of 16 MiB, and snapshots. XFS needs at least 300 MB.
+const SIZE_BYTES: u64 = 320 << 20;
 
 #[derive(Debug)]
 pub struct Disk {
+    file_system: FileSystem,
     data: PathBuf,
     pub mounted_at: PathBuf,
 }
 
 impl Disk {
     /// Creates and mounts an empty disk.
-    pub fn new(data: PathBuf, mounted_at: &Path) -> anyhow::Result<Self> {
+    pub fn new(file_system: FileSystem, data: PathBuf, mounted_at: &Path) -> anyhow::Result<Self> {
         File::create(&data)?.set_len(SIZE_BYTES)?;
-        run_command(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&data))?;
+        let no_reserve = (file_system == FileSystem::Ext4).then_some("-m0");
+        run_command(Command::new(format!("mkfs.{}", file_system.name())).arg("-q").args(no_reserve).arg(&data))?;
         std::fs::create_dir_all(mounted_at)?;
-        let disk = Disk { data, mounted_at: mounted_at.to_owned() };
+        let disk = Disk { file_system, data, mounted_at: mounted_at.to_owned() };
         disk.mount()?;
         Ok(disk)
     }
@@ -35,7 +38,12 @@ impl Disk {
     /// Mounts the disk. It rarely writes its journal, so that unsynced data does not survive by
     /// chance.
     fn mount(&self) -> anyhow::Result<()> {
-        let options = "loop,commit=300,noauto_da_alloc";
+        let options = match self.file_system {
+            FileSystem::Ext4 => "loop,commit=300,noauto_da_alloc",
+            FileSystem::Btrfs => "loop,commit=300",
+            // The interval is a setting of the whole machine, and 30 s by default.
+            FileSystem::Xfs => "loop",
+        };
         run_command(Command::new("mount").args(["-o", options]).arg(&self.data).arg(&self.mounted_at))
     }
 
@@ -50,7 +58,13 @@ impl Disk {
 
     /// Cuts the power: no later write reaches the disk.
     pub fn cut(&self, power_cut: &Path) -> anyhow::Result<()> {
-        run_command(Command::new(power_cut).arg(&self.mounted_at))
+        if self.file_system != FileSystem::Btrfs {
+            return run_command(Command::new(power_cut).arg(&self.mounted_at));
+        }
+        // Most kernels cannot shut btrfs down, so its device has to fail instead.
+        let device =
+            stdout_of(Command::new("findmnt").args(["--noheadings", "--output=SOURCE"]).arg(&self.mounted_at))?;
+        run_command(Command::new(power_cut).arg(device.trim()))
     }
 
     /// Restores the power. No process may use the disk yet.

@@ -54,7 +54,8 @@ fn main() -> ExitCode {
     }
     let mut faults = options.faults();
     faults.retain(|fault| {
-        tools::missing(*fault).is_none_or(|what| require(&format!("{what} for the {} fault", fault.name()), false))
+        tools::missing(*fault, options.file_system)
+            .is_none_or(|what| require(&format!("{what} for the {} fault", fault.name()), false))
     });
     if faults.iter().any(|fault| fault.needs_root()) {
         match tools::with_own_namespaces() {

@@ -102,6 +102,21 @@ impl Fault {
     }
 }
 
+/// The file system of the members' own disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum FileSystem {
+    Ext4,
+    Xfs,
+    Btrfs,
+}
+
+impl FileSystem {
+    /// Returns the name on the command line, which `mkfs` uses too.
+    pub fn name(self) -> String {
+        self.to_possible_value().expect("every file system has a name").get_name().to_owned()
+    }
+}
+
 /// Injects faults into a cluster of real processes while clients write and read through every
 /// member. Then repairs the cluster and checks that no acknowledged write is lost and that the
 /// history is linearizable.
@@ -136,6 +151,9 @@ pub struct Options {
     /// Inject all faults, including those that need root
     #[arg(long, conflicts_with = "only")]
     pub all: bool,
+    /// File system of the disks for disk-full and power-cut
+    #[arg(long, value_enum, default_value_t = FileSystem::Ext4)]
+    pub file_system: FileSystem,
     /// Number of clients. Client 0 uses HTTP, 1 the JSON gateway, 2 gRPC, 3 Redis, and so on
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(4..=64))]
     pub clients: u64,
@@ -262,6 +280,7 @@ impl Options {
         add("minutes", self.minutes.map(|minutes| minutes.to_string()));
         add("kills", self.kills.map(|kills| kills.to_string()));
         add("partitions", self.partitions.map(|partitions| partitions.to_string()));
+        add("file-system", (self.file_system != FileSystem::Ext4).then(|| self.file_system.name()));
         add("clients", (self.clients != 8).then(|| self.clients.to_string()));
         add("rate", (self.rate != 600).then(|| self.rate.to_string()));
         add("binary", self.binary.clone());

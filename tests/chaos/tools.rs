@@ -7,14 +7,14 @@ use std::process::{Command, ExitCode, Stdio};
 use anyhow::{Context as _, ensure};
 use raftkv_test_support::threads::can_stop_threads;
 
-use crate::options::Fault;
+use crate::options::{Fault, FileSystem};
 use crate::requirements::succeeds;
 
 /// Set in the process that runs in its own namespaces.
 const MARK: &str = "CHAOS_OWN_NAMESPACES";
 
 /// Returns the tool or privilege that a fault needs and the host lacks, if any.
-pub fn missing(fault: Fault) -> Option<&'static str> {
+pub fn missing(fault: Fault, file_system: FileSystem) -> Option<&'static str> {
     // LD_PRELOAD and the shutdown ioctl need glibc and Linux.
     if fault.needs_c_compiler() && !cfg!(all(target_os = "linux", target_env = "gnu")) {
         return Some("Linux with glibc");
@@ -38,8 +38,8 @@ pub fn missing(fault: Fault) -> Option<&'static str> {
         let has_tools = succeeds("nft --version") && succeeds("ip -V");
         return (!has_tools).then_some("the programs nft and ip");
     }
-    let has_loops = Path::new("/dev/loop-control").exists() && succeeds("mkfs.ext4 -V");
-    (!has_loops || !succeeds("ip -V")).then_some("loop devices and the programs mkfs.ext4 and ip")
+    let has_loops = Path::new("/dev/loop-control").exists() && succeeds(&format!("mkfs.{} -V", file_system.name()));
+    (!has_loops || !succeeds("ip -V")).then_some("loop devices, ip, and the mkfs program of the file system")
 }
 
 /// Runs this program again in its own mount and network namespaces and returns its exit code.

@@ -1,28 +1,116 @@
 //! Tests a node whose disk fills up. It rejects writes, serves reads, and accepts writes again once
 //! there is space.
+//!
+//! The variable `TEST_FILE_SYSTEM` selects the file system: `ext4`, `xfs` or `btrfs`. Without it,
+//! the tests use a tmpfs, which needs no root, or ext4 if they restart the node.
 
-use std::fs;
 use std::path::Path;
+use std::{env, fs};
 
+use super::loop_disk::{self, LoopDisk};
 use crate::harness::{Node, free_port, request, run, wait_for, wait_ready};
 use crate::requirements::require_mount_namespace;
 
-/// Starts a node whose data directory is on a tmpfs of this size at `dir`. Returns `None` if the test
-/// is skipped.
-fn start_on_small_disk(dir: &Path, size: &str, port: u16) -> Option<Node> {
+fn selected_file_system() -> Option<String> {
+    env::var("TEST_FILE_SYSTEM").ok()
+}
+
+fn node_at(dir: &Path, port: u16) -> Node {
     let mut node = Node::at(1, &format!("http://127.0.0.1:{}", free_port()), &dir.join("data"), &[]);
     (node.port, node.log) = (port, dir.with_extension("log"));
-    node.mount_tmpfs(require_mount_namespace()?, dir, size);
+    node
+}
+
+/// Starts a node whose data directory is on a tmpfs at `dir`. Returns `None` if the test is skipped.
+fn start_on_tmpfs(dir: &Path, size_mib: u64, port: u16) -> Option<Node> {
+    let mut node = node_at(dir, port);
+    node.mount_tmpfs(require_mount_namespace()?, dir, &format!("{size_mib}m"));
     node.start();
     Some(node)
+}
+
+/// Does the same on the selected file system. The disk must outlive the node.
+fn start_on_small_disk(dir: &Path, size_mib: u64, port: u16) -> Option<(Option<LoopDisk>, Node)> {
+    let Some(file_system) = selected_file_system() else {
+        return Some((None, start_on_tmpfs(dir, size_mib, port)?));
+    };
+    let disk = LoopDisk::mount(dir, &file_system)?;
+    disk.leave_free(size_mib << 20);
+    let mut node = node_at(dir, port);
+    node.start();
+    Some((Some(disk), node))
+}
+
+/// Starts a node on a disk that keeps its files when the node stops.
+fn start_on_loop_disk(dir: &Path) -> Option<(LoopDisk, Node)> {
+    let disk = LoopDisk::mount(dir, selected_file_system().as_deref().unwrap_or("ext4"))?;
+    disk.leave_free(100 << 20);
+    let mut node = node_at(dir, free_port());
+    node.start();
+    node.wait_ready();
+    wait_for("the spare segment", || node.dir.join("wal/spare").exists().then_some(()));
+    Some((disk, node))
+}
+
+/// Checks that the node serves reads and deletions on a disk without a free block, also after a
+/// crash.
+fn fill_and_use(disk: &LoopDisk, node: &mut Node) {
+    for key in ["kept", "first", "second"] {
+        node.must_put(key, "value");
+    }
+    disk.fill();
+    // These appends overwrite the same blocks of the segment again and again.
+    for n in 0..100 {
+        let status = node.put(&format!("new-{n}"), [7; 200]).map(|response| response.status);
+        assert!(matches!(status, Ok(204 | 507)), "{status:?}\n{}", node.log());
+    }
+    for key in ["first", "second"] {
+        assert_eq!(node.must_get("kept"), b"value");
+        let deleted = request("DELETE", node.port, &format!("/v1/kv/{key}"), b"").unwrap();
+        assert!(deleted.status < 300, "{}\n{}", deleted.text(), node.log());
+        node.kill();
+        node.start();
+        node.wait_ready();
+        assert_eq!(node.get(key).unwrap().status, 404);
+    }
+}
+
+#[test]
+fn disk_without_free_block_allows_deletions() {
+    let root = tempfile::tempdir().unwrap();
+    let Some((disk, mut node)) = start_on_loop_disk(&root.path().join("disk")) else { return };
+    fill_and_use(&disk, &mut node);
+}
+
+/// On btrfs, the copied segments are copy-on-write, like those of version 0.4.
+#[test]
+fn copied_log_gets_segments_that_reserve_space() {
+    let root = tempfile::tempdir().unwrap();
+    let Some((disk, mut node)) = start_on_loop_disk(&root.path().join("disk")) else { return };
+    assert_eq!(node.stop(), Some(0));
+    let original = disk.mounted.join("original");
+    fs::rename(&node.dir, &original).unwrap();
+    assert!(loop_disk::run(
+        "cp",
+        &["-R".as_ref(), "--reflink=never".as_ref(), "--sparse=never".as_ref(), &original, &node.dir]
+    ));
+    fs::remove_dir_all(original).unwrap();
+    node.start();
+    node.wait_ready();
+
+    // The second segment would be the copied spare.
+    let segment = |id: u64| node.dir.join(format!("wal/{id:016x}.wal"));
+    while !segment(2).exists() {
+        node.must_put("large", vec![7; 1 << 20]);
+    }
+    fill_and_use(&disk, &mut node);
 }
 
 #[test]
 fn filling_disk_is_reported_before_writes_fail() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
-    fs::create_dir(&dir).unwrap();
-    let Some(node) = start_on_small_disk(&dir, "80m", free_port()) else { return };
+    let Some(node) = start_on_tmpfs(&dir, 80, free_port()) else { return };
     wait_ready(node.port);
     // Two segments and the filler leave 36 MiB, which is enough for an empty store.
     let filler = node.path(&dir).join("filler");
@@ -46,9 +134,8 @@ fn filling_disk_is_reported_before_writes_fail() {
 fn full_disk_rejects_writes_and_serves_reads() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
-    fs::create_dir(&dir).unwrap();
     let port = free_port();
-    let Some(node) = start_on_small_disk(&dir, "56m", port) else { return };
+    let Some((_disk, node)) = start_on_small_disk(&dir, 56, port) else { return };
     wait_ready(port);
     let status = || request("GET", port, "/status", b"").unwrap().json();
     // The log segment and the spare segment take 32 of 56 MiB. The filler leaves no space for a
@@ -93,9 +180,8 @@ fn full_disk_rejects_writes_and_serves_reads() {
 fn disk_filled_under_load_can_be_freed() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
-    fs::create_dir(&dir).unwrap();
     let port = free_port();
-    let Some(mut node) = start_on_small_disk(&dir, "40m", port) else { return };
+    let Some((_disk, mut node)) = start_on_small_disk(&dir, 40, port) else { return };
     wait_ready(port);
     let log = &dir.with_extension("log");
     std::thread::scope(|scope| {

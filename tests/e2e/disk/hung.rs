@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,52 +13,17 @@ use raftkv_etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveRespo
 use raftkv_test_support::grpc;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::loop_disk::{LoopDisk, run};
 use crate::harness::{
     Cluster, KillOnDrop, Node, StopOnDrop, block_on, command, raftkv, request, wait_for, wait_for_or, write_until,
 };
 use crate::requirements::{require, require_program};
 
-/// A file system on a loop device, which can be frozen.
-struct LoopDisk {
-    mounted: PathBuf,
-}
-
-impl LoopDisk {
-    /// Returns `None` if the test is skipped.
-    fn mount(dir: &Path) -> Option<Self> {
-        let (file, mounted) = (dir.with_extension("ext4"), dir.to_owned());
-        fs::create_dir(dir).unwrap();
-        File::create(&file).unwrap().set_len(200 << 20).unwrap();
-        let is_mounted = run("mkfs.ext4", &["-q".as_ref(), &file])
-            && run("mount", &["-o".as_ref(), "loop".as_ref(), &file, &mounted]);
-        // Some containers permit mounting but not freezing.
-        let disk = is_mounted.then_some(LoopDisk { mounted }).filter(|disk| disk.freeze().is_some());
-        require("root, a loop device, mkfs.ext4 and fsfreeze", disk.is_some()).then_some(disk)?
-    }
-
-    /// Blocks all writes until the returned value is dropped.
-    fn freeze(&self) -> Option<Frozen> {
-        run("fsfreeze", &["--freeze".as_ref(), &self.mounted]).then(|| Frozen(self.mounted.clone()))
-    }
-}
-
-impl Drop for LoopDisk {
-    fn drop(&mut self) {
-        run("umount", &[&self.mounted]);
-    }
-}
-
-struct Frozen(PathBuf);
-
-impl Drop for Frozen {
-    fn drop(&mut self) {
-        run("fsfreeze", &["--unfreeze".as_ref(), &self.0]);
-    }
-}
-
-fn run(program: &str, args: &[&Path]) -> bool {
-    let status = Command::new(program).args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    status.is_ok_and(|status| status.success())
+/// Mounts a disk that can be frozen. Returns `None` if the test is skipped.
+fn mount_freezable(dir: &Path) -> Option<LoopDisk> {
+    let disk = LoopDisk::mount(dir, "ext4")?;
+    // Some containers permit mounting but not freezing.
+    require("fsfreeze, and the permission to use it", disk.freeze().is_some()).then_some(disk)
 }
 
 fn get(node: &Node, path: &str) -> (u16, String) {
@@ -73,7 +38,7 @@ fn leader_with_hung_disk_transfers_leadership() {
     let mut cluster = Cluster::new(3);
     for node in &mut cluster.nodes {
         let dir = root.path().join(format!("disk-{}", node.id));
-        let Some(disk) = LoopDisk::mount(&dir) else { return };
+        let Some(disk) = mount_freezable(&dir) else { return };
         node.dir = dir.join("data");
         disks.push(disk);
     }
@@ -123,7 +88,7 @@ fn lock_outlasts_a_stall_of_shared_storage() {
         return;
     }
     let root = tempfile::tempdir().unwrap();
-    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else { return };
+    let Some(disk) = mount_freezable(&root.path().join("disk")) else { return };
     let mut cluster = Cluster::new(3);
     for node in &mut cluster.nodes {
         node.dir = disk.mounted.join(node.id.to_string());
@@ -177,7 +142,7 @@ fn lock_outlasts_a_stall_of_shared_storage() {
 #[test]
 fn start_on_hung_disk_can_be_stopped() {
     let root = tempfile::tempdir().unwrap();
-    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else { return };
+    let Some(disk) = mount_freezable(&root.path().join("disk")) else { return };
     let mut node = Node::at(1, "http://127.0.0.1:9021", &root.path().join("node"), &[]);
     node.use_free_peer_port();
     node.dir = root.path().join("disk/data");
@@ -211,7 +176,7 @@ fn hung_file_at_start_obeys_the_first_signal() {
 #[test]
 fn temporary_member_on_hung_disk_can_be_stopped() {
     let root = tempfile::tempdir().unwrap();
-    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else { return };
+    let Some(disk) = mount_freezable(&root.path().join("disk")) else { return };
     let log = root.path().join("log");
     let mut server = raftkv(&["--temporary"]);
     let frozen = disk.freeze().expect("it was frozen before");

@@ -4,5 +4,6 @@ mod corruption;
 pub mod data_directory;
 mod full;
 mod hung;
+mod loop_disk;
 mod replaced;
 mod system_calls;
