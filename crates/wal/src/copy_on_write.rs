@@ -12,6 +12,8 @@ use rustix::fs::{FsWord, IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 
 /// `BTRFS_SUPER_MAGIC` in statfs(2).
 const BTRFS: FsWord = 0x9123_683e;
+/// `FS_NOCOMP_FL`, which `chattr +m` sets.
+const NOT_COMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
 
 /// Returns whether a file is on btrfs, and lacks the attribute.
 pub fn is_on(file: &File) -> io::Result<bool> {
@@ -21,7 +23,10 @@ pub fn is_on(file: &File) -> io::Result<bool> {
 /// Sets the attribute of an empty file. Does nothing on other file systems.
 pub fn turn_off(file: &File) -> io::Result<()> {
     if is_on(file)? {
-        ioctl_setflags(file, ioctl_getflags(file)? | IFlags::NOCOW)?;
+        // A file inherits these from its directory, and btrfs rejects the attribute while it has one.
+        let flags = ioctl_getflags(file)?.difference(IFlags::COMPRESSED | NOT_COMPRESSED);
+        ioctl_setflags(file, flags)?;
+        ioctl_setflags(file, flags | IFlags::NOCOW)?;
     }
     Ok(())
 }

@@ -303,8 +303,7 @@ impl DiskFile for RealFile {
             tracing::warn!(
                 %error,
                 path = %self.path.display(),
-                "cannot turn off copy-on-write for a WAL segment, so a full disk would stop this member; \
-                 check that the directory has no compression attribute"
+                "cannot turn off copy-on-write for a WAL segment, so a full disk would stop this member"
             );
         }
         let allocated = match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {

@@ -193,11 +193,12 @@ impl Wal {
                 "discarded a torn write at the end of the WAL; this is expected after a crash or a power failure"
             );
         }
+        // This removes a copy-on-write spare, whose space the rewrite may need.
+        let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
         let (offset, sectors) = &found.last_frame;
         found.active.rewrite(*offset, sectors)?;
         found.active.sync()?;
 
-        let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
         // The boot number is the time, but it must increase even if the clock was set back.
         found.replay.boot = now_micros.max(found.replay.boot.saturating_add(1));
         let checkpoint = Checkpoint::of(&found.replay);
@@ -209,6 +210,7 @@ impl Wal {
         wal.begin_frame();
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
         wal.flush()?;
+        wal.leave_copy_on_write_segment()?;
         let recovered = Recovered { cut_bytes: found.cut_bytes, segments: wal.closed.len() + 1, ..recovered };
         wal.stats.cut_bytes.store(recovered.cut_bytes, Ordering::Relaxed);
         Ok((wal, recovered))
@@ -282,19 +284,9 @@ impl Wal {
     pub fn retire_segments(&mut self) -> Result<(), Error> {
         self.run_or_stop(|wal| {
             wal.first_trusted = wal.active.header.id + 1;
-            let retired = match wal.rotate(None) {
-                Ok(retired) => retired,
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        "cannot start a new WAL segment; continuing in the current one. Check the disk"
-                    );
-                    return Ok(wal.disk.remove_if_exists(&segment::draft_path(&wal.options.dir))?);
-                }
-            };
-            wal.begin_frame();
-            wal.put_checkpoint()?;
-            wal.write_frame(Some(retired))?;
+            if !wal.try_new_segment()? {
+                return Ok(());
+            }
 
             // A segment may hold overwritten entries with indexes beyond the end of the log. They
             // must not prevent its removal.
@@ -303,6 +295,32 @@ impl Wal {
             }
             wal.free_segments(wal.checkpoint.base.index)
         })
+    }
+
+    /// Begins a new segment if a full disk would make appends to the active one fail.
+    fn leave_copy_on_write_segment(&mut self) -> Result<(), Error> {
+        let active = segment::path(&self.options.dir, self.active.header.id);
+        if !spare::reserves_space(self.disk.as_ref(), &active) {
+            self.try_new_segment()?;
+        }
+        Ok(())
+    }
+
+    /// Continues in a new file, which begins with a checkpoint. Returns false, after logging why,
+    /// if the file cannot be created.
+    fn try_new_segment(&mut self) -> Result<bool, Error> {
+        let previous = match self.rotate(None) {
+            Ok(previous) => previous,
+            Err(error) => {
+                tracing::warn!(%error, "cannot start a new WAL segment; continuing in the current one. Check the disk");
+                self.disk.remove_if_exists(&segment::draft_path(&self.options.dir))?;
+                return Ok(false);
+            }
+        };
+        self.begin_frame();
+        self.put_checkpoint()?;
+        self.write_frame(Some(previous))?;
+        Ok(true)
     }
 
     /// Returns `Full` if the disk had no space for the last spare segment.

@@ -31,7 +31,7 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
 
 /// Returns whether the log can overwrite a file on a full disk. On btrfs, that is false for a file
 /// of version 0.4, and for a copy. If the check fails, a new file is the safe choice.
-fn reserves_space(disk: &dyn Disk, path: &Path) -> bool {
+pub fn reserves_space(disk: &dyn Disk, path: &Path) -> bool {
     match disk.is_copy_on_write(path) {
         Ok(is_copy_on_write) => !is_copy_on_write,
         Err(error) => {

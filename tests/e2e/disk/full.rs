@@ -84,7 +84,7 @@ fn disk_without_free_block_allows_deletions() {
 
 /// On btrfs, the copied segments are copy-on-write, like those of version 0.4.
 #[test]
-fn copied_log_gets_segments_that_reserve_space() {
+fn copied_log_allows_deletions_on_a_full_disk() {
     let root = tempfile::tempdir().unwrap();
     let Some((disk, mut node)) = start_on_loop_disk(&root.path().join("disk")) else { return };
     assert_eq!(node.stop(), Some(0));
@@ -95,14 +95,12 @@ fn copied_log_gets_segments_that_reserve_space() {
         &["-R".as_ref(), "--reflink=never".as_ref(), "--sparse=never".as_ref(), &original, &node.dir]
     ));
     fs::remove_dir_all(original).unwrap();
+    if selected_file_system().as_deref() == Some("btrfs") {
+        // New segments inherit compression, which conflicts with turning copy-on-write off.
+        assert!(loop_disk::run("chattr", &["+c".as_ref(), &node.dir.join("wal")]));
+    }
     node.start();
     node.wait_ready();
-
-    // The second segment would be the copied spare.
-    let segment = |id: u64| node.dir.join(format!("wal/{id:016x}.wal"));
-    while !segment(2).exists() {
-        node.must_put("large", vec![7; 1 << 20]);
-    }
     fill_and_use(&disk, &mut node);
 }
 

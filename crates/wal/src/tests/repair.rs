@@ -91,6 +91,18 @@ fn last_frame_is_lost_with_an_older_copy_of_its_segment() {
     assert!(scrubber.is_last_frame_lost());
 }
 
+#[test]
+fn start_leaves_a_copy_on_write_segment() {
+    let Running { disk, model, .. } = running();
+    disk.set_copy_on_write();
+    for (capacity_bytes, active) in [(Some(disk.used_bytes()), 3), (None, 4), (None, 5)] {
+        disk.crash(&mut || false);
+        disk.set_capacity(capacity_bytes);
+        let (wal, recovered) = open(&disk).unwrap();
+        assert_eq!((wal.active.header.id, &Model::from(&recovered)), (active, &model));
+    }
+}
+
 /// Returns the content of the bad files that were set aside.
 fn copies(disk: &MemoryDisk) -> Vec<Vec<u8>> {
     let dir = Path::new("/data/set-aside-corrupt");
