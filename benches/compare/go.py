@@ -37,7 +37,7 @@ class WarmLoad:
         print(file=self.process.stdin, flush=True)
 
     def results(self):
-        """Waits for the end of the load. Returns the JSON that it prints."""
+        """Closes the load's input, and waits for its end. Returns the JSON that it prints."""
         output, _ = self.process.communicate(timeout=CLIENT_SECONDS_MAX)
         if self.process.returncode != 0:
             raise Failed(f"{' '.join(self.process.args)} has exited with {self.process.returncode}")

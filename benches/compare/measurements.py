@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from support.members import CONNECTION_ERRORS, Failed, wait_for
 
-from . import pages, redis, slow_faults
+from . import catch_up, pages, redis, slow_faults
 from .go import build_go, run_go, warm_up
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
@@ -92,10 +92,10 @@ LONE_LOADS = {"get", "count", "page", "old-page", "update"}
 class Bench:
     """The programs and settings that all measurements share, and the running clusters."""
 
-    def __init__(self, programs, pairs, seconds, trials, many_keys, requests, faults, jobs):
+    def __init__(self, programs, pairs, seconds, trials, many_keys, requests, faults, jobs, store_mb):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
         self.trials, self.many_keys, self.requests = trials, many_keys, requests
-        self.faults, self.jobs = faults, jobs
+        self.faults, self.jobs, self.store_mb = faults, jobs, store_mb
         # For the measurements whose runs take much longer than `seconds`.
         self.long_pairs = (pairs + 1) // 2
         self.generator = Generator(programs["raftkv"])
@@ -317,7 +317,7 @@ def kubernetes(bench):
 
 
 def objects(bench):
-    """The requests that Kubernetes sends, without an API server."""
+    """The requests that Kubernetes sends, without an API server, and lease renewals."""
     results = {}
     for pair in range(bench.pairs):
         for system in bench.systems:
@@ -784,6 +784,26 @@ def under_slow_faults(bench):
     return text, results
 
 
+def catch_up_after_outages(bench):
+    """Bytes and time that a follower needs after an outage, and what that costs the cluster."""
+    build_go("clients")
+    keys = bench.store_mb * 1_000_000 // catch_up.VALUE_BYTES
+    results = {}
+    for pair, system in itertools.product(range(bench.long_pairs), bench.grpc_systems):
+        cluster = bench.start(system, 3)
+        bench.generator.fill(cluster, keys, catch_up.VALUE_BYTES)
+        for percent in catch_up.MISSED_PERCENT:
+            print(f"pair {pair + 1}: {system.name}, a follower misses {percent} %", flush=True)
+            collect(results, system.name, catch_up.measure(bench.generator, cluster, keys * percent // 100), percent)
+        bench.stop()
+    text = f"\nThree members, {keys:,} keys with values of {catch_up.VALUE_BYTES:,} bytes; "
+    text += f"runs of each system: {bench.long_pairs}.\n"
+    for percent in catch_up.MISSED_PERCENT:
+        text += f"\nThe follower misses {percent} % of the store, or {bench.store_mb * percent / 100:g} MB:\n\n"
+        text += pages.compare(catch_up.METRICS, results, percent)
+    return text, results
+
+
 def snapshot(bench):
     """Latency of writes to a large state, in intervals with and without a snapshot."""
     results = {}
@@ -1075,7 +1095,7 @@ OVERHEAD = {
     "floors": floors,
     "peak-memory": peak_memory,
 }
-PUBLISHED = SPEED | OVERHEAD | MAINTENANCE | {"slow-faults": under_slow_faults}
+PUBLISHED = SPEED | OVERHEAD | MAINTENANCE | {"slow-faults": under_slow_faults, "catch-up": catch_up_after_outages}
 # These only print their results.
 ON_REQUEST = {
     "capacity": capacity,

@@ -187,6 +187,10 @@ class Raftkv(Cluster):
     def syncs(self, node):
         return node.metric("raftkv_wal_fsync_seconds_count")
 
+    def received_bytes(self, node):
+        """Returns what a node has received from its peers since it started, including snapshots."""
+        return node.metric("raftkv_peer_received_bytes_total") + node.metric("raftkv_peer_snapshot_received_bytes_total")
+
 
 class RaftkvGrpc(Raftkv):
     """raftkv with etcd clients."""
@@ -273,6 +277,9 @@ class Etcd(Cluster):
     def syncs(self, node):
         log = node.metric("etcd_disk_wal_fsync_duration_seconds_count")
         return log + node.metric("etcd_disk_backend_commit_duration_seconds_count")
+
+    def received_bytes(self, node):
+        return node.metric("etcd_network_peer_received_bytes_total")
 
     def write(self, node, key, timeout):
         encoded = [base64.b64encode(text).decode() for text in (key.encode(), b"v")]

@@ -103,6 +103,16 @@ func (r request) hasSucceeded() bool {
 	return r.took < requestTimeout
 }
 
+func timeRequest(send func(ctx context.Context) error) request {
+	r := request{time.Now(), requestTimeout}
+	limited, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if send(limited) == nil {
+		r.took = min(r.took, time.Since(r.sent))
+	}
+	return r
+}
+
 // openLoop sends `-rate` requests per second, however slow the responses are. Their times are
 // random, but the same for each seed.
 func openLoop(seed uint64, length time.Duration, send func(ctx context.Context, number int) error) []request {
@@ -117,13 +127,7 @@ func openLoop(seed uint64, length time.Duration, send func(ctx context.Context, 
 	for number, offset := range offsets {
 		time.Sleep(time.Until(begin.Add(offset)))
 		done.Go(func() {
-			r := request{time.Now(), requestTimeout}
-			limited, cancel := context.WithTimeout(ctx, requestTimeout)
-			defer cancel()
-			if send(limited, number) == nil {
-				r.took = min(r.took, time.Since(r.sent))
-			}
-			requests[number] = r
+			requests[number] = timeRequest(func(ctx context.Context) error { return send(ctx, number) })
 		})
 	}
 	done.Wait()

@@ -48,7 +48,7 @@ var loads = map[string]func(store) results{
 	"watch":        watch,
 	"range":        ranges,
 	"open-watches": openWatches,
-	// Kubernetes' requests. `create` comes first, and `grant` before `renew`.
+	// Kubernetes' requests, and renewals. `create` comes first, and `grant` before `renew`.
 	"create":    create,
 	"get":       get,
 	"page":      firstPage,
@@ -65,8 +65,9 @@ var loads = map[string]func(store) results{
 	"light-update": func(s store) results { return load{clients: 1, rate: *lightRate}.update(s) },
 	"light-renew":  func(s store) results { return load{clients: 1, rate: *lightRate}.renew(s) },
 	// These call `awaitStart` after their warm-up.
-	"regular-renew": renewRegularly,
-	"application":   application,
+	"regular-renew":   renewRegularly,
+	"application":     application,
+	"write-until-eof": writeUntilEOF,
 }
 
 func main() {
