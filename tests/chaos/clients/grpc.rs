@@ -52,12 +52,12 @@ pub async fn connect(port: u16, login: Option<&Login>) -> Result<Client, Error> 
     })
 }
 
-/// Returns `None` for the errors after which etcd's clients resume a watch.
+/// Returns `None` for the errors after which etcd's clients resume a stream.
 pub fn unless_unavailable<T>(result: Result<T, Error>) -> anyhow::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(Error::Connection(_)) => Ok(None),
         Err(Error::Status(code, _)) if code == Code::Unavailable as u8 => Ok(None),
-        Err(Error::Status(code, message)) => bail!("an etcd watch ended with the code {code}: {message}"),
+        Err(Error::Status(code, message)) => bail!("an etcd stream ended with the code {code}: {message}"),
     }
 }

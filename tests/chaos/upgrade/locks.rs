@@ -1,58 +1,121 @@
-//! Clients of `/v1/locks`. One holds its lock during the whole upgrade, and three take turns with
+//! Clients of `/v1/locks`. Two hold their locks during the whole upgrade, and three take turns with
 //! another lock to increment a number.
 //!
-//! They use the client library, which fails over between the members. So a restart must not fail
-//! their requests.
+//! The client library fails over between the members. So a restart must not fail its requests.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::try_join_all;
 use raftkv_client::{Client, Error, Lock};
+use raftkv_etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use raftkv_test_support::grpc::Error as GrpcError;
 use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use crate::clients::grpc::{self, unless_unavailable};
 use crate::cluster::TIMEOUT;
-use crate::run::Run;
+use crate::harness::request_with;
+use crate::run::{Endpoint, Run, agent};
 
 /// The counter of completed turns.
 pub const COUNTER: &str = "locked increments";
 /// The key that the holders set to 1, 2, 3 and so on.
 pub const NUMBER_KEY: &str = "locks/number";
-const HELD_LOCK: &str = "locks/held";
+const HTTP_LOCK: &str = "locks/http";
+const ETCD_LOCK: &str = "locks/etcd";
 const CONTENDED_LOCK: &str = "locks/contended";
 const CONTENDERS: usize = 3;
-/// Much shorter than the upgrade, so the held lock depends on its renewals.
-const HELD_TTL: Duration = Duration::from_secs(15);
+/// Much shorter than the upgrade, so the held locks depend on their renewals.
+pub const HELD_TTL: Duration = Duration::from_secs(15);
+/// How long the etcd client waits for one member, and how long it pauses after asking all of them.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+const RENEWAL_PAUSE: Duration = Duration::from_millis(200);
 /// How long a contender holds the lock, and how long one request waits for it.
 const HOLD_TIME: Duration = Duration::from_millis(50);
 const WAIT_TIME: Duration = Duration::from_secs(1);
 
-/// A lock that was acquired before the upgrade.
-pub struct HeldLock(Lock);
+/// Two locks that were acquired before the upgrade.
+pub struct HeldLocks {
+    /// The client library renews this one every third of its TTL.
+    http: Lock,
+    /// An etcd client renews this one at each member in turn, and so through both versions.
+    etcd: Lock,
+}
 
-impl HeldLock {
+impl HeldLocks {
     pub async fn acquire(client: &Client) -> anyhow::Result<Self> {
-        let lease = client.grant(HELD_TTL).await?;
-        client.lock(HELD_LOCK, lease, "holder", Duration::ZERO).await?.context("an unused lock is taken")?;
-        Ok(HeldLock(client.lock_holder(HELD_LOCK).await?))
+        Ok(HeldLocks { http: acquire(client, HTTP_LOCK).await?, etcd: acquire(client, ETCD_LOCK).await? })
     }
 
-    /// Renews the lease. Returns only if it is lost.
-    pub async fn keep(&self, client: &Client) -> anyhow::Result<()> {
-        let until_lost = client.keep_alive(self.0.lease).await?;
-        bail!("the held lock was lost: {}", until_lost.await)
+    /// Renews the leases. Returns only if one is lost.
+    pub async fn keep(&self, run: &Run, client: &Client) -> anyhow::Result<()> {
+        let until_lost = client.keep_alive(self.http.lease).await?;
+        tokio::select! {
+            why = until_lost => bail!("the lock {HTTP_LOCK} was lost: {why}"),
+            result = renew_at_each_member(run, self.etcd.lease) => result.context(ETCD_LOCK),
+        }
     }
 
-    /// Checks that the lock has its first holder and fencing token, and excludes another client.
+    /// Checks that each lock has its first holder and fencing token, and excludes another client.
     pub async fn check(&self, client: &Client) -> anyhow::Result<()> {
-        let holder = client.lock_holder(HELD_LOCK).await.context("read the held lock")?;
-        ensure!(holder == self.0, "the held lock has changed from {:?} to {holder:?}", self.0);
         let lease = client.grant(TIMEOUT).await?;
-        let rival = client.lock(HELD_LOCK, lease, "rival", Duration::ZERO).await?;
-        ensure!(rival.is_none(), "another client got the held lock: {rival:?}");
+        for (name, first) in [(HTTP_LOCK, &self.http), (ETCD_LOCK, &self.etcd)] {
+            let holder = client.lock_holder(name).await.with_context(|| format!("read the lock {name}"))?;
+            ensure!(holder == *first, "the lock {name} has changed from {first:?} to {holder:?}");
+            let rival = client.lock(name, lease, "rival", Duration::ZERO).await?;
+            ensure!(rival.is_none(), "another client got the lock {name}: {rival:?}");
+        }
         Ok(client.revoke(lease).await?)
     }
+
+    /// Returns whether the leader renews both leases in its memory. The store then has no deadline
+    /// for them, so a list shows their full TTL.
+    pub fn are_open(&self, run: &Run) -> bool {
+        let agent = agent(RENEWAL_TIMEOUT, run.login.as_ref());
+        let left_millis = |lock: &Lock| {
+            let path = format!("/v1/browse?preview=true&prefix={}", String::from_utf8_lossy(&lock.key));
+            let response = request_with(&agent, "GET", run.members()[0].port, &path, b"").ok()?;
+            response.json()["kvs"][0]["left_ms"].as_u64()
+        };
+        [&self.http, &self.etcd].into_iter().all(|lock| left_millis(lock).map(Duration::from_millis) == Some(HELD_TTL))
+    }
+}
+
+async fn acquire(client: &Client, name: &str) -> anyhow::Result<Lock> {
+    let lease = client.grant(HELD_TTL).await?;
+    client.lock(name, lease, "holder", Duration::ZERO).await?.context("an unused lock is taken")?;
+    Ok(client.lock_holder(name).await?)
+}
+
+/// Returns the name of the counter of the etcd renewals that a member has confirmed.
+pub fn renewal_counter(member: Endpoint) -> String {
+    format!("etcd renewals at member {}", member.id)
+}
+
+/// Like etcd's own client, this one gives up after a TTL without a confirmed renewal.
+async fn renew_at_each_member(run: &Run, lease: u64) -> anyhow::Result<()> {
+    let mut renewed = Instant::now();
+    loop {
+        for member in run.members() {
+            let sent = Instant::now();
+            if let Ok(result) = timeout(RENEWAL_TIMEOUT, renew(run, member, lease)).await
+                && let Some(response) = unless_unavailable(result)?.flatten()
+            {
+                ensure!(response.ttl > 0, "member {} reports that the lease has expired", member.id);
+                renewed = sent;
+                run.count(&renewal_counter(member), 1);
+            }
+            ensure!(renewed.elapsed() < HELD_TTL, "no member has confirmed a renewal for a whole TTL");
+        }
+        sleep(RENEWAL_PAUSE).await;
+    }
+}
+
+async fn renew(run: &Run, member: Endpoint, lease: u64) -> Result<Option<LeaseKeepAliveResponse>, GrpcError> {
+    let request = LeaseKeepAliveRequest { id: lease.cast_signed() };
+    let client = grpc::connect(member.port, run.login.as_ref()).await?;
+    client.open("/etcdserverpb.Lease/LeaseKeepAlive", &[request]).await?.next().await
 }
 
 /// What the contended lock protects.

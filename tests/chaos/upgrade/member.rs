@@ -60,6 +60,11 @@ impl Member {
         self.node.log().lines().last().unwrap_or_default().to_owned()
     }
 
+    /// Returns how many snapshots this member has received from a leader, over all its starts.
+    pub fn installed_snapshots(&self) -> usize {
+        self.node.log().matches("snapshot installed").count()
+    }
+
     pub fn wait_for_startup(&mut self) -> anyhow::Result<Startup> {
         let client = self.node.client();
         poll(&format!("member {} is ready or exits", self.node.id), TIMEOUT, || match self.node.take_exit() {

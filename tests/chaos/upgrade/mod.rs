@@ -2,7 +2,7 @@
 //! the chaos test's clients run. `scripts/upgrade` starts it.
 //!
 //! The cluster has TLS, users and continuous backups. After each of the [`STEPS`], every kind of
-//! client must make progress, and credentials and a lock from before the upgrade must still hold.
+//! client must make progress, and credentials and locks from before the upgrade must still hold.
 //! At the end, the operator restores moments from before, during and after the upgrade.
 
 mod cluster;
@@ -22,7 +22,7 @@ use anyhow::Context as _;
 use raftkv_client::Client;
 
 use self::cluster::Cluster;
-use self::locks::HeldLock;
+use self::locks::HeldLocks;
 use self::restore::Backups;
 use self::steps::{Operator, Step};
 use self::users::Users;
@@ -36,10 +36,12 @@ const STEPS: &[Step] = &[
     Step::Lead(1),
     Step::BackUp,
     Step::Upgrade(1),
-    // Each version leads the mixed cluster, and sends a snapshot to the other one.
+    // Each version leads the mixed cluster, and sends entries and a snapshot to the other one.
     Step::Lead(2),
+    Step::SendEntries { from: 2, to: 1 },
     Step::SendSnapshot { from: 2, to: 1 },
     Step::Lead(1),
+    Step::SendEntries { from: 1, to: 3 },
     Step::SendSnapshot { from: 1, to: 3 },
     Step::Upgrade(2),
     // The old version must read the files that the new one wrote as the leader.
@@ -48,6 +50,7 @@ const STEPS: &[Step] = &[
     Step::Upgrade(3),
     Step::Lead(1),
     Step::Upgrade(1),
+    Step::RenewInMemory,
     // The old version finds the new format first in the log, and then in a snapshot.
     Step::RollBackTooLate(2),
     Step::SendSnapshot { from: 3, to: 2 },
@@ -70,13 +73,13 @@ pub fn run(options: &Options, old_binary: &str, home: &Path) -> anyhow::Result<(
 
 fn upgrade_and_restore(options: &Options, run: &Run, cluster: &mut Cluster, users: Users) -> anyhow::Result<()> {
     let app = users.app(&cluster.urls())?;
-    let lock = block_on(HeldLock::acquire(&app))?;
-    let mut operator = Operator { run, cluster, users, lock: &lock, backups: Backups::default() };
+    let locks = block_on(HeldLocks::acquire(&app))?;
+    let mut operator = Operator { run, cluster, users, locks: &locks, backups: Backups::default() };
     let mut starts = Vec::new();
     load::during(run, options, || {
         thread::scope(|scope| {
             let stop_clients = run.stop_clients.send_on_drop();
-            let clients = scope.spawn(|| block_on(lock_and_watch(run, &app, &lock)));
+            let clients = scope.spawn(|| block_on(lock_and_watch(run, &app, &locks)));
             let result = STEPS.iter().try_for_each(|&step| {
                 let name = step.describe(operator.cluster);
                 println!("chaos: {name}");
@@ -97,7 +100,7 @@ fn upgrade_and_restore(options: &Options, run: &Run, cluster: &mut Cluster, user
 }
 
 /// Runs the clients that only this scenario has, until `stop_clients`.
-async fn lock_and_watch(run: &Run, app: &Client, lock: &HeldLock) -> anyhow::Result<()> {
+async fn lock_and_watch(run: &Run, app: &Client, held: &HeldLocks) -> anyhow::Result<()> {
     // A failure ends the operator's wait for progress.
     let _stop_clients = run.stop_clients.send_on_drop();
     let count = async {
@@ -107,6 +110,6 @@ async fn lock_and_watch(run: &Run, app: &Client, lock: &HeldLock) -> anyhow::Res
     tokio::select! {
         result = count => result,
         result = watchers::follow(run, app) => result,
-        result = lock.keep(app) => result,
+        result = held.keep(run, app) => result,
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{bail, ensure};
 
 use super::cluster::Cluster;
-use super::locks::{self, HeldLock};
+use super::locks::{self, HELD_TTL, HeldLocks};
 use super::member::{Startup, Version};
 use super::restore::Backups;
 use super::users::Users;
@@ -18,6 +18,8 @@ use crate::run::{Run, poll};
 const PROGRESS_MIN: u64 = 10;
 /// A busy machine can cause an election, after which a step for a certain leader starts again.
 const ATTEMPTS_MAX: usize = 5;
+/// The least number of entries that a member misses in a short outage.
+const MISSED_ENTRIES: u64 = 50;
 
 /// One action of the operator. The numbers are member IDs.
 #[derive(Debug, Clone, Copy)]
@@ -30,6 +32,13 @@ pub enum Step {
     RollBackTooLate(u64),
     /// Makes a member the leader, until it has served all clients and written backups.
     Lead(u64),
+    /// Waits until the renewals have left the log, and then until their last deadline in it is over.
+    RenewInMemory,
+    /// Keeps a member down so briefly that it catches up without a snapshot.
+    SendEntries {
+        from: u64,
+        to: u64,
+    },
     /// Keeps a member down until the leader must send it a snapshot.
     SendSnapshot {
         from: u64,
@@ -46,6 +55,8 @@ impl Step {
             Step::RollBack(id) => format!("roll member {id} back"),
             Step::RollBackTooLate(id) => format!("roll member {id} back too late"),
             Step::Lead(id) => format!("{} leads, with {} of 3 upgraded", member(id), cluster.ids(Version::New).len()),
+            Step::RenewInMemory => "the renewals leave the log".to_owned(),
+            Step::SendEntries { from, to } => format!("{} sends entries to {}", member(from), member(to)),
             Step::SendSnapshot { from, to } => format!("{} sends a snapshot to {}", member(from), member(to)),
         }
     }
@@ -55,7 +66,7 @@ pub struct Operator<'a> {
     pub run: &'a Run,
     pub cluster: &'a mut Cluster,
     pub users: Users,
-    pub lock: &'a HeldLock,
+    pub locks: &'a HeldLocks,
     pub backups: Backups,
 }
 
@@ -68,6 +79,8 @@ impl Operator<'_> {
             Step::RollBack(id) => self.cluster.restart(id, Version::Old)?,
             Step::RollBackTooLate(id) => self.roll_back_too_late(id)?,
             Step::Lead(id) => self.with_leader(id, |operator| operator.serve_and_back_up(id))?,
+            Step::RenewInMemory => self.renew_in_memory()?,
+            Step::SendEntries { from, to } => self.with_leader(from, |operator| operator.send_entries(from, to))?,
             Step::SendSnapshot { from, to } => self.with_leader(from, |operator| operator.send_snapshot(from, to))?,
         }
         self.wait_for_progress()?;
@@ -76,7 +89,7 @@ impl Operator<'_> {
         for member in &self.cluster.members {
             let url = member.node.endpoint();
             block_on(self.users.check(&url))?;
-            block_on(self.lock.check(&self.users.app(&url)?))?;
+            block_on(self.locks.check(&self.users.app(&url)?))?;
         }
         Ok(())
     }
@@ -104,8 +117,34 @@ impl Operator<'_> {
         leader.wait_above("/backup/last/revision", revision)
     }
 
+    fn renew_in_memory(&self) -> anyhow::Result<()> {
+        poll("the leader renews in its memory", TIMEOUT, || self.locks.are_open(self.run).then_some(()))?;
+        // The holders report a lost lock meanwhile.
+        self.run.stop_clients.wait(HELD_TTL);
+        Ok(())
+    }
+
+    fn send_entries(&mut self, from: u64, to: u64) -> anyhow::Result<()> {
+        // The leader may happen to compact its log while the member is down.
+        for _ in 0..ATTEMPTS_MAX {
+            self.cluster.stop(to)?;
+            let before = self.cluster.member(to).installed_snapshots();
+            let leader = self.cluster.member(from);
+            let last_missed = leader.number("/commit")? + MISSED_ENTRIES;
+            leader.wait_above("/commit", last_missed)?;
+
+            self.cluster.start_member(to, self.cluster.member(to).version)?;
+            self.cluster.member(to).wait_above("/applied", last_missed)?;
+            if self.cluster.member(to).installed_snapshots() == before {
+                return Ok(());
+            }
+            self.run.count("unplanned snapshots", 1);
+        }
+        bail!("member {to} has received a snapshot after each of {ATTEMPTS_MAX} short outages")
+    }
+
     fn send_snapshot(&mut self, from: u64, to: u64) -> anyhow::Result<()> {
-        let installed = |cluster: &Cluster| cluster.member(to).node.log().matches("snapshot installed").count();
+        let installed = |cluster: &Cluster| cluster.member(to).installed_snapshots();
         self.cluster.stop(to)?;
         let before = installed(self.cluster);
         self.cluster.member(from).roll_log_over()?;
@@ -137,6 +176,7 @@ impl Operator<'_> {
         let run = self.run;
         let mut counters = load::progress_counters();
         counters.push(locks::COUNTER.to_owned());
+        counters.extend(run.members().into_iter().map(locks::renewal_counter));
         counters.extend(watchers::counters(run));
         counters.extend(caches::counters());
         let targets: Vec<u64> = counters.iter().map(|counter| run.counted(counter) + PROGRESS_MIN).collect();
