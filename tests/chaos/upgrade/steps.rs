@@ -16,6 +16,8 @@ use crate::run::{Run, poll};
 
 /// How far each client's counter must grow after a step.
 const PROGRESS_MIN: u64 = 10;
+/// The same for renewals, which are rare. The first may have been sent before the step ended.
+const RENEWALS_MIN: u64 = 2;
 /// A busy machine can cause an election, after which a step for a certain leader starts again.
 const ATTEMPTS_MAX: usize = 5;
 /// The least number of entries that a member misses in a short outage.
@@ -176,10 +178,13 @@ impl Operator<'_> {
         let run = self.run;
         let mut counters = load::progress_counters();
         counters.push(locks::COUNTER.to_owned());
-        counters.extend(run.members().into_iter().map(locks::renewal_counter));
         counters.extend(watchers::counters(run));
         counters.extend(caches::counters());
-        let targets: Vec<u64> = counters.iter().map(|counter| run.counted(counter) + PROGRESS_MIN).collect();
+        let mut targets: Vec<u64> = counters.iter().map(|counter| run.counted(counter) + PROGRESS_MIN).collect();
+        for counter in run.members().into_iter().map(locks::renewal_counter) {
+            targets.push(run.counted(&counter) + RENEWALS_MIN);
+            counters.push(counter);
+        }
         for (counter, target) in counters.iter().zip(targets) {
             let is_over = || run.counted(counter) >= target || run.stop_clients.is_sent();
             poll(&format!("more {counter}"), TIMEOUT, || is_over().then_some(()))?;
