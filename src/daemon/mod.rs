@@ -18,6 +18,7 @@ use crate::{Config, Error, Server, logging};
 /// Sets up the logging, the limits and the allocator of this process.
 pub fn set_up_process(config: &Config) -> Result<(), Error> {
     logging::init(config.log_format, config.log_level).map_err(Error::Usage)?;
+    info!("raftkv {} is starting", env!("CARGO_PKG_VERSION"));
     if let Some(file) = &config.file {
         info!(file = %file.display(), "read the configuration");
     }
