@@ -10,6 +10,8 @@
 //! - `eviction.rs`: the server closes connections if a queue is stuck or the budget is exceeded.
 //! - `order.rs`: the order in which connections are evicted.
 //!
+//! The accounts also count requests and bytes, which `clients.rs` adds up for each client.
+//!
 //! Charges are estimates. [`Budget::enforce`] corrects them with the memory that is really free.
 //!
 //! `docs/design/limits.md` explains the rules.
@@ -20,6 +22,7 @@
 
 mod cache;
 mod charge;
+mod clients;
 mod eviction;
 mod fair_semaphore;
 mod order;
@@ -29,6 +32,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -43,6 +47,8 @@ use tokio::time::Instant;
 pub use self::cache::Cache;
 use self::charge::AllocationQueue;
 pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
+pub use self::clients::{ClientActivity, ClientId};
+use self::clients::{ClientTable, ConnectionCounters};
 pub use self::fair_semaphore::FairSemaphore;
 use self::socket_buffers::SocketBuffers;
 
@@ -86,6 +92,7 @@ pub struct Budget {
     requests: AllocationQueue,
     responses: AllocationQueue,
     accounts: Mutex<Vec<Weak<AccountUsage>>>,
+    clients: Mutex<ClientTable>,
     /// Counts the opened accounts.
     opened: AtomicU64,
     evictions: AtomicU64,
@@ -111,6 +118,7 @@ impl Budget {
             requests: AllocationQueue::new(bytes_max / 4),
             responses: AllocationQueue::new(bytes_max / 4 * 3),
             accounts: Mutex::default(),
+            clients: Mutex::new(ClientTable::new()),
             opened: AtomicU64::new(0),
             evictions: AtomicU64::new(0),
             created: Instant::now(),
@@ -130,6 +138,8 @@ impl Budget {
             budget: self.clone(),
             id,
             user: OnceLock::new(),
+            address: OnceLock::new(),
+            counters: ConnectionCounters::default(),
             bytes: AtomicUsize::new(0),
             socket_buffers: SocketBuffers::default(),
             socket_bytes: AtomicUsize::new(0),
@@ -221,6 +231,8 @@ struct AccountUsage {
     budget: Arc<Budget>,
     id: u64,
     user: OnceLock<Box<str>>,
+    address: OnceLock<SocketAddr>,
+    counters: ConnectionCounters,
     bytes: AtomicUsize,
     socket_buffers: SocketBuffers,
     /// The size of the socket buffers at the last measurement.
@@ -292,11 +304,6 @@ impl Account {
     #[inline]
     pub fn touch(&self) {
         self.0.touch_millis.store(self.budget().enforced_millis.load(Relaxed), Relaxed);
-    }
-
-    /// Records that the client waits for events, so that its silence does not make it idle.
-    pub fn mark_as_watcher(&self) {
-        self.0.is_watcher.store(true, Relaxed);
     }
 
     /// Returns whether the client has not logged in, or is silent and has no watcher.

@@ -1,11 +1,11 @@
 //! The order in which connections are evicted, whatever has made memory short:
 //!
-//! 1. Unauthenticated connections, except for a small reserve for probes and logins. Their IP
-//!    addresses share that reserve equally.
+//! 1. Unauthenticated connections, except for a small reserve for probes and logins.
 //! 2. Large connections whose client transfers less than the minimum rate.
 //! 3. The connections of the user that holds the most memory.
 //!
-//! [`Rank`] orders the connections of one user. An established watcher is evicted last.
+//! Within each of these groups, the IP address that holds the most memory loses the next
+//! connection. [`Rank`] orders those of one address. An established watcher is evicted last.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ struct EvictionCandidate {
     is_slow: bool,
 }
 
-/// Orders the connections of one user. The fields are compared from top to bottom, and the
+/// Orders the connections of one address. The fields are compared from top to bottom, and the
 /// connection with the highest rank is evicted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -81,9 +81,7 @@ impl EvictionOrder {
         }
         for group in groups.values_mut() {
             group.connections.sort_by_cached_key(EvictionCandidate::rank);
-        }
-        if let Some(unauthenticated) = groups.get_mut(&None) {
-            unauthenticated.interleave_addresses();
+            group.interleave_addresses();
         }
         EvictionOrder { groups }
     }
@@ -134,7 +132,8 @@ impl EvictionOrder {
 
 impl CandidateGroup {
     /// Reorders the connections so that the IP address with the most memory always loses the next
-    /// one. Otherwise a flood from one machine would end every handshake on a busy member.
+    /// one. Otherwise one machine with many small connections would displace the clients of all
+    /// others.
     fn interleave_addresses(&mut self) {
         // Each connection is ranked by the running total of its address. With equal sizes, three
         // connections from A get 1, 2 and 3, and one from B gets 1. So A loses two before B loses
@@ -142,7 +141,7 @@ impl CandidateGroup {
         let mut address_bytes = BTreeMap::new();
         let mut ranked = Vec::new();
         for connection in self.connections.drain(..) {
-            let ip = connection.account.socket_buffers().peer_address().map(|address| address.ip());
+            let ip = connection.account.address().map(|address| address.ip());
             let total_bytes = address_bytes.entry(ip).or_insert(0);
             *total_bytes += connection.bytes;
             ranked.push((*total_bytes, connection));
@@ -177,11 +176,11 @@ impl EvictionCandidate {
             let why = match reason {
                 EvictionReason::Unauthenticated => "has not authenticated",
                 EvictionReason::Slow => "sends or reads too slowly",
-                EvictionReason::HeaviestUser => "belongs to the user whose connections use the most memory",
+                EvictionReason::HeaviestUser => "belongs to the user and address that use the most memory",
             };
             let bytes = self.bytes;
             let budget_bytes = budget.bytes_max;
-            let address = self.account.socket_buffers().peer_address().map(tracing::field::display);
+            let address = self.account.address().map(tracing::field::display);
             warn!(
                 user,
                 address,

@@ -4,12 +4,11 @@
 //! measure nor discard them. So such a socket stays open until it has delivered them.
 
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::net::{Shutdown, getpeername, shutdown, sockopt};
+use rustix::net::{Shutdown, shutdown, sockopt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -60,11 +59,6 @@ impl SocketBuffers {
     /// Returns the memory of the receive buffer and the send buffer.
     pub fn sizes(&self) -> Sizes {
         self.0.lock().descriptor().map(measure).unwrap_or_default()
-    }
-
-    /// Returns the address of the peer, while it is connected.
-    pub fn peer_address(&self) -> Option<SocketAddr> {
-        getpeername(self.0.lock().descriptor()?).ok()??.try_into().ok()
     }
 
     /// Returns whether the peer has yet to receive more than a few bytes.

@@ -1,4 +1,5 @@
 use std::future::pending;
+use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use tokio::task::yield_now;
 use tokio::time::{advance, interval, interval_at, timeout};
 
 use super::charge::{OTHER_USER_TIMEOUT, OVERDRAFT_TIMEOUT};
+use super::clients::KEPT_CLIENTS;
 use super::eviction::{CHECK_INTERVAL, STUCK_TIME};
 use super::order::LOGIN_RESERVE_BYTES;
 use super::*;
@@ -165,7 +167,7 @@ fn evicted_user_is_paused_until_its_memory_is_free() {
 async fn short_memory_evicts_in_order_and_no_more() {
     let budget = Budget::new(64 * MIB);
     let watcher = idle(&budget, "app", 100 << 10);
-    watcher.mark_as_watcher();
+    watcher.add_watcher();
     drop(watcher.charge(32 * MIB));
     let order = [
         hold(budget.open(), |account| account.charge(2 * MIB)),
@@ -304,8 +306,8 @@ async fn many_small_charges_evict_their_owner() {
 async fn established_clients_outlast_a_flood() {
     let budget = Budget::new(16 * MIB);
     let [watcher, active, leaked, frozen] = [(); 4].map(|()| idle(&budget, "", 32 << 10));
-    watcher.mark_as_watcher();
-    frozen.mark_as_watcher();
+    watcher.add_watcher();
+    frozen.add_watcher();
     frozen.set_write_blocked(true);
     advance(Duration::from_millis(IDLE_MILLIS)).await;
     budget.enforce(None);
@@ -359,4 +361,69 @@ fn race_with_eviction_ends_the_connection() {
         spawn(move || evicted.evict());
         block_on(account.until_evicted(pin!(pending())));
     });
+}
+
+fn connect(budget: &Arc<Budget>, ip: u32, user: &str) -> Account {
+    let account = log_in(budget, user);
+    account.set_address((Ipv4Addr::from(ip), 4000).into());
+    account
+}
+
+fn activity(budget: &Budget, ip: u32, user: &str) -> Option<ClientActivity> {
+    budget.clients().0.remove(&(Ipv4Addr::from(ip).into(), user.to_owned()))
+}
+
+/// The good client has the only large connection, and the same user as the leak.
+#[tokio::test(start_paused = true)]
+async fn leak_costs_only_its_own_address() {
+    for user in ["", "app"] {
+        let budget = Budget::new(16 * MIB);
+        let good = hold(connect(&budget, 1, user), |account| account.charge(MIB));
+        for _ in 0..1000 {
+            hold(connect(&budget, 2, user), |account| account.charge(48 << 10));
+            yield_now().await;
+        }
+        assert!(budget.evictions() > 500 && !good.is_evicted());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_connections_count_for_two_periods() {
+    let budget = Budget::unlimited();
+    let watching = connect(&budget, 1, "app");
+    watching.add_watcher();
+    watching.sample_request("watch", b"config");
+    for _ in 0..3 {
+        let short = connect(&budget, 1, "app");
+        short.count_request();
+        short.count_sent(100);
+        short.sample_request("get", b"a\n");
+    }
+    let _other_user = connect(&budget, 1, "guest");
+
+    for (requests, recent) in [(3, r#"get "a\n""#), (3, r#"get "a\n""#), (0, r#"watch "config""#)] {
+        let found = activity(&budget, 1, "app").unwrap();
+        assert_eq!((found.connections, found.watchers), (1, 1));
+        assert_eq!(
+            (found.requests, found.sent_bytes, found.recent_request()),
+            (requests, 100 * requests, Some(recent))
+        );
+        advance(5 * SECOND).await;
+        budget.begin_period();
+    }
+    assert!(watching.needs_sample());
+    assert_eq!(budget.clients().1, 5 * SECOND);
+    drop(watching);
+    assert_eq!(activity(&budget, 1, "app"), None);
+}
+
+#[test]
+fn flood_of_addresses_hides_no_busy_client() {
+    let budget = Budget::unlimited();
+    let busy = 7777;
+    for ip in 0..20_000 {
+        connect(&budget, ip, "").count_received(if ip == busy { MIB } else { 2000 });
+    }
+    assert!(budget.clients().0.len() < 2 * KEPT_CLIENTS);
+    assert_eq!(activity(&budget, busy, "").unwrap().received_bytes, MIB as u64);
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::metrics::counter::Counter;
 use raftkv_memory_budget::Budget;
 
 /// Limits on the clients of one port.
@@ -12,6 +13,8 @@ pub struct PortLimits {
     /// unauthenticated connection, or a connection of the user that has the most. Without
     /// authentication, the new client gets an error instead of waiting in the listen queue.
     pub connections_max: usize,
+    /// Counts the connections that were rejected or replaced at that limit. Clones share it.
+    pub rejections: Counter,
     /// The memory for all connections. Clones of these limits share it. By default it is unlimited.
     pub budget: Arc<Budget>,
     /// The maximum time from a connection's start to the end of its TLS handshake.
@@ -27,6 +30,7 @@ impl Default for PortLimits {
     fn default() -> Self {
         PortLimits {
             connections_max: 12_000,
+            rejections: Counter::default(),
             budget: Budget::unlimited(),
             handshake_timeout: Duration::from_secs(10),
             write_timeout: Duration::from_secs(30),

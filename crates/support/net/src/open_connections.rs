@@ -1,10 +1,11 @@
 //! Tracks the connections of a port, to choose the one to evict at the connection limit.
 //!
 //! If more than 1/16 of the connections are unauthenticated, the oldest of those is evicted.
-//! Otherwise, the user with the most connections loses its newest one. This module has its own
-//! index, so that an accept during a flood need not sort all connections.
+//! Otherwise, the user with the most connections loses the newest one of its address with the most.
+//! This module has its own index, so that an accept during a flood need not sort all connections.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use raftkv_memory_budget::Account;
 
@@ -21,6 +22,10 @@ pub struct OpenConnections {
 }
 
 impl OpenConnections {
+    pub fn count(&self) -> usize {
+        self.accounts.len()
+    }
+
     pub fn insert(&mut self, account: Account) {
         self.accounts.insert(account.id(), account);
     }
@@ -35,9 +40,19 @@ impl OpenConnections {
         let oldest = self.oldest_unauthenticated();
         let victim = if self.has_many_unauthenticated() { oldest } else { self.newest_of_heaviest_user().or(oldest) };
         let Some(id) = victim else { return false };
-        let account = self.accounts.remove(&id).expect("the victim is an open connection");
-        account.evict();
+        self.evict(id);
         true
+    }
+
+    /// Evicts the oldest connection of the address that has the most, whatever its user.
+    pub fn evict_oldest_of_heaviest_address(&mut self) {
+        if let Some(id) = heaviest_group(self.accounts.values(), ip).first().map(|account| account.id()) {
+            self.evict(id);
+        }
+    }
+
+    fn evict(&mut self, id: u64) {
+        self.accounts.remove(&id).expect("the victim is an open connection").evict();
     }
 
     /// Returns whether the unauthenticated connections exceed their share of the port.
@@ -59,28 +74,30 @@ impl OpenConnections {
     }
 
     /// Returns the newest connection of the user that has the most, so that its established
-    /// connections survive.
+    /// connections survive. Of that user's addresses, it chooses the one with the most.
     fn newest_of_heaviest_user(&self) -> Option<u64> {
-        let mut users = BTreeMap::<&str, UserConnections>::new();
-        for (&id, account) in &self.accounts {
-            // The empty name stands for clients that need no authentication.
-            if let Some(user) = account.user()
-                && !user.is_empty()
-            {
-                let connections = users.entry(user).or_default();
-                connections.count += 1;
-                connections.newest_id = id;
-            }
-        }
-        users.into_values().max().map(|heaviest| heaviest.newest_id)
+        // The empty name stands for clients that need no authentication.
+        let named = self.accounts.values().filter(|account| account.user().is_some_and(|user| !user.is_empty()));
+        let of_user = heaviest_group(named, Account::user);
+        heaviest_group(of_user, ip).last().map(|account| account.id())
     }
 }
 
-/// The connections of one user. Users are compared by `count` first.
-#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
-struct UserConnections {
-    count: usize,
-    newest_id: u64,
+fn ip(account: &Account) -> Option<IpAddr> {
+    account.address().map(|address| address.ip())
+}
+
+/// Returns the largest group of accounts with the same key, in their order. Of equally large
+/// groups, it returns the one with the newest account.
+fn heaviest_group<'a, K: Ord>(
+    accounts: impl IntoIterator<Item = &'a Account>,
+    key: impl Fn(&'a Account) -> K,
+) -> Vec<&'a Account> {
+    let mut groups = BTreeMap::<K, Vec<&Account>>::new();
+    for account in accounts {
+        groups.entry(key(account)).or_default().push(account);
+    }
+    groups.into_values().max_by_key(|group| (group.len(), group.last().map(|account| account.id()))).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -112,5 +129,21 @@ mod tests {
         accounts[..97].iter().for_each(|account| account.set_user("heavy"));
         accounts.iter().for_each(|account| open.insert(account.clone()));
         assert!(open.evict_one() && accounts[96].is_evicted());
+    }
+
+    #[test]
+    fn heaviest_address_of_a_user_loses() {
+        let budget = Budget::unlimited();
+        let mut open = OpenConnections::default();
+        let accounts = [1, 2, 2, 2, 2, 1].map(|host| {
+            let account = budget.open();
+            account.set_user("root");
+            account.set_address(([10, 0, 0, host], 4000).into());
+            open.insert(account.clone());
+            account
+        });
+        assert!(open.evict_one());
+        open.evict_oldest_of_heaviest_address();
+        assert_eq!(accounts.map(|account| account.is_evicted()), [false, true, false, false, true, false]);
     }
 }

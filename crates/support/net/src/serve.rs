@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -22,9 +23,9 @@ use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
 use super::tls::Tls;
 
-/// How many connections over the limit can be sent a rejection concurrently. Any more are closed
-/// immediately.
-const REJECTIONS_MAX: usize = 128;
+/// How many connections over the limit can be open, to get their rejection. One more replaces one
+/// of them, so that a flood from one address cannot keep a probe out.
+const REJECTIONS_MAX: usize = 64;
 
 /// The delay after a failed accept, usually because file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -49,6 +50,7 @@ pub async fn serve<P: Protocol>(
         shutdown: shutdown.clone(),
         tasks: JoinSet::new(),
         served: OpenConnections::default(),
+        rejected: OpenConnections::default(),
     };
     // False while accepts fail, so that a series of failures is logged only once.
     let mut accepting = true;
@@ -66,13 +68,13 @@ pub async fn serve<P: Protocol>(
         // Rotate, so that a busy listener cannot starve the others.
         listeners.rotate_left(1);
         match accepted {
-            Ok((stream, is_exempt)) => {
+            Ok((stream, from, is_exempt)) => {
                 if !accepting {
                     info!("accepting connections again");
                     accepting = true;
                 }
                 let was_full = connections.is_full();
-                connections.add(stream, is_exempt);
+                connections.add(stream, from, is_exempt);
                 if was_full {
                     // A closed connection frees its file descriptor only when its task runs.
                     yield_now().await;
@@ -107,6 +109,7 @@ struct Connections<P> {
     tasks: JoinSet<u64>,
     /// The connections that are being served, as opposed to rejected.
     served: OpenConnections,
+    rejected: OpenConnections,
 }
 
 impl<P: Protocol> Connections<P> {
@@ -115,14 +118,25 @@ impl<P: Protocol> Connections<P> {
     }
 
     /// Serves a new connection. A full port evicts another connection for it, or else rejects it.
-    fn add(&mut self, stream: TcpStream, is_exempt: bool) {
-        let is_served = if self.is_full() { self.served.evict_one() } else { true };
+    fn add(&mut self, stream: TcpStream, from: SocketAddr, is_exempt: bool) {
+        let mut is_served = true;
+        if self.is_full() {
+            self.limits.rejections.inc();
+            is_served = self.served.evict_one();
+        }
         let account = self.limits.budget.open();
+        account.set_address(from);
         if is_served {
             self.served.insert(account.clone());
-        } else if self.tasks.len() >= self.limits.connections_max + REJECTIONS_MAX {
-            // Dropping the stream closes it without a response.
+        } else if self.tasks.len() >= self.limits.connections_max + 2 * REJECTIONS_MAX {
+            // The replaced connections have not freed their file descriptors yet. Dropping the
+            // stream closes it without a response.
             return;
+        } else {
+            if self.rejected.count() >= REJECTIONS_MAX {
+                self.rejected.evict_oldest_of_heaviest_address();
+            }
+            self.rejected.insert(account.clone());
         }
 
         // Count the socket now, because its receive buffer fills even before its task runs.
@@ -162,7 +176,10 @@ impl<P: Protocol> Connections<P> {
 
     fn remove(&mut self, ended: Result<u64, JoinError>) {
         match ended {
-            Ok(id) => self.served.remove(id),
+            Ok(id) => {
+                self.served.remove(id);
+                self.rejected.remove(id);
+            }
             Err(error) => {
                 error!(
                     %error,
@@ -173,13 +190,13 @@ impl<P: Protocol> Connections<P> {
     }
 }
 
-/// Returns a connection from whichever listener has one, and whether the listener is exempt from
-/// TLS.
-async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, bool)> {
+/// Returns a connection from whichever listener has one, the client's address, and whether the
+/// listener is exempt from TLS.
+async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, SocketAddr, bool)> {
     poll_fn(|cx| {
         for listener in listeners {
             if let Poll::Ready(accepted) = listener.poll_accept(cx) {
-                return Poll::Ready(accepted.map(|(stream, _)| (stream, listener.is_exempt)));
+                return Poll::Ready(accepted.map(|(stream, from)| (stream, from, listener.is_exempt)));
             }
         }
         Poll::Pending
@@ -195,7 +212,6 @@ fn is_client_error(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::net::SocketAddr;
     use tokio::net::TcpListener;
 
     use raftkv_tls::{ClientConfig, ClientSettings, Keyring, Port, Secret, SecretSource, TlsSources};

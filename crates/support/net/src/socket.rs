@@ -53,6 +53,7 @@ impl Socket {
 
     fn record_write(&mut self, bytes: usize) {
         self.account.record_transfer(bytes);
+        self.account.count_sent(bytes);
         self.unreported_bytes += bytes;
         if self.unreported_bytes >= REPORTED_BYTES_MIN {
             self.account.budget().record_unmeasured(std::mem::take(&mut self.unreported_bytes));
@@ -93,7 +94,9 @@ impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        self.account.record_transfer(buffer.filled().len() - filled);
+        let bytes = buffer.filled().len() - filled;
+        self.account.record_transfer(bytes);
+        self.account.count_received(bytes);
         Poll::Ready(Ok(()))
     }
 }

@@ -39,6 +39,7 @@ impl Session<'_> {
     /// Creates a lease, and returns its ID. The store chooses the ID if `lease` is 0.
     pub async fn grant(&self, lease: u64, ttl_millis: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
         let done = self.write(Command::Grant { lease, ttl_millis }, idempotency_key).await?;
+        self.account().count_new_lease();
         Ok(done.map(|output| {
             let Output::Granted { lease, .. } = output else { unexpected(&output) };
             lease
@@ -64,6 +65,12 @@ impl Session<'_> {
     /// Restarts the TTLs of those leases that the leader can renew without a disk. Returns each
     /// TTL, or `None` for a lease that needs [`Session::renew_in_log`].
     pub async fn renew_in_memory(&self, leases: &[u64]) -> Result<Vec<Option<u64>>> {
+        // This lets an operator find the holder of a lock, which may send nothing else.
+        if let Some(lease) = leases.first()
+            && self.account().needs_sample()
+        {
+            self.account().sample_request(&format!("renew {lease}"), &[]);
+        }
         if !self.is_any_open(leases) {
             return Ok(self.now(vec![None; leases.len()]));
         }

@@ -504,6 +504,7 @@ struct RevisionGap {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
+        self.caller.account.remove_watcher();
         let mut interests = self.watchers.interests.lock();
         interests.remove(self.id);
         report_watchers(&self.log, !interests.watchers.is_empty());
@@ -519,7 +520,8 @@ impl Watcher {
         caller: Caller,
     ) -> Self {
         let account = &caller.account;
-        account.mark_as_watcher();
+        account.add_watcher();
+        account.sample_request("watch", keys.start());
         // The key range is stored three times: once here, and twice in `Interests`.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (backlog, summary) = log.read_stale(|store| (store.backlog.clone(), store.summary()));

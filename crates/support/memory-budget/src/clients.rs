@@ -1,0 +1,236 @@
+//! The table of clients: what the connections of each IP address and user have done recently.
+//!
+//! A request only adds to the counters of its own connection. The counts move into the table when
+//! the table is read, when a new period begins, and when the connection closes. So a short
+//! connection counts, too. The table keeps the current period and the one before it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::mem;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{Account, AccountUsage, Budget};
+
+/// A period with twice this many clients keeps only this many, the busiest ones.
+pub(super) const KEPT_CLIENTS: usize = 1024;
+
+/// An IP address and a user. The user is empty without a login.
+pub type ClientId = (IpAddr, String);
+
+/// The open connections of a client, and its recent traffic.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClientActivity {
+    pub connections: u64,
+    pub watchers: u64,
+    pub memory_bytes: u64,
+    pub requests: u64,
+    pub new_leases: u64,
+    pub received_bytes: u64,
+    pub sent_bytes: u64,
+    /// A request of its busiest connection, after that connection's weight.
+    recent_request: Option<(u64, Arc<str>)>,
+}
+
+impl ClientActivity {
+    /// Returns a recent request of the client's busiest connection.
+    pub fn recent_request(&self) -> Option<&str> {
+        self.recent_request.as_ref().map(|(_, request)| &**request)
+    }
+
+    fn weight(&self) -> u64 {
+        self.requests + (self.received_bytes + self.sent_bytes) / 1024
+    }
+
+    fn add(&mut self, other: ClientActivity) {
+        self.connections += other.connections;
+        self.watchers += other.watchers;
+        self.memory_bytes += other.memory_bytes;
+        self.requests += other.requests;
+        self.new_leases += other.new_leases;
+        self.received_bytes += other.received_bytes;
+        self.sent_bytes += other.sent_bytes;
+        self.recent_request = self.recent_request.take().max(other.recent_request);
+    }
+}
+
+/// What one connection has done since its counts last moved into the table.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionCounters {
+    requests: AtomicU64,
+    new_leases: AtomicU64,
+    received_bytes: AtomicU64,
+    sent_bytes: AtomicU64,
+    /// The open watchers. This count never moves.
+    watchers: AtomicU64,
+    /// Whether `recent_request` is from that time, too.
+    has_sample: AtomicBool,
+    recent_request: Mutex<Option<Arc<str>>>,
+}
+
+#[derive(Debug)]
+pub(super) struct ClientTable {
+    previous: Period,
+    current: Period,
+}
+
+#[derive(Debug)]
+struct Period {
+    began: Instant,
+    clients: BTreeMap<ClientId, ClientActivity>,
+}
+
+impl ClientTable {
+    pub fn new() -> Self {
+        ClientTable { previous: Period::begin(), current: Period::begin() }
+    }
+}
+
+impl Period {
+    fn begin() -> Self {
+        Period { began: Instant::now(), clients: BTreeMap::new() }
+    }
+
+    fn add(&mut self, id: ClientId, activity: ClientActivity) {
+        self.clients.entry(id).or_default().add(activity);
+        if self.clients.len() >= 2 * KEPT_CLIENTS {
+            let mut clients = Vec::from_iter(mem::take(&mut self.clients));
+            clients.sort_by_key(|(_, activity)| Reverse(activity.weight()));
+            self.clients.extend(clients.into_iter().take(KEPT_CLIENTS));
+        }
+    }
+}
+
+impl Budget {
+    /// Begins a new period in the table of clients, and forgets the oldest. Call it regularly.
+    pub fn begin_period(&self) {
+        for Account(usage) in self.accounts() {
+            usage.move_counts();
+        }
+        let mut table = self.clients.lock();
+        table.previous = mem::replace(&mut table.current, Period::begin());
+    }
+
+    /// Returns the clients that are connected or were recently active, and the time that their
+    /// counts cover.
+    pub fn clients(&self) -> (BTreeMap<ClientId, ClientActivity>, Duration) {
+        let mut clients = BTreeMap::<ClientId, ClientActivity>::new();
+        for account in self.accounts() {
+            let Account(usage) = &account;
+            usage.move_counts();
+            let Some(id) = usage.client_id() else { continue };
+            clients.entry(id).or_default().add(ClientActivity {
+                connections: 1,
+                watchers: usage.counters.watchers.load(Relaxed),
+                memory_bytes: account.used_bytes() as u64,
+                recent_request: usage.recent_request(0),
+                ..ClientActivity::default()
+            });
+        }
+        let table = self.clients.lock();
+        for (id, activity) in table.previous.clients.iter().chain(&table.current.clients) {
+            clients.entry(id.clone()).or_default().add(activity.clone());
+        }
+        (clients, table.previous.began.elapsed())
+    }
+}
+
+impl AccountUsage {
+    fn client_id(&self) -> Option<ClientId> {
+        Some((self.address.get()?.ip(), self.user.get().map_or("", |user| &**user).to_owned()))
+    }
+
+    fn recent_request(&self, weight: u64) -> Option<(u64, Arc<str>)> {
+        self.counters.recent_request.lock().clone().map(|request| (weight, request))
+    }
+
+    /// Moves the connection's counts into the table.
+    fn move_counts(&self) {
+        let counters = &self.counters;
+        let mut activity = ClientActivity {
+            requests: counters.requests.swap(0, Relaxed),
+            new_leases: counters.new_leases.swap(0, Relaxed),
+            received_bytes: counters.received_bytes.swap(0, Relaxed),
+            sent_bytes: counters.sent_bytes.swap(0, Relaxed),
+            ..ClientActivity::default()
+        };
+        counters.has_sample.store(false, Relaxed);
+        if activity != ClientActivity::default()
+            && let Some(id) = self.client_id()
+        {
+            activity.recent_request = self.recent_request(activity.weight());
+            self.budget.clients.lock().current.add(id, activity);
+        }
+    }
+}
+
+impl Drop for AccountUsage {
+    fn drop(&mut self) {
+        self.move_counts();
+    }
+}
+
+impl Account {
+    /// Returns the client's address, or `None` for an outgoing connection.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.address.get().copied()
+    }
+
+    /// Records the client's address. Only an account with an address appears in the table.
+    pub fn set_address(&self, address: SocketAddr) {
+        self.0.address.get_or_init(|| SocketAddr::new(address.ip().to_canonical(), address.port()));
+    }
+
+    #[inline]
+    pub fn count_request(&self) {
+        self.0.counters.requests.fetch_add(1, Relaxed);
+    }
+
+    pub fn count_new_lease(&self) {
+        self.0.counters.new_leases.fetch_add(1, Relaxed);
+    }
+
+    #[inline]
+    pub fn count_received(&self, bytes: usize) {
+        self.0.counters.received_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    #[inline]
+    pub fn count_sent(&self, bytes: usize) {
+        self.0.counters.sent_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Records a new watcher. From now on, the client's silence does not make it idle.
+    pub fn add_watcher(&self) {
+        self.0.is_watcher.store(true, Relaxed);
+        self.0.counters.watchers.fetch_add(1, Relaxed);
+    }
+
+    pub fn remove_watcher(&self) {
+        self.0.counters.watchers.fetch_sub(1, Relaxed);
+    }
+
+    /// Returns whether the table lacks a request of this connection from the current period.
+    #[inline]
+    pub fn needs_sample(&self) -> bool {
+        !self.0.counters.has_sample.load(Relaxed)
+    }
+
+    /// Records a request as the connection's recent one. `keys` is its key or prefix, or empty. The
+    /// table keeps the first 64 bytes.
+    pub fn sample_request(&self, name: &str, keys: &[u8]) {
+        let request = match keys.len() {
+            0 => name.to_owned(),
+            1..=64 => format!("{name} \"{}\"", keys.escape_ascii()),
+            _ => format!("{name} \"{}...\"", keys[..64].escape_ascii()),
+        };
+        *self.0.counters.recent_request.lock() = Some(request.into());
+        self.0.counters.has_sample.store(true, Relaxed);
+    }
+}
