@@ -52,6 +52,7 @@ impl<A: Send + 'static> Node<A> {
             lags: self.lags(),
             connection_errors: self.connection_errors(),
             problems: self.advisor.problems(self.symptoms()),
+            delays: self.metrics.delays.summary.lock().clone(),
         }
     }
 

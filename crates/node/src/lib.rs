@@ -400,6 +400,7 @@ impl<A: Send + 'static> Node<A> {
             self.clock.synchronize(self.peers.system_clocks());
         }
         self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
+        self.metrics.delays.record_tick(self.settings.tick);
         self.wal.tick();
         self.backlog.tick(&self.core);
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);

@@ -34,6 +34,7 @@ fn follower(leader: u64) -> HealthReport {
         lags: None,
         connection_errors: Default::default(),
         problems: Vec::new(),
+        delays: None,
     }
 }
 

@@ -40,6 +40,29 @@ pub struct HealthReport {
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
     /// The problems that it has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
+    /// Its recent delays. `None` if its service does not measure them, as in version 0.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delays: Option<Delays>,
+}
+
+/// How long the parts of a member have recently made it wait.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delays {
+    /// The duration of a write to its log, with the fsync.
+    pub fsync: Delay,
+    /// How much later than planned its node has ticked.
+    pub pause: Delay,
+    /// The round-trip time to each peer, by the peer's ID.
+    pub round_trips: BTreeMap<MemberId, Delay>,
+}
+
+/// Summarizes the recent samples of one delay. Both values are 0 without a sample.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delay {
+    /// The median. It is 0 for a single sample.
+    pub median_millis: u64,
+    /// The largest sample.
+    pub max_millis: u64,
 }
 
 /// Why the last attempt to connect to a peer has failed.

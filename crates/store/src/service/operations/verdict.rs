@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_log::health::HealthReports;
 use raftkv_log::{Handle, MemberId, internal};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -83,10 +84,15 @@ impl Service {
         }
     }
 
-    async fn current_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
+    /// Returns the report of each member that responds within 2 s, including this one.
+    pub async fn health_reports(&self) -> std::result::Result<HealthReports, Error> {
         let log = self.log.clone();
         let reports = self.peer_reports.health.run(async move { internal::health_reports(&log).await }).await;
-        let mut reports = reports.map_err(Error::NotApplied)?;
+        reports.map_err(Error::NotApplied)
+    }
+
+    async fn current_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
+        let mut reports = self.health_reports().await?;
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
         own.problems.extend(self.password_problem(shows_user_names));
