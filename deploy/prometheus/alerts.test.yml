@@ -345,6 +345,20 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvTlsReloadFailing", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvVerificationFailing", job="raftkv"}'}
 
+  - name: a member is at its connection limit for a minute
+    interval: 1m
+    input_series:
+      - series: 'raftkv_problem{job="raftkv", instance="a", name="TooManyConnections", member="2"}'
+        values: _ _ 1 stale
+    promql_expr_test:
+      - expr: sum by (alertname, member) (ALERTS{alertstate="firing", alertname="RaftkvTooManyConnections"})
+        eval_time: 2m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvTooManyConnections", member="2"}'}
+      - expr: ALERTS{alertname="RaftkvTooManyConnections"}
+        eval_time: 4m
+        exp_samples: []
+
   - name: a member lags
     interval: 1m
     input_series:

@@ -441,6 +441,14 @@ groups:
           summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot reload its secret or a certificate."
           runbook_url: docs/troubleshooting.md#tlsreloadfailing
 
+      - alert: RaftkvTooManyConnections
+        expr: max by (namespace, job, member) (raftkv_problem{name="TooManyConnections"})
+        labels:
+          severity: warning
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} is rejecting clients at its connection limit."
+          runbook_url: docs/troubleshooting.md#toomanyconnections
+
       - alert: RaftkvLoginsFailing
         expr: sum by (namespace, job) (increase(raftkv_login_failures_total[10m])) > 100
         labels:

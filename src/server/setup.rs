@@ -10,7 +10,7 @@ use raftkv_base::blocking;
 use raftkv_config::{Config, Shares};
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
-use raftkv_front_end::{Api, Availability, Limits, http};
+use raftkv_front_end::{Api, Availability, Limits, http, monitor};
 use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
@@ -176,6 +176,7 @@ impl Setup {
         memory::start(self.meter, self.shares.memory_bytes, &store, &limits.net.budget, &self.metrics)
             .map_err(Error::Runtime)?;
         let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
+        tokio::spawn(monitor::run(api.clone()));
         let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
         let backups = self.backup_metrics.clone();
         let has_backups = Box::new(move || backups.status().is_some_and(|status| status.record.is_working()));
@@ -220,6 +221,7 @@ fn register_metrics(config: &Config) -> (Arc<Metrics>, Arc<backup::Metrics>) {
     prefixed.register("log_lines_dropped", "Log lines dropped because stderr was not read", logging::DROPPED.clone());
     let backup_metrics = backup::Metrics::new(prefixed);
     let mut metrics = Metrics::new(registry);
+    metrics.requests.slow.threshold = config.slow_request_threshold;
     if config.etcd.etcd_metrics {
         metrics = metrics.with_etcd(raftkv_etcd::grpc_methods());
     }

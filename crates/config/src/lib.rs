@@ -300,11 +300,20 @@ pub struct Config {
     #[arg(long, value_name = "THREADS", value_parser = number(ranges::WORKER_THREADS), help_heading = "Limits and logs")]
     pub worker_threads: Option<usize>,
 
+    /// Log requests that take longer, with their cause, in at most one line per 10s
+    ///
+    /// The member also logs a disk, a link or a pause that regularly takes a quarter of this time.
+    #[arg(long, value_name = "TIME", default_value = "300ms", help_heading = "Limits and logs")]
+    #[arg(value_parser = duration(ranges::SLOW_REQUEST_THRESHOLD))]
+    pub slow_request_threshold: Duration,
+
     /// Format of the log lines on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
     pub log_format: LogFormat,
 
     /// Log level: error, warn, info, debug or trace. RUST_LOG overrides it
+    ///
+    /// The debug level logs each request. For only those lines, set RUST_LOG=info,request=debug.
     #[arg(long, value_name = "LEVEL", default_value = "info", help_heading = "Limits and logs")]
     pub log_level: tracing::Level,
 

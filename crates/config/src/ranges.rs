@@ -28,6 +28,8 @@ pub const REQUEST_TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(100)
 pub const MAX_VALUE_BYTES: RangeInclusive<u64> = 1..=VALUE_BYTES_MAX;
 pub const MAX_TXN_OPS: RangeInclusive<usize> = 1..=TXN_OPS_MAX;
 pub const CLIENT_MEMORY_BYTES: RangeInclusive<u64> = 16 << 20..=1 << 40;
+pub const SLOW_REQUEST_THRESHOLD: RangeInclusive<Duration> =
+    Duration::from_millis(1)..=Duration::from_secs(DAY_SECONDS);
 pub const WORKER_THREADS: RangeInclusive<usize> = 1..=1024;
 pub const ETCD_PROGRESS_INTERVAL: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(DAY_SECONDS);
@@ -50,6 +52,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     within("max-value-bytes", config.max_value_bytes, MAX_VALUE_BYTES)?;
     within("max-txn-ops", config.max_txn_ops, MAX_TXN_OPS)?;
     within("client-memory-bytes", config.client_memory_bytes, CLIENT_MEMORY_BYTES)?;
+    within("slow-request-threshold", config.slow_request_threshold, SLOW_REQUEST_THRESHOLD)?;
     within("worker-threads", config.worker_threads, WORKER_THREADS)?;
     within("etcd-progress-interval", config.etcd.etcd_progress_interval, ETCD_PROGRESS_INTERVAL)?;
     within("backup-interval", config.backups.backup_interval, BACKUP_INTERVAL)?;

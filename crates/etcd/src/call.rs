@@ -14,13 +14,14 @@ use prost::Message as _;
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_front_end::http::body::BufferedBody;
 use raftkv_front_end::http::json;
-use raftkv_front_end::metrics::Operation;
+use raftkv_front_end::metrics::{Operation, RequestLabel};
 use raftkv_memory_budget::{Account, Charge};
 use raftkv_store::ListParts;
 use tonic::Status;
 
 use crate::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use crate::kv::RangeResult;
+use crate::subject::subject;
 use crate::{EtcdServices, Messages, Queued, convert, error};
 
 /// A call before its requests are decoded.
@@ -55,29 +56,30 @@ impl GrpcCall<'_> {
     pub async fn unary<Req: Message, Resp: Message, F>(
         mut self,
         handler: impl FnOnce(EtcdServices, Req) -> F,
+        label: &mut RequestLabel<'_>,
     ) -> Result<CallResponse, Status>
     where
         F: Future<Output = Result<Resp, Status>>,
     {
-        let request = self.request().await?;
+        let request = self.request(label).await?;
         let account = self.etcd.caller.account.clone();
         let response = handler(self.etcd, request).await?;
         self.encoding.encode(&account, &response, false).map(CallResponse::Response)
     }
 
-    /// Like [`GrpcCall::unary`], but sends a long range while it is read. Changes `operation`, the
-    /// label in the metrics, to `List` if the request is for more than one key.
+    /// Like [`GrpcCall::unary`], but sends a long range while it is read. Changes the operation
+    /// in the metrics to `List` if the request is for more than one key.
     pub async fn range<F>(
         mut self,
         handler: impl FnOnce(EtcdServices, RangeRequest) -> F,
-        operation: &mut Operation,
+        label: &mut RequestLabel<'_>,
     ) -> Result<CallResponse, Status>
     where
         F: Future<Output = Result<RangeResult, Status>>,
     {
-        let request = self.request::<RangeRequest>().await?;
+        let request = self.request::<RangeRequest>(label).await?;
         if !request.range_end.is_empty() {
-            *operation = Operation::List;
+            label.operation = Operation::List;
         }
         let account = self.etcd.caller.account.clone();
         match handler(self.etcd, request).await? {
@@ -95,11 +97,12 @@ impl GrpcCall<'_> {
     pub async fn server_streaming<Req: Message, Resp: Message, F>(
         mut self,
         handler: impl FnOnce(EtcdServices, Req) -> F,
+        label: &mut RequestLabel<'_>,
     ) -> Result<CallResponse, Status>
     where
         F: Future<Output = Result<Messages<Resp>, Status>>,
     {
-        let request = self.request().await?;
+        let request = self.request(label).await?;
         let responses = handler(self.etcd.clone(), request).await?;
         let CallInput::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let charge = std::mem::replace(&mut body.charge, self.etcd.caller.account.charge(0));
@@ -129,14 +132,16 @@ impl GrpcCall<'_> {
         Ok(self.stream(responses, charge))
     }
 
-    /// Decodes the only request. The body's charge covers its memory.
-    async fn request<Req: Message>(&mut self) -> Result<Req, Status> {
+    /// Decodes the only request, and adds its key to `label`. The body's charge covers its memory.
+    async fn request<Req: Message>(&mut self, label: &mut RequestLabel<'_>) -> Result<Req, Status> {
         self.check_leader().await?;
         let CallInput::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let request = std::mem::take(&mut body.bytes);
         let request = self.encoding.decompress(&mut body.charge, request, self.request_bytes_max).await?;
         self.encoding.reserve(&mut body.charge, &request, self.is_txn).await?;
-        self.encoding.decode(request)
+        let request: Req = self.encoding.decode(request)?;
+        label.subject = subject(&request);
+        Ok(request)
     }
 
     /// Fails if the client requires a leader and there is none. Clients do not retry this error, so

@@ -13,7 +13,7 @@ use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::request_body::{RequestBody, Upload};
 use raftkv_front_end::http::response::{HttpResponse, ResponseBody, StreamAborted};
 use raftkv_front_end::metrics::{OutcomeLabel, RequestMeasurement};
 use raftkv_memory_budget::Account;
@@ -57,7 +57,10 @@ pub async fn respond(
     let input = if method.is_client_streaming {
         CallInput::Stream(Encoding::Grpc.split(client, body))
     } else {
-        match body::read_framed(client, &mut body, request_bytes_max, error::body_too_large, grpc_length).await {
+        let upload = Upload { body: &mut body, measurement };
+        let read = body::read_framed(client, upload.body, request_bytes_max, error::body_too_large, grpc_length).await;
+        drop(upload);
+        match read {
             Ok(whole) => CallInput::Request(buffered.insert(whole)),
             Err(rejection) => {
                 // gRPC has no code for a slow or broken request, so the client sees an overload.

@@ -8,7 +8,7 @@
 //! encoding.rs  reads and writes messages     cluster.rs      membership
 //! convert.rs   messages and store types      maintenance.rs  Status, HashKV, Alarm, …
 //! error.rs     etcd's codes and messages     auth.rs         users and roles
-//! metrics.rs   counts calls as etcd does
+//! metrics.rs   counts calls as etcd does     subject.rs      the key of a request, for the log
 //! ```
 
 mod auth;
@@ -26,6 +26,7 @@ mod maintenance;
 mod methods;
 mod metrics;
 mod ready_queue;
+mod subject;
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub mod testing;
 mod txn;

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
-use raftkv_front_end::metrics::{Operation, RequestMeasurement};
+use raftkv_front_end::metrics::{Operation, RequestLabel, RequestMeasurement};
 use raftkv_store::Requirement;
 use tonic::Status;
 
@@ -36,7 +36,7 @@ pub struct Method {
     rule: Rule,
     pub(crate) is_client_streaming: bool,
     pub(crate) is_server_streaming: bool,
-    pub(crate) run: for<'a> fn(GrpcCall<'a>, &'a mut Operation) -> BoxFuture<'a, Result<CallResponse, Status>>,
+    pub(crate) run: for<'a> fn(GrpcCall<'a>, &'a mut RequestLabel<'_>) -> BoxFuture<'a, Result<CallResponse, Status>>,
 }
 
 /// Builds the table. Each row has the gRPC path, the gateway paths, the [`Operation`] in the
@@ -44,7 +44,7 @@ pub struct Method {
 /// handler.
 ///
 /// For example, `=> Put User unary(put)` counts as `Operation::Put`, needs `Rule::User`, and runs
-/// `call.unary(Etcd::put)`.
+/// `call.unary(Etcd::put, label)`.
 macro_rules! methods {
     ($($grpc:literal $($gateway:literal)* => $operation:ident $rule:ident $kind:ident($handler:ident),)*) => {
         &[$(Method {
@@ -57,8 +57,8 @@ macro_rules! methods {
             run: methods!(@run $kind $handler),
         }),*]
     };
-    (@run range $handler:ident) => { |call, operation| Box::pin(call.range(EtcdServices::$handler, operation)) };
-    (@run $kind:ident $handler:ident) => { |call, _| Box::pin(call.$kind(EtcdServices::$handler)) };
+    (@run bidirectional $handler:ident) => { |call, _| Box::pin(call.bidirectional(EtcdServices::$handler)) };
+    (@run $kind:ident $handler:ident) => { |call, label| Box::pin(call.$kind(EtcdServices::$handler, label)) };
     (@client_streams bidirectional) => { true };
     (@client_streams $other:ident) => { false };
     (@server_streams server_streaming) => { true };
@@ -166,7 +166,7 @@ impl Method {
         if self.is_server_streaming {
             measurement.skip_latency();
         }
-        (self.run)(call, &mut measurement.operation)
+        (self.run)(call, &mut measurement.label)
     }
 
     /// Returns the size limit for the request of a call that is not client-streaming.

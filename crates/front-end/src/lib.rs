@@ -13,6 +13,7 @@ mod availability;
 mod etcd_version;
 pub mod http;
 pub mod metrics;
+pub mod monitor;
 #[cfg(any(debug_assertions, feature = "testing"))]
 mod testing;
 
@@ -21,13 +22,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use raftkv_log::Rejection;
-use raftkv_memory_budget::Budget;
+use raftkv_memory_budget::{Account, Budget};
 use raftkv_net::{Connection, PortLimits};
 use raftkv_store::{BackupEncoder, Caller, Login, Service, Session};
 
 pub use self::availability::{Availability, Period};
 pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};
-use self::metrics::{Metrics, Operation, ProtocolLabel, RequestMeasurement};
+use self::metrics::{Metrics, ProtocolLabel, RequestLabel, RequestMeasurement};
 
 /// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
 pub const TXN_OPS_MAX: usize = raftkv_store::OPS_MAX;
@@ -95,8 +96,13 @@ impl Api {
     }
 
     /// Starts to measure a request.
-    pub fn measure(&self, protocol: ProtocolLabel, operation: Operation) -> RequestMeasurement<'_> {
-        self.metrics.requests.measure(protocol, operation, Instant::now())
+    pub fn measure<'a>(
+        &'a self,
+        account: &'a Account,
+        protocol: ProtocolLabel,
+        label: RequestLabel<'a>,
+    ) -> RequestMeasurement<'a> {
+        self.metrics.requests.measure(account, protocol, label, Instant::now())
     }
 }
 

@@ -16,9 +16,10 @@ use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::origin::{OriginError, is_from_browser};
-use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::request_body::{RequestBody, Upload};
 use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
-use raftkv_front_end::metrics::{Operation, ProtocolLabel};
+use raftkv_front_end::metrics::{Operation, OutcomeLabel, ProtocolLabel, RequestLabel, Subject};
+use raftkv_net::ConnectionRejection;
 use raftkv_store::KEY_BYTES_MAX;
 
 use super::console;
@@ -57,10 +58,14 @@ pub async fn http(
     let mut checked = check_head(client, &headers, &uri, check_host);
 
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
-    let mut measurement = match &gateway_call {
-        Some(call) => client.api.measure(ProtocolLabel::Etcd, call.operation()),
-        None => client.api.measure(ProtocolLabel::Http, rest::operation(&method, uri.path())),
+    let (protocol, operation, subject) = match &gateway_call {
+        Some(call) => (ProtocolLabel::Etcd, call.operation(), Subject::None),
+        None => (ProtocolLabel::Http, rest::operation(&method, uri.path()), Subject::Target(&uri, rest::subject)),
     };
+    let mut measurement = client.api.measure(client.account(), protocol, RequestLabel { operation, subject });
+    if client.is_over_limit && !operation.is_administrative() {
+        checked = Err(ApiError::connection_rejected(ConnectionRejection::TooManyConnections));
+    }
     let request_headers = Headers::take(&method, &mut headers);
     // The gateway has no preconditions, and must not ignore one.
     if gateway_call.is_some()
@@ -76,22 +81,24 @@ pub async fn http(
     // The console's files contain no data, so they are served even if the checks have failed.
     let mut response = match (console::Resource::find(&method, uri.path(), &request_headers), checked) {
         (Some(resource), _) => {
-            measurement.operation = Operation::Status;
+            measurement.label.operation = Operation::Status;
             resource.respond(builder)
         }
         (None, Err(rejection)) => reject(builder, &rejection, &method, &uri),
         (None, Ok(Some(origin))) if is_preflight => builder.preflight(origin),
         (None, Ok(origin)) => {
             let builder = if let Some(origin) = origin { builder.readable_by(origin) } else { builder };
+            let upload = Upload { body: &mut body, measurement: &mut measurement };
             match gateway_call {
                 None => {
-                    let body = &mut body;
+                    let body = &mut *upload.body;
                     let request = HttpRequest { client, method: &method, uri: &uri, headers: request_headers, body };
                     rest::respond(request, authorization, events, builder).await
                 }
                 // Boxed, because hyper moves each request's future, and this branch is large.
                 Some(call) => {
-                    Box::pin(gateway::respond(client, call, authorization, &mut body, builder, &mut measurement)).await
+                    Box::pin(gateway::respond(client, call, authorization, upload.body, builder, upload.measurement))
+                        .await
                 }
             }
         }
@@ -100,7 +107,7 @@ pub async fn http(
     if is_from_javascript {
         avoid_login_prompt(&mut response);
     }
-    measurement.conclude(rest::outcome(measurement.operation, response.status()));
+    measurement.conclude(rest::outcome(measurement.label.operation, response.status()));
     drop(measurement);
     let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
     let response = response.map(|body| body.charged(client.account(), free_bytes));
@@ -161,8 +168,16 @@ pub async fn grpc(
     method: Option<&'static etcd::Method>,
     request: Request<RequestBody>,
 ) -> HttpResponse {
-    let mut measurement =
-        client.api.measure(ProtocolLabel::Etcd, method.map_or(Operation::Other, |method| method.operation));
+    let operation = method.map_or(Operation::Other, |method| method.operation);
+    let mut measurement = client.api.measure(client.account(), ProtocolLabel::Etcd, operation.into());
+    if client.is_over_limit && !operation.is_administrative() {
+        measurement.conclude(OutcomeLabel::ServerError);
+        let (Parts { method, headers, .. }, mut body) = request.into_parts();
+        Box::pin(body::read_rest(&client.api, &method, &mut body)).await;
+        // A gRPC client takes status 503 as `Unavailable`, and tries another member.
+        let rejection = ApiError::connection_rejected(ConnectionRejection::TooManyConnections);
+        return ResponseBuilder::new(headers).rejection(&rejection);
+    }
     // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
     // fails, because a browser sends `Origin` with every request that has a body.
     let check_host = false;

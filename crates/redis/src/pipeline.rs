@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem, slice, vec};
 
 use bytes::Bytes;
-use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestMeasurement};
+use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestLabel, RequestMeasurement, Subject};
 use raftkv_memory_budget::Charge;
 use raftkv_store::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
@@ -148,7 +148,9 @@ impl<'a> Runner<'a> {
                 Ok(command) if self.client.queue.is_none() || command.has(Flag::Unqueued) => command.operation,
                 _ => Operation::Other,
             };
-            let measurement = self.port.api.metrics.requests.measure(ProtocolLabel::Redis, operation, started);
+            let label = RequestLabel { operation, subject: Subject::Command(arguments, commands::describe) };
+            let measurement =
+                self.port.api.metrics.requests.measure(self.kv.account(), ProtocolLabel::Redis, label, started);
 
             let is_public = command.as_ref().is_ok_and(|command| command.has(Flag::Public));
             // On a member without a leader, a rejected command skips the login check. A health

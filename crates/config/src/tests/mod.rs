@@ -47,6 +47,7 @@ fn ordinary_flags() -> [Value; 4] {
             "data-dir": "data", "wal-segment-bytes": "1GiB", "memory-bytes": "1GiB", "quota-bytes": 2_000_000_000,
             "history-bytes": 0, "snapshot-count": 1_000_000, "snapshot-log-bytes": "1GiB",
             "snapshot-keep": 3, "tick": "1s", "election-ticks": 20, "request-timeout": "1m", "max-value-bytes": 100,
+            "slow-request-threshold": "1s",
             "max-txn-ops": 200, "client-memory-bytes": "1GiB", "worker-threads": 2, "log-format": "json",
             "log-level": "warn",
         }),

@@ -38,6 +38,7 @@ impl Connection {
             is_local: true,
             is_http2: true,
             is_tls: false,
+            is_over_limit: false,
             closing,
             is_waiting,
         });
@@ -56,7 +57,7 @@ impl Connection {
             let (etcd, encoding, request_bytes_max) = (self.0.clone(), Encoding::Json, method.request_bytes_max());
             let call =
                 GrpcCall { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: true };
-            match (method.run)(call, &mut { method.operation }).await.expect(path) {
+            match (method.run)(call, &mut method.operation.into()).await.expect(path) {
                 CallResponse::Response(response) => vec![response],
                 CallResponse::Stream(responses) => {
                     responses.take(count).map(|response| response.expect(path)).collect().await
@@ -106,7 +107,7 @@ pub fn call(bytes: &[u8]) {
             let request_bytes_max = method.request_bytes_max();
             let call =
                 GrpcCall { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: false };
-            if let Ok(CallResponse::Stream(responses)) = (method.run)(call, &mut { method.operation }).await {
+            if let Ok(CallResponse::Stream(responses)) = (method.run)(call, &mut method.operation.into()).await {
                 responses.count().await;
             }
         };

@@ -175,11 +175,16 @@ impl BodyTimeout<'_> {
         let mut waiting = false;
         poll_fn(|cx| {
             if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) {
+                if let Some(since) = body.waiting_since.take() {
+                    body.waited += since.elapsed();
+                }
                 return Poll::Ready(frame.transpose().map_err(|error| broken(&error)));
             }
             if !waiting {
                 waiting = true;
-                self.reset_timer();
+                let now = Instant::now();
+                body.waiting_since = Some(now);
+                self.reset_timer(now);
             }
             let timer = self.timer.as_mut().expect("waiting sets the timer");
             timer.sleep.as_mut().poll(cx).map(|()| Err(stalled()))
@@ -188,8 +193,7 @@ impl BodyTimeout<'_> {
     }
 
     /// Sets the timer for the next chunk.
-    fn reset_timer(&mut self) {
-        let now = Instant::now();
+    fn reset_timer(&mut self, now: Instant) {
         let chunk_deadline = now + self.limits.body_idle_timeout;
         let timer = self.timer.get_or_insert_with(|| BodyTimer {
             body_deadline: now + self.limits.body_timeout,

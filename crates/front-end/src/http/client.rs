@@ -27,6 +27,8 @@ pub struct ConnectedClient {
     pub is_local: bool,
     pub is_http2: bool,
     pub is_tls: bool,
+    /// Whether the port was full. The connection then serves only administrative requests.
+    pub is_over_limit: bool,
     /// Ends waiting calls and streams: on shutdown, or when an HTTP/1 client has left.
     pub closing: CancellationToken,
     /// Whether the current HTTP/1 request may wait indefinitely.
@@ -50,6 +52,7 @@ impl ConnectedClient {
             is_local,
             is_http2: false,
             is_tls: connection.is_tls(),
+            is_over_limit: false,
             closing: stopping,
             is_waiting: AtomicBool::new(false),
         })

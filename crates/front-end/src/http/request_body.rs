@@ -10,11 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use raftkv_memory_budget::{Account, Charge};
+use tokio::time::Instant;
+
+use crate::metrics::RequestMeasurement;
 
 /// Memory for a frame that h2 buffers, besides its bytes.
 pub const FRAME_OVERHEAD_BYTES: usize = 320;
@@ -44,11 +48,20 @@ pub struct RequestBody {
     incoming: Option<Incoming>,
     consumption: Option<Arc<Consumption>>,
     is_paused: bool,
+    /// How long reading the body has waited for the client, without the current wait.
+    pub(super) waited: Duration,
+    pub(super) waiting_since: Option<Instant>,
 }
 
 impl RequestBody {
     pub fn new(incoming: Incoming, consumption: Option<Arc<Consumption>>) -> Self {
-        let mut body = RequestBody { incoming: Some(incoming), consumption, is_paused: false };
+        let mut body = RequestBody {
+            incoming: Some(incoming),
+            consumption,
+            is_paused: false,
+            waited: Duration::ZERO,
+            waiting_since: None,
+        };
         body.set_paused(true);
         body
     }
@@ -71,6 +84,23 @@ impl RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         self.set_paused(false);
+    }
+}
+
+/// A body that is being read. Dropping this subtracts the wait for the body from the request's
+/// time, so that even an aborted upload is not a slow request.
+pub struct Upload<'a, 'm> {
+    pub body: &'a mut RequestBody,
+    pub measurement: &'a mut RequestMeasurement<'m>,
+}
+
+impl Drop for Upload<'_, '_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.measurement.exclude(self.body.waited);
+        if let Some(since) = self.body.waiting_since {
+            self.measurement.exclude(since.elapsed());
+        }
     }
 }
 

@@ -7,6 +7,8 @@ mod grpc;
 mod process;
 mod requests;
 mod series;
+mod slow_requests;
+mod subject;
 mod verdict;
 
 use std::sync::Arc;
@@ -24,7 +26,8 @@ use raftkv_store::verdict::Verdict;
 use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
 pub use self::grpc::{GrpcMethod, GrpcMetrics};
-pub use self::requests::{Operation, OutcomeLabel, ProtocolLabel, RequestMeasurement, Requests};
+pub use self::requests::{Operation, OutcomeLabel, ProtocolLabel, RequestLabel, RequestMeasurement, Requests};
+pub use self::subject::Subject;
 use crate::Api;
 
 /// A gauge with one label.
@@ -118,6 +121,8 @@ pub fn scrape(api: &Api) -> String {
     gauge(to, "client_memory_bytes", "Memory for connections, requests, responses and watchers", budget.used_bytes());
     gauge(to, "client_memory_limit_bytes", "The value of --client-memory-bytes", budget.bytes_max());
     counter(to, "client_evictions", "Connections closed because clients used too much memory", budget.evictions());
+    let rejections = api.limits.net.rejections.get();
+    counter(to, "client_connections_rejected", "Connections rejected or closed at the connection limit", rejections);
     sample_service(to, &api.service);
     sample_audit_events(to, api);
     verdict::sample(to, api.metrics.verdict.lock().as_ref());
@@ -220,7 +225,11 @@ mod tests {
     fn first_request_creates_its_operations_series() {
         let metrics = Metrics::default();
         let started = Instant::now() - Duration::from_secs(3);
-        metrics.requests.measure(ProtocolLabel::Redis, Operation::Put, started).conclude(OutcomeLabel::Ok);
+        let account = raftkv_memory_budget::Budget::unlimited().open();
+        metrics
+            .requests
+            .measure(&account, ProtocolLabel::Redis, Operation::Put.into(), started)
+            .conclude(OutcomeLabel::Ok);
         let text = metrics.encode();
         for series in [
             r#"raftkv_requests_total{protocol="redis",operation="put",outcome="ok"} 1"#,

@@ -8,9 +8,13 @@ use std::time::{Duration, Instant};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use raftkv_memory_budget::Account;
 use strum::VariantArray;
+use tracing::debug;
 
 use super::series::{Labels, family};
+use super::slow_requests::{LoggedRequest, SlowRequests};
+use super::subject::{Subject, redact};
 
 /// The front end that serves a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
@@ -82,6 +86,18 @@ impl Operation {
             Self::Compact | Self::Backup | Self::Members | Self::Auth | Self::Status | Self::Other => false,
         }
     }
+
+    /// Returns whether the table of clients shows the operation as a recent request. The others
+    /// would hide what a short connection is for. The store itself reports a watch, with its key.
+    fn is_sampled(self) -> bool {
+        self.is_timed() || matches!(self, Self::Lock | Self::Compact | Self::Backup)
+    }
+
+    /// Returns whether an operator needs the operation to find and repair a fault. Such a request
+    /// is served even beyond the connection limit.
+    pub fn is_administrative(self) -> bool {
+        matches!(self, Self::Status | Self::Members | Self::Auth)
+    }
 }
 
 /// How a request has ended.
@@ -128,27 +144,39 @@ const BOUNDS_SECONDS: [f64; 16] =
 
 /// The metrics of all requests.
 #[derive(Debug, Default)]
-pub struct Requests([[Row; Operation::VARIANTS.len()]; ProtocolLabel::VARIANTS.len()]);
+pub struct Requests {
+    rows: [[Row; Operation::VARIANTS.len()]; ProtocolLabel::VARIANTS.len()],
+    pub slow: SlowRequests,
+}
 
 impl Requests {
     /// Returns the measurement of a request that arrived at `started`.
-    pub fn measure(&self, protocol: ProtocolLabel, operation: Operation, started: Instant) -> RequestMeasurement<'_> {
+    #[inline]
+    pub fn measure<'a>(
+        &'a self,
+        account: &'a Account,
+        protocol: ProtocolLabel,
+        label: RequestLabel<'a>,
+        started: Instant,
+    ) -> RequestMeasurement<'a> {
         RequestMeasurement {
             requests: self,
+            account,
             protocol,
-            operation,
-            started: Some(started),
+            label,
+            started,
+            has_latency: true,
             outcome: OutcomeLabel::Canceled,
         }
     }
 
     /// Returns the number of finished requests of a protocol.
     pub fn total(&self, protocol: ProtocolLabel) -> u64 {
-        self.0[protocol as usize].iter().map(Row::total).sum()
+        self.rows[protocol as usize].iter().map(Row::total).sum()
     }
 
     fn row(&self, protocol: ProtocolLabel, operation: Operation) -> &Row {
-        &self.0[protocol as usize][operation as usize]
+        &self.rows[protocol as usize][operation as usize]
     }
 
     /// Adds the rows that have had a request to the registry of one scrape.
@@ -203,16 +231,31 @@ impl Row {
     }
 }
 
+/// What a request does, and to which keys.
+#[derive(Debug)]
+pub struct RequestLabel<'a> {
+    pub operation: Operation,
+    pub subject: Subject<'a>,
+}
+
+impl From<Operation> for RequestLabel<'_> {
+    fn from(operation: Operation) -> Self {
+        RequestLabel { operation, subject: Subject::None }
+    }
+}
+
 /// A request in progress. Dropping the measurement counts the request, so aborted requests count
 /// too.
 #[derive(Debug)]
 pub struct RequestMeasurement<'a> {
     requests: &'a Requests,
+    account: &'a Account,
     protocol: ProtocolLabel,
     /// A front end may correct this value after decoding the request.
-    pub operation: Operation,
-    /// `None` if the request stays out of the latency histogram.
-    started: Option<Instant>,
+    pub label: RequestLabel<'a>,
+    started: Instant,
+    /// False if the request lasts as long as its client wants.
+    has_latency: bool,
     /// `Canceled` until `conclude` sets another outcome.
     outcome: OutcomeLabel,
 }
@@ -227,27 +270,107 @@ impl RequestMeasurement<'_> {
     }
 
     /// Subtracts time in which the server waited for the client.
+    #[inline]
     pub fn exclude(&mut self, waited: Duration) {
-        self.started = self.started.map(|started| started + waited);
+        if !waited.is_zero() {
+            self.started += waited;
+        }
     }
 
-    /// Keeps this request out of the latency histogram.
+    /// Keeps this request out of the latency histogram and the slow requests.
     pub fn skip_latency(&mut self) {
-        self.started = None;
+        self.has_latency = false;
+    }
+
+    /// Records the duration in the histogram, and among the slow requests.
+    fn record_latency(&self, row: &Row) {
+        // A client can stretch a request that is rejected. For example, a wrong password takes a
+        // second. Redis' errors are the exception, because a script can end in one at its timeout.
+        if self.outcome == OutcomeLabel::ClientError && self.protocol != ProtocolLabel::Redis {
+            return;
+        }
+        let duration = self.started.elapsed();
+        if !matches!(self.outcome, OutcomeLabel::ClientError | OutcomeLabel::Canceled) {
+            row.latency.observe(duration.as_secs_f64());
+        }
+        if duration > self.requests.slow.threshold {
+            self.requests.slow.add(duration, || self.for_log(duration));
+        }
+    }
+
+    #[cold]
+    fn sample(&self) {
+        let (name, key) = self.label.subject.describe(self.label.operation.label());
+        self.account.sample_request(name, &key);
+    }
+
+    #[cold]
+    fn for_log(&self, duration: Duration) -> LoggedRequest {
+        let (name, key) = self.label.subject.describe(self.label.operation.label());
+        LoggedRequest {
+            protocol: self.protocol.label(),
+            name,
+            key: redact(&key),
+            address: self.account.address(),
+            user: self.account.user().unwrap_or_default().to_owned(),
+            outcome: self.outcome.label(),
+            started: self.started,
+            duration,
+        }
     }
 }
 
 impl Drop for RequestMeasurement<'_> {
     fn drop(&mut self) {
-        let row = self.requests.row(self.protocol, self.operation);
+        let operation = self.label.operation;
+        let row = self.requests.row(self.protocol, operation);
         row.outcomes[self.outcome as usize].inc();
-        // Client errors and canceled requests are not timed, because a client could distort the
-        // histogram with them. For example, a wrong password takes a second.
-        if let Some(started) = self.started
-            && self.operation.is_timed()
-            && !matches!(self.outcome, OutcomeLabel::ClientError | OutcomeLabel::Canceled)
-        {
-            row.latency.observe(started.elapsed().as_secs_f64());
+        if self.has_latency && operation.is_timed() {
+            self.record_latency(row);
         }
+        self.account.count_request();
+        if self.account.needs_sample() && operation.is_sampled() {
+            self.sample();
+        }
+        debug!(target: "request", "{}", self.for_log(self.started.elapsed()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_memory_budget::Budget;
+
+    use super::*;
+
+    #[test]
+    fn only_waiting_for_the_server_is_slow() {
+        let mut requests = Requests::default();
+        requests.slow.threshold = Duration::from_secs(60);
+        let account = Budget::unlimited().open();
+        account.set_address(([10, 0, 0, 21], 4410).into());
+        account.set_user("shop");
+        let finish = |protocol, operation, outcome, seconds, upload_seconds| {
+            let label = RequestLabel { operation, subject: Subject::Key("orders/17".into()) };
+            let started = Instant::now() - Duration::from_secs(seconds);
+            let mut measurement = requests.measure(&account, protocol, label, started);
+            measurement.exclude(Duration::from_secs(upload_seconds));
+            measurement.conclude(outcome);
+        };
+
+        finish(ProtocolLabel::Http, Operation::Put, OutcomeLabel::Ok, 0, 0);
+        finish(ProtocolLabel::Http, Operation::Put, OutcomeLabel::Ok, 61, 61);
+        finish(ProtocolLabel::Http, Operation::Put, OutcomeLabel::ClientError, 61, 0);
+        for waits in [Operation::Watch, Operation::Lock, Operation::Backup] {
+            finish(ProtocolLabel::Http, waits, OutcomeLabel::Ok, 61, 0);
+        }
+        assert!(requests.slow.is_empty());
+
+        finish(ProtocolLabel::Redis, Operation::Txn, OutcomeLabel::ClientError, 61, 0);
+        finish(ProtocolLabel::Etcd, Operation::Put, OutcomeLabel::Canceled, 90, 0);
+        finish(ProtocolLabel::Http, Operation::Get, OutcomeLabel::Ok, 61, 0);
+        let (count, slowest) = requests.slow.take().unwrap();
+        let expected = r#"put "orders/*" from 10.0.0.21:4410 as "shop" (etcd, canceled) in "#;
+        assert!(count == 3 && slowest.to_string().starts_with(expected), "{count}: {slowest}");
+        assert!(requests.slow.is_empty());
     }
 }

@@ -107,7 +107,7 @@ impl Http1Server<'_> {
         self.connection.lock().set_write_timeout(write_timeout);
 
         let (mut response, is_request_unread) = dispatch::http(self.client, self.events, request).await;
-        if is_request_unread {
+        if is_request_unread || self.client.is_over_limit {
             response.headers_mut().insert(CONNECTION, CLOSE);
         }
         let has_unknown_length = response.body().size_hint().exact().is_none();

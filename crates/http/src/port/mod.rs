@@ -22,7 +22,7 @@ use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::options::Options;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol, TLS_FIRST_BYTE, Tls};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -35,6 +35,9 @@ const HTTP1_CONNECTION_BYTES: usize = 22 << 10;
 
 /// Memory for a connection before its first bytes.
 const SILENT_BYTES: usize = 4 << 10;
+
+/// How long the requests of a connection beyond the limit may take. A verdict needs up to 4 s.
+const OVER_LIMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The protocol that a client speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,11 +85,11 @@ struct HttpProtocol {
     events: Arc<SharedEvents>,
 }
 
-impl Protocol for HttpProtocol {
-    const PORT: raftkv_net::Port = raftkv_net::Port::Client;
-
-    async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
+impl HttpProtocol {
+    /// Serves a connection until it ends. After `stopping`, only finishes the requests in flight.
+    async fn run(self, mut connection: Connection, stopping: CancellationToken, is_over_limit: bool) {
         let Ok(client) = ConnectedClient::new(self.api, self.options, &connection, stopping) else { return };
+        let client = ConnectedClient { is_over_limit, ..client };
         let mut charge = client.account().charge(SILENT_BYTES);
         let protocol = {
             let Api { availability, limits, .. } = &*client.api;
@@ -123,7 +126,34 @@ impl Protocol for HttpProtocol {
         }
     }
 
+    /// Briefly serves a connection beyond the limit, so that probes and operators still get in.
+    /// `dispatch` rejects all other requests.
+    async fn serve_over_limit(self, connection: Connection) {
+        let closing = CancellationToken::new();
+        let linger_timeout = self.api.limits.net.linger_timeout;
+        let close = async {
+            sleep(linger_timeout).await;
+            closing.cancel();
+            sleep(OVER_LIMIT_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = self.run(connection, closing.clone(), true) => {}
+            () = close => {}
+        }
+    }
+}
+
+impl Protocol for HttpProtocol {
+    const PORT: raftkv_net::Port = raftkv_net::Port::Client;
+
+    fn serve(self, connection: Connection, stopping: CancellationToken) -> impl Future<Output = ()> + Send {
+        self.run(connection, stopping, false)
+    }
+
     async fn reject(self, mut connection: Connection, why: ConnectionRejection) {
+        if why == ConnectionRejection::TooManyConnections {
+            return self.serve_over_limit(connection).await;
+        }
         match detect_protocol(&mut connection, self.api.limits.net.linger_timeout).await {
             Some(WireProtocol::Http2) => http2::reject(self.api, connection, why).await,
             Some(WireProtocol::Http1 | WireProtocol::Tls) => {

@@ -1,8 +1,10 @@
-//! Names the operation and the outcome of an HTTP request, for the metrics.
+//! Names the operation, the key and the outcome of an HTTP request, for the metrics and the log.
 
-use hyper::{Method, StatusCode};
+use hyper::{Method, StatusCode, Uri};
+use percent_encoding::percent_decode_str;
 use raftkv_front_end::metrics::{Operation, OutcomeLabel};
 
+use super::parameters::Parameters;
 use super::target::Route;
 use super::v1;
 
@@ -20,6 +22,19 @@ pub fn operation(method: &Method, path: &str) -> Operation {
         (Route::Key, &Method::POST | &Method::DELETE) => Operation::Members,
         (Route::Key | Route::Reserved, _) => Operation::Other,
     }
+}
+
+/// Returns the key, the prefix or the lock that a request names. It is empty if there is none.
+pub fn subject(uri: &Uri) -> Vec<u8> {
+    let Some(path) = uri.path().strip_prefix(v1::PREFIX) else {
+        let key = Vec::from_iter(percent_decode_str(uri.path()).skip(1));
+        return if Route::of(&key) == Route::Key { key } else { Vec::new() };
+    };
+    if let Some(("kv" | "locks", key)) = path.split_once('/') {
+        return percent_decode_str(key).collect();
+    }
+    let mut parameters = Parameters::parse(uri.query()).unwrap_or_default();
+    ["key", "prefix", "start"].into_iter().find_map(|name| parameters.bytes(name)).unwrap_or_default().into_owned()
 }
 
 /// Returns the outcome of a response.

@@ -4,7 +4,7 @@
 //! raftexample.rs  PUT, GET /{key}          target.rs      the path: a key or a service
 //! v1/             everything under /v1     parameters.rs  the query string
 //! ops.rs          /metrics, /readyz, …     headers.rs     preconditions and idempotency keys
-//!                                          labels.rs      operation and outcome, for metrics
+//!                                          labels.rs      operation, key and outcome, for metrics
 //! ```
 
 pub(super) mod headers;
@@ -31,7 +31,7 @@ use tokio::time::timeout;
 
 pub(super) use self::headers::Headers;
 use self::headers::is_read;
-pub(super) use self::labels::{operation, outcome};
+pub(super) use self::labels::{operation, outcome, subject};
 pub(super) use self::ops::respond_to_probe;
 use self::target::Route;
 pub(super) use self::v1::{PREFIX as V1_PREFIX, SharedEvents};

@@ -401,3 +401,14 @@ async fn paused_json_watcher_may_fill_its_socket() {
         assert_eq!(server.metrics.client_connections.get(), connections);
     }
 }
+
+/// A kubelet probes over HTTP/2 if the port has TLS.
+#[tokio::test]
+async fn http2_probe_beyond_limit_is_served() {
+    let limits = raftkv_net::PortLimits { connections_max: 0, ..Default::default() };
+    let server = Server::with(Limits { net: limits, ..Limits::default() }).await;
+    let client = Http2::connect(&server).await;
+    assert_eq!(text(client.ask("GET", "/livez", "").await).await, "ok\n");
+    assert_eq!(client.ask("GET", "/k", "").await.status(), 503);
+    all_closed(&server).await;
+}

@@ -22,7 +22,7 @@ use self::Flag::{
 use super::client::ClientState;
 use super::database::Database;
 use super::resp::Frame;
-use super::step::{Parsed, Step, TimeUnit, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
+use super::step::{Parsed, Step, TimeUnit, integer, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
 
 /// A row of the command table.
 #[derive(Debug)]
@@ -312,6 +312,21 @@ pub fn find(arguments: &[Bytes]) -> Result<&'static CommandSpec, Frame> {
     let given = arguments.len() as i64;
     let fits = if command.arguments < 0 { given >= -command.arguments } else { given == command.arguments };
     if fits { Ok(command) } else { Err(wrong_number(command.name)) }
+}
+
+/// Returns a command's name and its first key, for the log and the table of clients. It returns
+/// nothing else that the client has sent, because that may be a value or a password.
+pub fn describe(arguments: &[Bytes]) -> (&'static str, &[u8]) {
+    let Some(command) = named(&arguments[0]) else { return ("unknown", &[]) };
+    let key = match command.run {
+        // The script is followed by the number of its keys.
+        Run::Script(Optimistic::Eval | Optimistic::EvalSha) => {
+            let has_keys = arguments.get(2).is_some_and(|count| integer(count).is_ok_and(|count| count > 0));
+            arguments.get(3).filter(|_| has_keys)
+        }
+        _ => arguments.get(1).filter(|_| command.keys.first == 1 || command.name == "KEYS"),
+    };
+    (command.name, key.map(|key| &key[..]).unwrap_or_default())
 }
 
 fn unknown(name: &Bytes, arguments: &[Bytes]) -> Frame {

@@ -47,6 +47,8 @@ pub enum ProblemKind {
     MemoryHigh,
     /// A learner's memory cannot hold the data, or the limit of a running member has fallen.
     MemoryTooSmall,
+    /// A member has recently rejected or closed connections at its connection limit.
+    TooManyConnections,
     /// A member has failed an integrity check, and is not repaired yet.
     CorruptionUnrepaired,
     /// A member cannot read its files to verify them.
@@ -73,7 +75,7 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::NoQuorum,
         Self::NoLeader,
         Self::OtherCluster,
@@ -92,6 +94,7 @@ impl ProblemKind {
         Self::StoreFilling,
         Self::MemoryHigh,
         Self::MemoryTooSmall,
+        Self::TooManyConnections,
         Self::CorruptionUnrepaired,
         Self::VerificationFailing,
         Self::BackupFailing,
@@ -149,6 +152,7 @@ impl ProblemKind {
             | Self::StoreFilling
             | Self::MemoryHigh
             | Self::MemoryTooSmall
+            | Self::TooManyConnections
             | Self::VerificationFailing
             | Self::TlsReloadFailing
             | Self::CertificateExpiring

@@ -61,6 +61,7 @@ fn settings_become_the_flags_of_a_server() {
             "--tick=250ms --election-ticks=20 --request-timeout=15000ms",
         ),
         ("--experimental-watch-progress-notify-interval=5s", "--etcd-progress-interval=5000ms"),
+        ("--warning-unary-request-duration=1s", "--slow-request-threshold=1000ms"),
         ("--snapshot-count=7 --max-request-bytes=33554432", "--snapshot-count=7 --max-value-bytes=4194304"),
         ("--max-txn-ops=10001", "accepts at most 10000"),
         ("--log-level=fatal --log-format=json", "--log-level=error --log-format=json"),

@@ -224,17 +224,20 @@ impl Translation<'_> {
             self.set("election-ticks", ticks);
             self.set("request-timeout", format!("{}ms", election.saturating_mul(2).saturating_add(REQUEST_MILLIS)));
         }
-        if let Some(value) = values.get("watch-progress-notify-interval") {
-            let interval = match value.text.parse() {
+        for (name, flag, range) in [
+            ("watch-progress-notify-interval", "etcd-progress-interval", ranges::ETCD_PROGRESS_INTERVAL),
+            ("warning-unary-request-duration", "slow-request-threshold", ranges::SLOW_REQUEST_THRESHOLD),
+        ] {
+            let Some(value) = values.get(name) else { continue };
+            let time = match value.text.parse() {
                 // etcd's configuration file has a number of nanoseconds.
                 Ok(nanos) => Duration::from_nanos(nanos),
                 Err(_) => {
                     raftkv_store::duration::parse(&value.text).ok_or_else(|| value.invalid("use a duration like 5s"))?
                 }
             };
-            if !interval.is_zero() {
-                let (min, max) = ranges::ETCD_PROGRESS_INTERVAL.into_inner();
-                self.set("etcd-progress-interval", format!("{}ms", interval.clamp(min, max).as_millis()));
+            if !time.is_zero() {
+                self.set(flag, format!("{}ms", time.clamp(*range.start(), *range.end()).as_millis()));
             }
         }
         Ok(())

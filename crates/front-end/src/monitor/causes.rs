@@ -1,0 +1,244 @@
+//! Finds the parts that have made requests slow, from the delays that the members have measured.
+//!
+//! A write at a follower waits for two round trips and up to two fsyncs. So a delay is *long* for a
+//! request if it is a quarter of the request's time. A part is *slow* if its median is long for a
+//! request at the threshold, or if one sample has exceeded the threshold by itself.
+//!
+//! For example, a write takes 800 ms at member 1, the leader, and the fsyncs of member 2 take
+//! 700 ms. That is no cause while member 3 is fast, because members 1 and 3 are a quorum. If member
+//! 3 is slow or silent, too, both are causes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use raftkv_log::health::{Delay, Delays};
+use raftkv_log::{MemberId, quorum};
+
+/// A request may wait for this many delays, one after the other.
+const DELAYS_PER_REQUEST: u64 = 4;
+
+/// A pause stretches all that it interrupts, and a late tick shows only a part of it. So a pause
+/// takes the blame for a delay of up to this many times its length.
+const PAUSE_FACTOR: u64 = 3;
+
+/// Something for which a request may wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Part {
+    Process(MemberId),
+    Disk(MemberId),
+    /// The link between two members.
+    Link(MemberId, MemberId),
+    /// A voter whose delays are unknown.
+    Silent(MemberId),
+    Election,
+}
+
+/// The parts that were slow, each with its longest delay in milliseconds.
+pub struct Causes {
+    /// The member that logs them.
+    id: MemberId,
+    millis: BTreeMap<Part, u64>,
+}
+
+/// What a member knows about the delays in its cluster.
+pub struct Evidence {
+    pub id: MemberId,
+    pub leader: Option<MemberId>,
+    /// Whether an election has overlapped the slowest request.
+    pub has_lacked_leader: bool,
+    pub voters: Vec<MemberId>,
+    /// The delays of this member, and of each peer that has reported them.
+    pub delays: BTreeMap<MemberId, Delays>,
+    pub threshold: Duration,
+}
+
+/// Returns the slow parts of a member, without asking its peers.
+pub fn slow_parts(id: MemberId, delays: &Delays, threshold: Duration) -> Causes {
+    let delays = BTreeMap::from([(id, delays.clone())]);
+    Evidence { id, leader: None, has_lacked_leader: false, voters: Vec::new(), delays, threshold }.own_slow_parts()
+}
+
+impl Evidence {
+    /// Returns which of this member's disk, process and links are slow.
+    pub fn own_slow_parts(&self) -> Causes {
+        Causes { id: self.id, millis: self.parts_of(self.id, |_| true, millis(self.threshold)) }
+    }
+
+    /// Returns the parts for which a request of this duration may have waited.
+    pub fn explain(&self, duration: Duration) -> Causes {
+        // Without a leader, any link may matter. Otherwise only those to the leader do.
+        let matters = |peer| self.leader.is_none_or(|leader| leader == peer);
+        let parts_of = |id| self.parts_of(id, matters, millis(duration) / DELAYS_PER_REQUEST);
+
+        let mut found = parts_of(self.id);
+        found.extend(self.leader.into_iter().flat_map(parts_of));
+        let slow_voters = Vec::from_iter(self.voters.iter().map(|id| parts_of(*id)).filter(|parts| !parts.is_empty()));
+        if self.voters.len() - slow_voters.len() < quorum(self.voters.len()) {
+            found.extend(slow_voters.into_iter().flatten());
+        }
+        if self.has_lacked_leader {
+            found.insert(Part::Election, 0);
+        }
+        Causes { id: self.id, millis: found }
+    }
+
+    /// Returns the parts of member `id` that have a long median, or a sample of `long_millis`. It
+    /// looks only at the links to the peers that `matters` selects.
+    fn parts_of(&self, id: MemberId, matters: impl Fn(MemberId) -> bool, long_millis: u64) -> BTreeMap<Part, u64> {
+        let Some(delays) = self.delays.get(&id) else { return self.parts_of_silent(id, long_millis) };
+        let mut candidates = vec![(Part::Process(id), delays.pause, id), (Part::Disk(id), delays.fsync, id)];
+        for (&peer, &delay) in delays.round_trips.iter().filter(|(peer, _)| matters(**peer)) {
+            candidates.push((Part::Link(id, peer), delay, peer));
+        }
+
+        let mut parts = BTreeMap::new();
+        for (part, delay, other) in candidates {
+            let is_lasting = delay.median_millis > millis(self.threshold) / DELAYS_PER_REQUEST;
+            if !is_lasting && delay.max_millis <= long_millis {
+                continue;
+            }
+            let length = |delay: Delay| if is_lasting { delay.median_millis } else { delay.max_millis };
+            let pauses = [id, other].into_iter().filter_map(|id| Some((id, self.delays.get(&id)?.pause)));
+            match pauses.max_by_key(|(_, pause)| length(*pause)) {
+                Some((id, pause)) if length(pause).saturating_mul(PAUSE_FACTOR) >= length(delay) => {
+                    parts.insert(Part::Process(id), pause.max_millis)
+                }
+                Some(_) | None => parts.insert(part, delay.max_millis),
+            };
+        }
+        parts
+    }
+
+    /// Returns the parts of a member without a report. A saturated link may have delayed the report.
+    fn parts_of_silent(&self, id: MemberId, long_millis: u64) -> BTreeMap<Part, u64> {
+        let mut parts = self.parts_of(self.id, |peer| peer == id, long_millis);
+        parts.retain(|part, _| *part == Part::Link(self.id, id));
+        parts.insert(Part::Silent(id), 0);
+        parts
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+impl Causes {
+    pub fn parts(&self) -> BTreeSet<Part> {
+        self.millis.keys().copied().collect()
+    }
+
+    fn describe(&self, part: Part, millis: u64) -> String {
+        let name = |id| if id == self.id { "this member".to_owned() } else { format!("member {id}") };
+        match part {
+            Part::Process(id) => format!("{} was paused or short of CPU, and ran up to {millis}ms late", name(id)),
+            Part::Disk(id) => format!("the disk of {} took up to {millis}ms to write and fsync", name(id)),
+            Part::Link(id, peer) => {
+                format!("the network between {} and {} took up to {millis}ms per round trip", name(id), name(peer))
+            }
+            Part::Silent(id) => format!("{} did not report its delays", name(id)),
+            Part::Election => "the cluster was electing a leader".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Causes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.millis.is_empty() {
+            return f.write_str(
+                "no disk, network delay or pause explains that, which leaves the commands themselves; see `raftkv \
+                 clients`",
+            );
+        }
+        f.write_str(&Vec::from_iter(self.millis.iter().map(|(part, millis)| self.describe(*part, *millis))).join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Part::{Disk, Election, Link, Process, Silent};
+    use super::*;
+
+    const LEADER: MemberId = MemberId(1);
+    const FOLLOWER: MemberId = MemberId(2);
+    const OTHER: MemberId = MemberId(3);
+
+    fn lasting(millis: u64) -> Delay {
+        Delay { median_millis: millis, max_millis: millis }
+    }
+
+    fn once(max_millis: u64) -> Delay {
+        Delay { median_millis: 1, max_millis }
+    }
+
+    /// Returns what member `id` knows if these parts have these delays, and all others have none.
+    fn evidence(id: MemberId, parts: &[(Part, Delay)]) -> Evidence {
+        let voters = vec![LEADER, FOLLOWER, OTHER];
+        let mut delays = BTreeMap::from_iter(voters.iter().map(|id| (*id, Delays::default())));
+        for &(part, delay) in parts {
+            match part {
+                Process(id) => delays.get_mut(&id).unwrap().pause = delay,
+                Disk(id) => delays.get_mut(&id).unwrap().fsync = delay,
+                Link(id, peer) => delays.get_mut(&id).unwrap().round_trips.extend([(peer, delay)]),
+                Silent(id) => delays.retain(|other, _| *other != id),
+                Election => {}
+            }
+        }
+        let has_lacked_leader = parts.iter().any(|(part, _)| *part == Election);
+        Evidence { id, leader: Some(LEADER), has_lacked_leader, voters, delays, threshold: Duration::from_millis(300) }
+    }
+
+    fn explain(id: MemberId, parts: &[(Part, Delay)]) -> Vec<Part> {
+        evidence(id, parts).explain(Duration::from_millis(800)).parts().into_iter().collect()
+    }
+
+    #[test]
+    fn follower_is_a_cause_only_without_a_fast_quorum() {
+        let slow = lasting(700);
+        assert_eq!(explain(LEADER, &[(Disk(FOLLOWER), slow)]), []);
+        assert_eq!(explain(LEADER, &[(Silent(OTHER), slow)]), []);
+        assert_eq!(explain(FOLLOWER, &[(Disk(FOLLOWER), slow)]), [Disk(FOLLOWER)]);
+        assert_eq!(explain(FOLLOWER, &[(Process(LEADER), slow)]), [Process(LEADER)]);
+        assert_eq!(explain(FOLLOWER, &[(Link(FOLLOWER, OTHER), slow)]), []);
+        for second in [Disk(OTHER), Link(OTHER, LEADER), Silent(OTHER)] {
+            assert_eq!(explain(LEADER, &[(Disk(FOLLOWER), slow), (second, slow)]), [Disk(FOLLOWER), second]);
+        }
+    }
+
+    #[test]
+    fn link_to_a_silent_member_is_measured_from_here() {
+        let slow = lasting(2000);
+        let saturated = [(Link(LEADER, OTHER), slow), (Silent(OTHER), slow), (Silent(FOLLOWER), slow)];
+        assert_eq!(explain(LEADER, &saturated), [Link(LEADER, OTHER), Silent(FOLLOWER), Silent(OTHER)]);
+    }
+
+    #[test]
+    fn short_stall_does_not_explain_a_long_request() {
+        assert_eq!(explain(LEADER, &[(Disk(LEADER), once(200))]), []);
+        assert_eq!(explain(LEADER, &[(Disk(LEADER), once(201))]), [Disk(LEADER)]);
+        assert_eq!(explain(LEADER, &[(Election, once(0))]), [Election]);
+    }
+
+    #[test]
+    fn pause_is_not_blamed_on_the_disk_or_the_network() {
+        let stretched = [(Disk(FOLLOWER), once(3000)), (Link(FOLLOWER, LEADER), once(3000))];
+        let paused = [&stretched[..], &[(Process(FOLLOWER), once(2900))]].concat();
+        assert_eq!(explain(FOLLOWER, &paused), [Process(FOLLOWER)]);
+
+        let seen_by_peer = evidence(LEADER, &[(Link(LEADER, OTHER), lasting(180)), (Process(OTHER), lasting(100))]);
+        assert_eq!(
+            seen_by_peer.own_slow_parts().to_string(),
+            "member 3 was paused or short of CPU, and ran up to 100ms late"
+        );
+    }
+
+    #[test]
+    fn member_without_clients_finds_its_slow_parts() {
+        for (delay, is_slow) in [(lasting(75), false), (lasting(76), true), (once(300), false), (once(301), true)] {
+            for part in [Disk(OTHER), Process(OTHER), Link(OTHER, FOLLOWER)] {
+                let found = evidence(OTHER, &[(part, delay)]).own_slow_parts().parts();
+                assert_eq!(found, BTreeSet::from_iter(is_slow.then_some(part)), "{delay:?}");
+            }
+        }
+    }
+}

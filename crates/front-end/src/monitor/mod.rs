@@ -1,0 +1,147 @@
+//! The task that tells the operator about slow requests and rejected connections.
+//!
+//! It wakes once per second. Requests never wait for it, and it logs nothing on a healthy member.
+//! `docs/design/front-end/diagnosis.md` has the reasons.
+
+mod causes;
+mod connection_limit;
+mod samples;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_base::counted;
+use raftkv_log::health::Delays;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use self::causes::{Evidence, Part};
+use self::connection_limit::ConnectionLimit;
+use self::samples::Sampler;
+use crate::Api;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest time between two lines of the same kind.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A line waits this long, so that all members have sampled the same incident.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+
+/// The table of clients begins a new period after this many samples.
+const PERIOD_SAMPLES: u64 = 5;
+
+/// Runs until the member stops.
+pub async fn run(api: Arc<Api>) {
+    let mut sampler = Sampler::new(api.metrics.log.clone());
+    let mut connection_limit = ConnectionLimit::default();
+    let mut schedule = Schedule::default();
+    let slow_requests = &api.metrics.requests.slow;
+    for count in 1_u64.. {
+        sleep(SAMPLE_INTERVAL).await;
+        if count.is_multiple_of(PERIOD_SAMPLES) {
+            api.limits.net.budget.begin_period();
+        }
+        connection_limit.check(&api);
+
+        let delays = sampler.sample();
+        *api.metrics.log.delays.summary.lock() = Some(delays.clone());
+        let slow_parts = causes::slow_parts(api.service.id(), &delays, slow_requests.threshold);
+        if schedule.is_due(!slow_requests.is_empty(), slow_parts.parts(), Instant::now()) {
+            // The line waits for the other members, which must not delay the samples.
+            tokio::spawn(log(api.clone(), delays, sampler.election.clone()));
+        }
+    }
+}
+
+/// Decides when to log a line.
+///
+/// Slow requests are logged for as long as they occur. A slow part alone is logged only when it
+/// becomes slow, because a distant peer is no news after the first line.
+#[derive(Default)]
+struct Schedule {
+    slow_parts: BTreeSet<Part>,
+    due: Option<Instant>,
+    last_line: Option<Instant>,
+}
+
+impl Schedule {
+    fn is_due(&mut self, has_slow_requests: bool, slow_parts: BTreeSet<Part>, now: Instant) -> bool {
+        let has_news = has_slow_requests || !slow_parts.is_subset(&self.slow_parts);
+        self.slow_parts = slow_parts;
+        if has_news && self.due.is_none() {
+            let earliest = self.last_line.map_or(now, |last| last + LOG_INTERVAL);
+            self.due = Some(earliest.max(now + SETTLING_TIME));
+        }
+        let is_due = self.due.take_if(|due| *due <= now).is_some();
+        if is_due {
+            self.last_line = Some(now);
+        }
+        is_due
+    }
+}
+
+/// Logs the slow requests with their causes, or else this member's slow parts.
+async fn log(api: Arc<Api>, delays: Delays, election: Option<Range<Instant>>) {
+    let threshold = api.metrics.requests.slow.threshold;
+    let slow_requests = api.metrics.requests.slow.take();
+    // These fail only if the member is stopping or overloaded. It then reports what it knows itself.
+    let (reports, status) = tokio::join!(api.service.health_reports(), api.service.node_status());
+    let reports = reports.unwrap_or_default();
+    let members = status.map(|status| status.members).unwrap_or_default();
+
+    let has_lacked_leader = election.zip(slow_requests.as_ref()).is_some_and(|(election, (_, slowest))| {
+        let started = Instant::from_std(slowest.started);
+        election.start < started + slowest.duration && started < election.end
+    });
+    let id = api.service.id();
+    let peers = reports.into_iter().filter_map(|(id, report)| Some((id, report.delays?)));
+    let evidence = Evidence {
+        id,
+        leader: api.service.leadership().leader,
+        has_lacked_leader,
+        voters: members.iter().filter(|member| member.votes).map(|member| member.id).collect(),
+        delays: peers.chain([(id, delays)]).collect(),
+        threshold,
+    };
+    match slow_requests {
+        Some((count, slowest)) => {
+            let count = counted(count, "request");
+            let causes = evidence.explain(slowest.duration);
+            warn!("{count} took longer than {threshold:?}: {causes}. Slowest: {slowest}");
+        }
+        None => {
+            let causes = evidence.own_slow_parts();
+            if !causes.parts().is_empty() {
+                warn!("requests may be slow: {causes}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_log::MemberId;
+
+    use super::*;
+
+    /// Returns the seconds of a minute at which a line is due.
+    fn lines(has_slow_requests: impl Fn(u64) -> bool, has_slow_disk: impl Fn(u64) -> bool) -> Vec<u64> {
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
+        let is_due = |second: &u64| {
+            let parts = BTreeSet::from_iter(has_slow_disk(*second).then_some(Part::Disk(MemberId(1))));
+            schedule.is_due(has_slow_requests(*second), parts, start + Duration::from_secs(*second))
+        };
+        (0..60).filter(is_due).collect()
+    }
+
+    #[test]
+    fn slow_requests_repeat_and_a_slow_part_does_not() {
+        assert_eq!(lines(|_| false, |_| false), [0; 0]);
+        assert_eq!(lines(|second| second < 25, |_| true), [2, 12, 22, 32]);
+        assert_eq!(lines(|_| false, |second| !(20..30).contains(&second)), [2, 32]);
+    }
+}
