@@ -216,7 +216,7 @@ def leases_and_locks(lease):
 
 
 def members():
-    for target in ["members", "members/1", "positions", "verdict", "discovery", "openapi.json"]:
+    for target in ["members", "members/1", "positions", "verdict", "clients", "discovery", "openapi.json"]:
         call(200, "GET", target)
     added = call(201, "POST", "members?learner=true", "http://127.0.0.1:1")["id"]
     call(204, "PUT", f"members/{added}", "http://127.0.0.1:2")

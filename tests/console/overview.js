@@ -30,6 +30,11 @@ story(async ({ page, see, click, check }) => {
   await see('users/1899');
   assert.equal(await page.locator('tbody tr').count(), 10);
 
+  // The page's own requests make this machine a client.
+  await page.goto(`${members[0]}/#/clients`);
+  await page.locator('.clients td', { hasText: '127.0.0.1' }).waitFor();
+  await check('clients');
+
   // A colon after a slash is part of the name.
   await put('services/api/10.0.0.1:8080', 'up');
   await page.goto(`${members[0]}/#/keys?prefix=services/api/`);

@@ -4,6 +4,7 @@ import * as api from './api.js';
 import { fromQuery } from './bytes.js';
 import { changesView } from './changes.js';
 import { sample } from './charts.js';
+import { clientsView } from './clients.js';
 import { clusterView } from './cluster.js';
 import { explainFaults } from './demo.js';
 import { button, confirm, fill, h, notice, patch, withCode } from './dom.js';
@@ -30,9 +31,17 @@ const VIEWS = new Map([
   ['changes', ['Changes', changesView]],
   ['leases', ['Leases', leasesView]],
   ['lease', ['Leases', leaseView]],
+  ['clients', ['Clients', clientsView]],
   ['users', ['Users', usersView]],
 ]);
-const TABS = { Cluster: '#/', Keys: '#/keys', Changes: '#/changes', Leases: '#/leases', Users: '#/users' };
+const TABS = {
+  Cluster: '#/',
+  Keys: '#/keys',
+  Changes: '#/changes',
+  Leases: '#/leases',
+  Clients: '#/clients',
+  Users: '#/users',
+};
 
 const nav = document.querySelector('header nav');
 const account = document.querySelector('#account');

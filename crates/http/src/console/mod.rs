@@ -25,6 +25,7 @@ const FILES: &[(&str, &str)] = files![
     "bytes.js",
     "changes.js",
     "charts.js",
+    "clients.js",
     "cluster.js",
     "demo.js",
     "diagram.js",

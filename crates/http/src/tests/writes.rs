@@ -58,7 +58,7 @@ const LOCK_REQUESTS: [(&str, &str); 3] =
 /// It changes no data, and takes no conditions.
 const VERIFY: (&str, &str) = ("POST", "/v1/verify");
 
-const READS: [&str; 17] = [
+const READS: [&str; 18] = [
     "/k",
     "/status",
     "/metrics",
@@ -72,6 +72,7 @@ const READS: [&str; 17] = [
     "/v1/discovery",
     "/v1/positions",
     "/v1/verdict",
+    "/v1/clients",
     "/v1/browse",
     "/v1/history",
     "/v1/backup",

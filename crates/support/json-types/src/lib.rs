@@ -12,6 +12,7 @@
 #![warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 
 mod auth;
+mod clients;
 mod cluster;
 mod field;
 mod history;
@@ -38,6 +39,7 @@ pub use self::auth::{
     Access, AddRoleRequest, AddUserRequest, AuthSetting, GrantPermissionRequest, LoginRequest, Permission, Role,
     RoleList, SetAuthRequest, SetPasswordRequest, Token, User, UserList,
 };
+pub use self::clients::{ClientList, ClientLoad};
 pub use self::cluster::{AddedMember, Member, MemberList, MemberVerdict, PositionList, Verdict};
 pub use self::field::{Borrowed, Field, FieldBytes, FieldError};
 pub use self::history::{Change, HistoryPage, KeyVersion, OldestMoment};

@@ -51,6 +51,7 @@ fn schemas() -> Map<String, Value> {
     generator.subschema_for::<types::AddUserRequest>();
     generator.subschema_for::<types::AddedMember>();
     generator.subschema_for::<types::AuthSetting>();
+    generator.subschema_for::<types::ClientList>();
     generator.subschema_for::<types::DeleteResult>();
     generator.subschema_for::<types::Directory>();
     generator.subschema_for::<types::GrantPermissionRequest>();

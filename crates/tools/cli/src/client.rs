@@ -84,7 +84,7 @@ pub struct ConnectionArgs {
 
     /// Output format: plain for scripts, table, or json with one object per line
     ///
-    /// The default is table for `status` and for members, users and roles, and plain otherwise.
+    /// The default is table for `status`, clients, members, users and roles, and plain otherwise.
     #[arg(short, long, global = true, value_name = "FORMAT", hide_possible_values = true)]
     output: Option<OutputFormat>,
 

@@ -7,7 +7,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Common commands", &["serve", "put", "get", "del", "list", "watch", "status", "demo"]),
     ("Coordinate applications", &["txn", "incr", "ttl", "lease", "lock"]),
     ("History and undo", &["history", "undo", "revert", "compact"]),
-    ("Run a cluster", &["member", "leader", "health", "config", "etcd"]),
+    ("Run a cluster", &["member", "leader", "clients", "health", "config", "etcd"]),
     ("Secure a cluster", &["secret", "cert", "user", "role", "auth"]),
     ("Back up and restore", &["backup", "restore", "list-backups", "delete-backups"]),
     ("Copy keys", &["export", "import"]),

@@ -1,7 +1,7 @@
 //! Lists and changes the members of the cluster, and reads their status.
 
 use hyper::Method;
-use raftkv_json_types::{AddedMember, Member, MemberId, MemberList, Status, Verdict, Verification};
+use raftkv_json_types::{AddedMember, ClientList, Member, MemberId, MemberList, Status, Verdict, Verification};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -130,6 +130,20 @@ impl Client {
     /// Panics unless `endpoint` is an index into [`Client::endpoints`].
     pub async fn verdict_at(&self, endpoint: usize) -> Result<Verdict, Error> {
         self.send_to(endpoint, ClientRequest::new(Method::GET, "/v1/verdict")).await?.json()
+    }
+
+    /// Returns the busiest clients of one member, as `GET /v1/clients` does. It needs the role
+    /// `root`.
+    ///
+    /// # Errors
+    ///
+    /// The [common errors](Error#common-errors), without a retry or a failover.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `endpoint` is an index into [`Client::endpoints`].
+    pub async fn clients_at(&self, endpoint: usize) -> Result<ClientList, Error> {
+        self.send_to(endpoint, ClientRequest::new(Method::GET, "/v1/clients")).await?.json()
     }
 
     /// Like [`Client::verdict_at`], from any member that responds.

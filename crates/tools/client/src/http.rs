@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::pool::{Pool, is_https, parse_endpoints};
+use crate::pool::{Pool, is_https, is_loopback, parse_endpoints};
 use crate::request::{ClientRequest, ClientResponse, error_code, to_error};
 use crate::retry::{AttemptFailure, FailedAttempts, LastErrors};
 
@@ -154,6 +154,24 @@ impl Client {
     /// Returns the URLs of the members. All have the same scheme.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
+    }
+
+    /// Returns a client with the same settings for one URL that a member advertises.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidEndpoint`] if the URL is invalid, or has another scheme than the endpoints.
+    /// Also if it would be the first to send the credentials to another machine without TLS.
+    pub fn for_member(&self, url: &str) -> Result<Self, Error> {
+        let endpoints = parse_endpoints(url, "http")?;
+        if is_https(&endpoints[0]) != is_https(&self.endpoints[0]) {
+            return Err(Error::InvalidEndpoint(format!("{url} has another scheme than the endpoints")));
+        }
+        let leaves_machine = is_loopback(&self.endpoints.join(",")) && !is_loopback(url);
+        if self.credentials.is_some() && self.tls().is_none() && leaves_machine {
+            return Err(Error::InvalidEndpoint(format!("{url} would get the credentials without TLS")));
+        }
+        Ok(Client { endpoints: endpoints.into(), current: Arc::default(), contact: Arc::default(), ..self.clone() })
     }
 
     /// Returns whether the client has tried to send a request, but no endpoint has ever responded.

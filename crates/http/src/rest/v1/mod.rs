@@ -5,6 +5,7 @@
 mod auth;
 mod backup;
 mod browse;
+mod clients;
 mod cursor;
 mod events;
 mod fields;

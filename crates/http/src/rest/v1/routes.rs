@@ -6,8 +6,8 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::metrics::Operation;
 
 use super::{
-    ApiRequest, HandlerResult, auth, backup, browse, compact, history, keys, leases, locks, members, openapi, roles,
-    txn, users, watch,
+    ApiRequest, HandlerResult, auth, backup, browse, clients, compact, history, keys, leases, locks, members, openapi,
+    roles, txn, users, watch,
 };
 use crate::rest::headers::is_read;
 
@@ -52,6 +52,7 @@ const ROUTES: &[ApiRoute] = &[
     route("discovery", Some("GET"), Operation::Members, |request, _| Box::pin(members::discover(request))),
     route("positions", Some("GET"), Operation::Status, |request, _| Box::pin(members::positions(request))),
     route("verdict", Some("GET"), Operation::Status, |request, _| Box::pin(members::verdict(request))),
+    route("clients", Some("GET"), Operation::Status, |request, _| Box::pin(clients::get(request))),
     route("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
     route("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
     route("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),

@@ -4,6 +4,7 @@ mod auth;
 mod backup;
 pub mod bench;
 mod cert;
+mod clients;
 mod compact;
 mod completions;
 mod config;
@@ -73,6 +74,7 @@ pub enum CliCommand {
     Member(RemoteCommand<CommandGroup<member::MemberCommand>>),
     Leader(RemoteCommand<CommandGroup<leader::LeaderCommand>>),
     Status(RemoteCommand<status::ShowStatus>),
+    Clients(RemoteCommand<clients::Clients>),
     Health(RemoteCommand<health::Health>),
     Verify(RemoteCommand<verify::Verify>),
     Secret(secret::Secret),
@@ -118,6 +120,7 @@ impl CliCommand {
             CliCommand::Member(command) => command.run(),
             CliCommand::Leader(command) => command.run(),
             CliCommand::Status(command) => command.run(),
+            CliCommand::Clients(command) => command.run(),
             CliCommand::Health(command) => command.run(),
             CliCommand::Verify(command) => command.run(),
             CliCommand::Secret(command) => command.run(),
