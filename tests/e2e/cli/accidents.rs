@@ -50,7 +50,7 @@ const COMMANDS: &[(&str, Needs, i32, Option<EmptySelection>)] = &[
     ("lock job -- true", Quorum, 0, None),
     ("compact 2", Quorum, 0, None),
     ("status", Quorum, 0, None),
-    ("clients", Member, 0, None),
+    ("clients", Quorum, 0, None),
     ("health", Quorum, 0, None),
     ("verify", Quorum, 0, None),
     ("leader transfer 1", Quorum, 0, None),

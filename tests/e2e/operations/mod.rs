@@ -1,5 +1,6 @@
 //! Tests what operators rely on: logs, metrics, memory limits and service managers.
 
+mod diagnosis;
 mod logging;
 mod memory;
 mod monitoring;
