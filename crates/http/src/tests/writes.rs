@@ -216,6 +216,10 @@ async fn lock_retry_with_a_key_reports_the_present_state() {
     assert_eq!((first.status, retry.status), (200, 200));
     assert_eq!(first.text(), retry.text(), "the fencing token stays the same");
     assert_eq!((send(release).await.status, send(release).await.status), (204, 204));
+    let second = send(acquire).await;
+    assert_ne!(second.text(), first.text(), "an acquisition never gets a stored result");
+    assert_eq!(send(release).await.status, 204);
+    assert_eq!(send(acquire).await.text(), second.text(), "a late copy of the release has no effect");
 
     assert_eq!(server.ask(with_headers("DELETE", "/v1/leases/7", "", "")).await.status, 204);
     assert_eq!(send(acquire).await.status, 404, "the lease has ended");

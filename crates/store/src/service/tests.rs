@@ -224,7 +224,7 @@ async fn try_lock_stays_in_queue_only_if_it_waits() {
             sleep(WAIT).await;
             assert_eq!(queued(), keys);
         }
-        root.leave_queue(b"job", lease).await.unwrap();
+        root.leave_queue(b"job", lease, None).await.unwrap();
         assert_eq!(root.holder(b"job").await.unwrap().value.unwrap().key, "job/1a");
     })
     .await;
@@ -256,7 +256,7 @@ async fn waiter_that_lost_its_place_gets_no_lock() {
             root.grant(7, 60_000, None).await.unwrap();
             let mut waiter = Box::pin(root.lock(b"job", 7, Bytes::new()));
             assert!(timeout(WAIT, &mut waiter).await.is_err(), "the first client holds the lock");
-            root.leave_queue(b"job", 7).await.unwrap();
+            root.leave_queue(b"job", 7, None).await.unwrap();
             if joins_again {
                 root.try_lock(b"job", 7, Bytes::new(), WAIT).await.unwrap();
             }

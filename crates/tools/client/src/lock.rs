@@ -21,7 +21,8 @@ impl Client {
     /// [`Client::keep_alive`].
     ///
     /// Unless `wait` is zero, the lease stays in the queue afterwards, and the next call keeps its
-    /// position. Revoke the lease to leave the queue, or to release the lock.
+    /// position. Revoke the lease to leave the queue, or to release the lock. A delayed copy of a
+    /// request then has no effect, because the next tenure has another lease.
     ///
     /// # Errors
     ///

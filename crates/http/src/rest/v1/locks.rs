@@ -13,13 +13,13 @@ use crate::rest::target;
 
 pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
     let name = target::decode_key(path)?;
-    // The lease already makes a retry safe, so the key is accepted but not used. A stored response
-    // could tell a client that it holds a lock that it has lost since.
-    request.headers.idempotency_key()?;
+    // Only a release uses the key. The lease makes an acquisition safe to repeat, and a stored
+    // response could tell a client that it holds a lock that it has lost since.
+    let idempotency_key = request.headers.idempotency_key()?;
     match *request.method {
         Method::GET => holder(request, &name).await,
         Method::POST => acquire(request, &name).await,
-        Method::DELETE => release(request, &name).await,
+        Method::DELETE => release(request, &name, idempotency_key.as_deref()).await,
         _ => Err(ApiError::method("GET, POST, DELETE")),
     }
 }
@@ -53,16 +53,16 @@ async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     let advice = if wait.is_zero() {
         ""
     } else {
-        "; your lease stays in the lock's queue, so repeat the request to keep waiting, or send DELETE to leave"
+        "; repeat the request to keep waiting, or send DELETE to leave the lock's queue"
     };
     let locked = || ApiError::new(StatusCode::CONFLICT, format!("another client holds the lock{advice}"));
     let held = value.ok_or_else(|| locked().with_code("locked").header(header))?;
     Ok(Success::json(header, &describe(&held, &description)))
 }
 
-async fn release(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
+async fn release(mut request: ApiRequest<'_>, name: &[u8], idempotency_key: Option<&[u8]>) -> HandlerResult {
     let lease = lease(&mut request)?;
-    Ok(Success::done(request.kv.leave_queue(name, lease).await.map_err(ApiError::write)?.header))
+    Ok(Success::done(request.kv.leave_queue(name, lease, idempotency_key).await.map_err(ApiError::write)?.header))
 }
 
 /// Consumes `lease=`, and rejects all other parameters.

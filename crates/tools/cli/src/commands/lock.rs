@@ -155,7 +155,7 @@ impl Lock {
                 }
                 Err(Error::NotFound(_)) => {
                     return Err(Error::NotApplied(
-                        "this client's key was deleted from the lock's queue, so the command did not run; try again"
+                        "the lease has ended while waiting for the lock, so the command did not run; try again"
                             .into(),
                     )
                     .into());

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_log::Rejection;
 use tokio::time::{Instant, sleep, timeout_at};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
 use crate::service::{Caller, Consistency, Error, Event, Login, Result, Revisioned, Service, Session, WatchPosition};
@@ -61,15 +62,15 @@ impl Session<'_> {
     /// The lease must exist.
     ///
     /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
-    /// with [`Session::leave_queue`], or when its lease ends.
+    /// with [`Session::leave_queue`], or when its lease ends. If another request deletes its key
+    /// during the wait, the result is `None`, too, and the next poll joins the queue at the back.
     pub async fn try_lock(&self, name: &[u8], lease: u64, value: Bytes, wait: Duration) -> Result<Option<LockKey>> {
         let key = queue_key(name, lease);
         self.authorize(Requirement::Write(&KeyRange::One(key[..].into()))).await?;
         let queued = self.get(&key, None, Consistency::Linearizable).await?.value;
         let gives_up = wait.is_zero() && self.is_held_by_other(name, &key).await?.value;
         if gives_up && queued.is_none() {
-            let found = self.lease(lease, false).await?;
-            return found.map(|found| found.map(|_| None).ok_or(ApplyError::LeaseNotFound(lease))).split();
+            return self.not_acquired(lease).await;
         }
 
         let unchanged = queued.filter(|queued| queued.value == value && queued.revisions.lease == lease);
@@ -81,7 +82,13 @@ impl Session<'_> {
             }
             Some(_) | None => self.enqueue(name, lease, value, !wait.is_zero()).await?,
         };
-        let held = self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await?;
+        let held = match self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await {
+            // The key is gone, but the lease may still be alive.
+            Err(error) if matches!(error.value, Error::Apply(ApplyError::LeaseNotFound(_))) => {
+                self.not_acquired(lease).await?
+            }
+            held => held?,
+        };
 
         // Clean up before responding. A later cleanup could delete the key while the client's next
         // poll relies on it.
@@ -92,9 +99,24 @@ impl Session<'_> {
         Ok(held)
     }
 
+    /// Returns `None`, or fails if the lease has ended.
+    async fn not_acquired(&self, lease: u64) -> Result<Option<LockKey>> {
+        let found = self.lease(lease, false).await?;
+        found.map(|found| found.map(|_| None).ok_or(ApplyError::LeaseNotFound(lease))).split()
+    }
+
     /// Releases the lock that a lease holds or waits for.
-    pub async fn leave_queue(&self, name: &[u8], lease: u64) -> Result<()> {
-        self.unlock(&queue_key(name, lease), None).await
+    ///
+    /// All calls for this lock and lease with one `idempotency_key` count once. Without a key, a
+    /// delayed call also releases a lock that the lease has acquired again since.
+    pub async fn leave_queue(&self, name: &[u8], lease: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
+        let key = queue_key(name, lease);
+        // Version 0.4 ignored the idempotency key, so a client may also use it for other requests.
+        // Their results cannot collide with this one, because a client's key has no space.
+        let scoped = idempotency_key.map(|id| [id, format!(" {:x}", xxh3_64(&key)).as_bytes()].concat());
+        let then = vec![Op::Delete { keys: KeyRange::One(key[..].into()), prev: false }];
+        let block = Block { when: Vec::new(), then, or_else: Vec::new() };
+        Ok(self.transact(vec![block], scoped.as_deref()).await?.map(drop))
     }
 
     /// Returns whether a key other than `own_key` holds the lock. Call it after a read barrier.

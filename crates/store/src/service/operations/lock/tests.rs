@@ -186,3 +186,49 @@ async fn late_cleanup_keeps_place_and_lock_of_poll() {
     };
     member.serve(clients, Member::commit).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn late_copy_of_release_keeps_the_next_tenure() {
+    let mut member = Member::start();
+    let service = member.service.clone();
+    let caller = caller();
+    let session = service.session(&caller);
+    let clients = async {
+        let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
+        let acquire = async |name| session.try_lock(name, lease, Bytes::new(), WAIT).await.unwrap().value.unwrap();
+        let release = async |name| session.leave_queue(name, lease, Some(b"id")).await.unwrap();
+        let is_held = async |name| session.holder(name).await.unwrap().value.is_some();
+
+        acquire(b"job").await;
+        release(b"job").await;
+        assert!(!is_held(b"job").await);
+        acquire(b"job").await;
+        release(b"job").await;
+        assert!(is_held(b"job").await);
+
+        acquire(b"log").await;
+        release(b"log").await;
+        assert!(!is_held(b"log").await, "the same key works for another lock");
+    };
+    member.serve(clients, Member::commit).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn poll_without_its_key_reports_no_ended_lease() {
+    let mut member = Member::start();
+    let service = member.service.clone();
+    let caller = caller();
+    let session = service.session(&caller);
+    let clients = async {
+        session.lock(b"job", 0, Bytes::new()).await.unwrap();
+        let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
+        let poll = || session.try_lock(b"job", lease, Bytes::new(), 2 * WAIT);
+
+        let mut waiting = pin!(poll());
+        assert!(timeout(WAIT, &mut waiting).await.is_err());
+        // A delayed request without a wait removes the lease from the queue.
+        assert_eq!(session.try_lock(b"job", lease, Bytes::new(), Duration::ZERO).await.unwrap().value, None);
+        assert_eq!(waiting.await.unwrap().value, None);
+    };
+    member.serve(clients, Member::commit).await;
+}
