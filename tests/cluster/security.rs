@@ -25,6 +25,7 @@ fn password_token_and_certificate_identify_a_user() {
     root.export_ca();
     root.add_user("ann", "app/");
     root.must_run("cert user ann");
+    root.must_run("cert user root");
     let by_password = client.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
     let by_token = client.with("RAFTKV_TOKEN", by_password.must_run("auth token").trim());
     let by_certificate = client.with("RAFTKV_CERT", "ann.crt").with("RAFTKV_KEY", "ann.key");
@@ -34,6 +35,10 @@ fn password_token_and_certificate_identify_a_user() {
         ann.must_fail("put other red", 3, &["permission"]);
         ann.must_fail("watch other", 3, &["permission"]);
         ann.must_fail("user add bob --no-password", 3, &["permission"]);
+        // Credentials in a flag override those in the environment.
+        ann.must_run("put other red --secret-file secret");
+        ann.must_run("user list --secret-file secret");
+        ann.must_run("put other red --cert root.crt --key root.key");
     }
 
     root.with("RAFTKV_NEW_PASSWORD", "new").must_run("user passwd ann");

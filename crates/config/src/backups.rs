@@ -47,7 +47,8 @@ pub struct BackupFlags {
     ///
     /// Each of their private keys can decrypt the backups. Keep those away from the members.
     // `schedule` checks the value, too. It may be a private key.
-    #[arg(long, protective(), list(","), value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
+    #[arg(long, protective(), value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
+    #[arg(additive(|list| Recipients::parse(list).is_ok()))]
     pub backup_recipients: Option<String>,
 
     /// Turn off backup encryption in a cluster that has used it

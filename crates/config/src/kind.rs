@@ -13,6 +13,7 @@ pub struct FlagKind {
     pub is_protective: bool,
     pub is_boolean: bool,
     pub list_separator: Option<&'static str>,
+    pub is_valid_sum: Option<fn(&str) -> bool>,
 }
 
 impl ArgExt for FlagKind {}
@@ -32,6 +33,11 @@ pub trait Declare {
     /// The flag takes a list, which the configuration file can write as an array.
     fn list(self, separator: &'static str) -> Self;
 
+    /// The flag takes a list with commas, and each repetition on the command line adds to it,
+    /// provided that `is_valid` accepts the sum. Do not use this for a list that opens ports or
+    /// determines IDs.
+    fn additive(self, is_valid: fn(&str) -> bool) -> Self;
+
     /// The flag takes `true` or `false`, which the configuration file can write without quotes.
     fn boolean(self) -> Self;
 
@@ -48,6 +54,11 @@ impl Declare for Arg {
     fn list(self, separator: &'static str) -> Self {
         let kind = FlagKind { list_separator: Some(separator), ..FlagKind::of(&self) };
         self.add(kind)
+    }
+
+    fn additive(self, is_valid: fn(&str) -> bool) -> Self {
+        let kind = FlagKind { is_valid_sum: Some(is_valid), ..FlagKind::of(&self) };
+        self.add(kind).list(",")
     }
 
     fn boolean(self) -> Self {

@@ -14,6 +14,7 @@ pub mod ranges;
 pub mod shares;
 pub mod sources;
 mod tls;
+mod unused;
 pub mod values;
 mod variables;
 
@@ -98,9 +99,10 @@ pub struct Config {
     ///
     /// Use client or peer URLs. Without a URL, the member joins the cluster in --cluster. A member
     /// with data uses the URLs only to find peers that have moved.
-    #[arg(long, boolean(), list(","), value_name = "URL,URL", default_value = "false", value_parser = value(join))]
+    #[arg(long, boolean(), value_name = "URL,URL", default_value = "false", value_parser = value(join))]
     #[arg(hide_default_value = true)]
     #[arg(num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
+    #[arg(additive(|list| peer_urls(list).is_ok()))]
     pub join: Join,
 
     /// Rejoin under a new ID if the data directory is empty, corrupt or rolled back
@@ -186,7 +188,8 @@ pub struct Config {
     ///
     /// If the server listens on all interfaces, the default prefers a host that other machines can
     /// reach.
-    #[arg(long, list(","), value_name = "URL,URL", value_parser = value(client_urls), help_heading = "Addresses")]
+    #[arg(long, value_name = "URL,URL", value_parser = value(client_urls), help_heading = "Addresses")]
+    #[arg(additive(|list| client_urls(list).is_ok()))]
     pub advertise_client: Option<ClientUrls>,
 
     /// Address to advertise to Redis Sentinel clients [default: the listen address]
@@ -197,7 +200,8 @@ pub struct Config {
     pub advertise_redis: Option<String>,
 
     /// Web origins that may use the client port, including those of a reverse proxy
-    #[arg(long, list(","), value_name = "URL,URL", value_parser = value(origins), help_heading = "Addresses")]
+    #[arg(long, value_name = "URL,URL", value_parser = value(origins), help_heading = "Addresses")]
+    #[arg(additive(|list| origins(list).is_ok()))]
     pub allow_origin: Option<Origins>,
 
     /// Directory for the log, the snapshots and this member's identity [default: raftkv-default,

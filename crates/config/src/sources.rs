@@ -57,7 +57,7 @@ impl Display for SettingSource {
 
 impl SettingSource {
     /// Names the place of a flag's value in an error.
-    fn place(&self, flag: &str) -> String {
+    pub(crate) fn place(&self, flag: &str) -> String {
         match self {
             SettingSource::Flag | SettingSource::Default => format!("--{flag}"),
             SettingSource::Variable(variable) => variable.clone(),

@@ -27,7 +27,8 @@ pub struct TlsFlags {
 
     /// Additional host names or IP addresses for the server certificate that is generated from the
     /// secret, such as a load balancer's
-    #[arg(long, list(","), value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
+    #[arg(long, value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
+    #[arg(additive(|list| hosts(list).is_ok()))]
     pub tls_name: Option<HostList>,
 
     /// Also accept connections without TLS, and connect to members without TLS. Use it while
@@ -59,7 +60,8 @@ pub struct TlsFlags {
 
     /// Cipher suites for clients with TLS 1.2, or `none` to require TLS 1.3 [default: all with
     /// ECDHE and AEAD]
-    #[arg(long, protective(), list(","), value_name = "NAME,NAME", value_parser = value(cipher_suites))]
+    #[arg(long, protective(), value_name = "NAME,NAME", value_parser = value(cipher_suites))]
+    #[arg(additive(|list| cipher_suites(list).is_ok()))]
     pub tls12_cipher_suites: Option<Suites>,
 
     /// Certificate chain for connections between members, as PEM [default: from the secret]
@@ -79,7 +81,8 @@ pub struct TlsFlags {
     pub peer_tls_ca: Option<PathBuf>,
 
     /// Additional host names to accept in peer certificates, such as kv-*.example.com or 10.0.0.*
-    #[arg(long, list(","), value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
+    #[arg(long, value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
+    #[arg(additive(|list| patterns(list).is_ok()))]
     pub peer_tls_name: Option<Patterns>,
 
     /// Whether the variable `RAFTKV_SECRET` holds the secret if there is no `secret_file`. This is

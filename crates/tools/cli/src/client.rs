@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raftkv_client::Client;
+use raftkv_config::kind::Declare;
 use raftkv_config::values::duration;
 
 use crate::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn};
@@ -74,7 +75,7 @@ pub struct ConnectionArgs {
     /// https:// if you use a secret or a certificate, or send a password or a token to another
     /// machine.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
-    #[arg(default_value = DEFAULT_ENDPOINT)]
+    #[arg(additive(|_| true), default_value = DEFAULT_ENDPOINT)]
     endpoints: String,
 
     /// Request timeout, including retries, up to 30s

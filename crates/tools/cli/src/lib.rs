@@ -15,6 +15,7 @@ mod password;
 mod printer;
 mod process_group;
 mod reconcile;
+mod repeats;
 mod security;
 mod server_flags;
 mod source;
@@ -59,7 +60,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> Next {
     let variables = env::vars_os().collect();
     let outcome = match parse(args) {
         Ok(Invocation::Serve(serve)) => {
-            return Next::Serve(Box::new(serve.config), Vec::from_iter(etcd::warn_about_variables(&variables)));
+            let warnings = serve.warnings.into_iter().map(DeferredLogLine::Warning);
+            let notices = warnings.chain(etcd::warn_about_variables(&variables)).collect();
+            return Next::Serve(Box::new(serve.config), notices);
         }
         Ok(Invocation::Etcd(command)) => match command.translate(&variables) {
             Ok(etcd::EtcdOutcome::Serve(config, notices)) => return Next::Serve(config, notices),
@@ -96,9 +99,14 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
 
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
     let typed = Vec::from_iter(args);
-    let args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
-    let variables = env::vars_os().collect();
+    let mut args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
+    let mut variables = env::vars_os().collect();
     let definition = help::group_commands(Cli::command());
+    let mut warnings = Vec::new();
+    if let Some(command) = definition.find_subcommand(&args[1]) {
+        warnings = repeats::merge(command, &mut args);
+        security::prefer_flags(command, &mut args, &mut variables);
+    }
     let (matches, settings) = sources::parse(definition, args.clone(), &variables).map_err(|error| {
         let error = arguments::restore_single_dash(error, &typed);
         let error = etcd::suggest_command(error, &args);
@@ -109,13 +117,19 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
     let reads_variables = sources::reads_variables(&args);
     let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
     match &mut invocation {
-        Invocation::Serve(serve) => serve.config.tls.reads_secret_variable = reads_variables,
+        Invocation::Serve(serve) => {
+            serve.config.tls.reads_secret_variable = reads_variables;
+            warnings.extend(serve.config.unused_settings(&settings, &variables));
+            serve.warnings = warnings;
+        }
         Invocation::Etcd(_) => {}
         Invocation::Command(command) => {
             if let CliCommand::Config(show) = command.as_mut() {
                 show.config.tls.reads_secret_variable = reads_variables;
+                warnings.extend(show.config.unused_settings(&settings, &variables));
                 show.settings = settings;
             }
+            warnings.into_iter().for_each(error::warn);
         }
     }
     Ok(invocation)

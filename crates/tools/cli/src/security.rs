@@ -4,15 +4,18 @@
 //! server, so a client on the same machine does not pick up the server's key.
 
 use std::env;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{Args, Command};
 use raftkv_client::{Client, Credentials, is_loopback};
 use raftkv_config::kind::Declare;
+use raftkv_config::sources::{Variables, variable_for};
 use raftkv_tls::{ClientSettings, KeyFiles, SECRET_VARIABLE, SecretSource, Secrets};
 
 use crate::error::{CommandError, Result, warn};
 use crate::password::{PasswordSource, variable};
+use crate::repeats::is_given;
 
 const TOKEN_VARIABLE: &str = "RAFTKV_TOKEN";
 const PASSWORD_VARIABLE: &str = "RAFTKV_PASSWORD";
@@ -48,13 +51,41 @@ pub struct Security {
     /// [env: RAFTKV_PASSWORD_FILE]
     #[arg(long, global = true, protective(), value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
     password_file: Option<PathBuf>,
+
+    /// Ignore RAFTKV_TOKEN
+    // `prefer_flags` adds this flag. The token has no flag of its own that could override it.
+    #[arg(long, global = true, hide = true)]
+    ignore_token: bool,
+}
+
+/// Makes the credentials on the command line override those of other kinds in the environment.
+///
+/// The server prefers a password or a token to a certificate, and the client prefers a certificate
+/// to the secret. So only the variables that rank above the flag are removed. The others may still
+/// be needed for the TLS handshake. `args` are normalized.
+pub fn prefer_flags(command: &Command, args: &mut Vec<OsString>, variables: &mut Variables) {
+    let has_any = |names: &[&str]| names.iter().any(|name| is_given(args, name));
+    let is_client = command.get_arguments().any(|flag| flag.get_id() == "ignore_token");
+    let overridden = if !is_client || has_any(&["user", "password-file"]) {
+        return;
+    } else if has_any(&["cert", "key"]) {
+        &["user", "password-file"][..]
+    } else if has_any(&["secret-file"]) {
+        &["user", "password-file", "cert", "key"]
+    } else {
+        return;
+    };
+    for flag in overridden {
+        variables.remove(OsStr::new(&variable_for(flag)));
+    }
+    args.insert(2, "--ignore-token".into());
 }
 
 impl Security {
     /// Returns a client. Reads the files, and asks for a password if necessary.
     pub fn client(&self, endpoints: &str) -> Result<Client> {
         let secrets = read_secrets(self.secret_file.as_deref())?;
-        let has_credentials = self.login.is_some() || variable(TOKEN_VARIABLE)?.is_some();
+        let has_credentials = self.login.is_some() || self.token()?.is_some();
         // A password or a token that leaves this machine turns TLS on. An explicit `http://`
         // overrides that, with the warning below.
         let needs_tls = has_credentials && !is_loopback(endpoints);
@@ -71,6 +102,10 @@ impl Security {
         }
     }
 
+    fn token(&self) -> Result<Option<String>> {
+        if self.ignore_token { Ok(None) } else { variable(TOKEN_VARIABLE) }
+    }
+
     fn identity(&self) -> Result<Option<KeyFiles>> {
         match (self.cert.clone(), self.private_key.clone()) {
             (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
@@ -85,7 +120,7 @@ impl Security {
             if self.password_file.is_some() {
                 return Err(needs("password-file", "user"));
             }
-            return Ok(variable(TOKEN_VARIABLE)?.map(Credentials::Token));
+            return Ok(self.token()?.map(Credentials::Token));
         };
         // etcdctl and curl take NAME:PASSWORD. The error must not repeat it.
         if user.contains(':') {

@@ -105,6 +105,65 @@ fn one_dash_flags_work_as_in_go() {
     assert_eq!(serve("-data-dir=x").unwrap().data_dir(), PathBuf::from("x"));
 }
 
+fn warnings(line: &str) -> String {
+    let Invocation::Serve(serve) = parse(line).unwrap() else { panic!("{line}") };
+    serve.warnings.join("\n")
+}
+
+#[test]
+fn repeated_list_adds_up() {
+    for (flag, first, second) in [
+        ("--allow-origin", "http://a", "http://b"),
+        ("--join", "http://a:1", "http://b:1"),
+        ("--advertise-client", "http://a:1", "http://b:1"),
+        ("--tls-name", "a", "b"),
+    ] {
+        let repeated = format!("{flag} {first} --port 1 {flag}={second},{first} {} {second}", &flag[1..]);
+        let listed = format!("{flag} {first},{second} --port 1");
+        assert_eq!(format!("{:?}", serve(&repeated).unwrap()), format!("{:?}", serve(&listed).unwrap()));
+        assert_eq!(warnings(&repeated), "");
+    }
+    for line in ["get k --endpoints a:1 --endpoints b:1", "--endpoints a:1 user list --endpoints b:1"] {
+        assert!(format!("{:?}", parse(line).unwrap()).contains("\"a:1,b:1\""), "{line}");
+    }
+    let nested = format!("{:?}", parse("lock job --endpoints a:1 -- raftkv --endpoints b:1").unwrap());
+    assert!(nested.contains("endpoints: \"a:1\""), "{nested}");
+}
+
+#[test]
+fn other_repeated_flag_warns_and_keeps_the_last() {
+    for (first, last) in [
+        ("--listen 0.0.0.0:1", "--listen 127.0.0.1:1"),
+        ("--cluster http://a:1", "--cluster http://b:1"),
+        ("--data-dir a", "--data-dir b"),
+        ("--last-resort", "--last-resort=false"),
+        // These values form no valid list, and still start a member as in 0.4.
+        ("--join", "--join http://a:1"),
+        ("--join http://a:1", "--join false"),
+        ("--backup-recipients a", "--backup-recipients b"),
+    ] {
+        let line = format!("{first} {last}");
+        assert_eq!(format!("{:?}", serve(&line).unwrap()), format!("{:?}", serve(last).unwrap()));
+        assert!(warnings(&line).contains("is given 2 times"), "{line}");
+    }
+    assert_eq!(warnings("--port 1 --port=1 --listen-plain a:1 --listen-peer a:2"), "");
+}
+
+#[test]
+fn setting_without_an_effect_gets_a_warning() {
+    for (unused, remedy) in [
+        ("--backup-interval 1m", "--backup-to backups"),
+        ("--redis-allow-flush", "--listen-redis 127.0.0.1:1"),
+        ("--tls12-cipher-suites none", "--secret-file secret"),
+    ] {
+        let flag = unused.split(' ').next().unwrap();
+        assert!(warnings(unused).starts_with(&format!("ignoring {flag}: ")), "{unused}");
+        assert_eq!(warnings(&format!("{unused} {remedy}")), "");
+    }
+    assert!(warnings("--port 1 --listen 127.0.0.1:2").starts_with("ignoring --port: --listen"));
+    assert_eq!(warnings("--listen 127.0.0.1:2 --redis-scripts false"), "");
+}
+
 #[test]
 fn durations_accept_fractions_and_mixed_units() {
     for (text, millis) in

@@ -49,7 +49,7 @@ pub struct Backup {
     force: bool,
 
     /// Encrypt the backup for these public keys from `age-keygen`
-    #[arg(long, protective(), value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
+    #[arg(long, protective(), additive(|_| true), value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
     recipients: Option<String>,
 }
 

@@ -155,8 +155,7 @@ impl Lock {
                 }
                 Err(Error::NotFound(_)) => {
                     return Err(Error::NotApplied(
-                        "the lease has ended while waiting for the lock, so the command did not run; try again"
-                            .into(),
+                        "the lease has ended while waiting for the lock, so the command did not run; try again".into(),
                     )
                     .into());
                 }

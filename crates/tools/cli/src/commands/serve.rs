@@ -8,7 +8,7 @@ Durations look like 100ms, 5s or 1h30m. Sizes look like 65536, 64KiB or 1.5GiB. 
 
 Environment:
   Each flag has a variable: RAFTKV_ELECTION_TICKS=20 means --election-ticks 20. A flag overrides its variable,
-  which overrides --config.
+  which overrides --config. A repeated list of origins, names or keys adds up.
   RUST_LOG selects what is logged: info, debug, or for example warn,raftkv_node=debug.
 
 Examples:
@@ -46,4 +46,7 @@ Exit codes:
 pub struct Serve {
     #[command(flatten)]
     pub config: Config,
+    // The warnings about settings without an effect. `lib.rs` fills this in after parsing.
+    #[arg(skip)]
+    pub warnings: Vec<String>,
 }

@@ -72,7 +72,7 @@ impl Etcd {
         translate::remove_unused_tls(&mut values, &mut notices)?;
         classify(&values, &mut notices)?;
         let flags = translate::flags(&values, variables, &mut notices)?;
-        let mut config = parse_native(&flags, variables)?;
+        let mut config = parse_native(&flags, variables, &mut notices)?;
         config.etcd.drop_in = Some(drop_in::settings(&values, &config, &mut notices)?);
         config.etcd.etcd_version = version(variables).to_owned();
         translate::check_tls(&values, &config)?;
@@ -104,19 +104,21 @@ fn classify(values: &Values, notices: &mut Vec<DeferredLogLine>) -> Result<(), S
 }
 
 /// Parses the translated flags, together with the `RAFTKV_*` variables.
-fn parse_native(flags: &[String], variables: &Variables) -> Result<Config, String> {
+fn parse_native(flags: &[String], variables: &Variables, notices: &mut Vec<DeferredLogLine>) -> Result<Config, String> {
     let definition = Command::new("raftkv").subcommand(Config::augment_args(Command::new(DEFAULT_COMMAND)));
     let words = ["raftkv", DEFAULT_COMMAND].into_iter().chain(flags.iter().map(String::as_str));
     let parsed = sources::parse(definition, words.map(OsString::from).collect(), variables);
-    let parsed = parsed.and_then(|(matches, _)| {
-        Config::from_arg_matches(matches.subcommand_matches(DEFAULT_COMMAND).expect("it is the only command"))
+    let parsed = parsed.and_then(|(matches, settings)| {
+        let matches = matches.subcommand_matches(DEFAULT_COMMAND).expect("it is the only command");
+        Ok((Config::from_arg_matches(matches)?, settings))
     });
-    let mut config = parsed.map_err(|error| {
+    let (mut config, settings) = parsed.map_err(|error| {
         let text = error.to_string();
         let reason = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default().trim_end();
         format!("{reason}\n`raftkv etcd --help` shows how etcd's flags map to raftkv's")
     })?;
     config.tls.reads_secret_variable = true;
+    notices.extend(config.unused_settings(&settings, variables).into_iter().map(DeferredLogLine::Warning));
     Ok(config)
 }
 
