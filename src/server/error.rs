@@ -31,6 +31,14 @@ pub enum Error {
     /// The log cannot start, for example because the data directory is locked.
     #[error("{0}{hint}", hint = hint(.0))]
     Start(#[from] StartError),
+    /// Another error, with advice about the data directory.
+    #[error("{source}. {advice}")]
+    Directory {
+        /// The cause.
+        source: Box<Error>,
+        /// Which directory to keep or to move.
+        advice: String,
+    },
     /// A port cannot be bound.
     #[error("{flag} {address} cannot be bound: {source}{}", bind_hint(.source))]
     Bind {
@@ -109,8 +117,9 @@ fn hint(error: &StartError) -> String {
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
         StartError::Bind { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-            "; give this member a peer URL in --cluster or --advertise-peer whose port is free, and is not its client \
-             port. For tests, --temporary picks free ports"
+            "; stop the process that listens there, or give this member a peer URL whose port is free, and is not its \
+             client port. Use --advertise-peer, or the member list of a new cluster. For tests, --temporary picks free \
+             ports"
                 .to_owned()
         }
         StartError::Bind { source, .. } => bind_hint(source).to_owned(),
@@ -204,6 +213,7 @@ impl Error {
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Start(error) => start_exit_code(error),
+            Error::Directory { source, .. } => source.exit_code(),
             Error::Usage(_) | Error::Tls(_) => USAGE,
             Error::Bind { .. }
             | Error::Secured(_)

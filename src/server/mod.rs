@@ -5,6 +5,7 @@
 
 mod advertise;
 mod certificates;
+mod directory_advice;
 mod error;
 mod etcd_directory;
 mod listen;

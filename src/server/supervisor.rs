@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
+use super::directory_advice::DirectoryChoice;
 use super::error::{Error, log_rejoin_hint};
 use super::parts::Parts;
 use super::resources;
@@ -146,10 +147,10 @@ where
         let dir = TemporaryDir::create()?;
         config.data_dir = Some(dir.path().to_owned());
         temporary_dir = Some(dir);
-    } else {
-        // The default depends on which directories exist, and must not change during the start.
-        config.data_dir = Some(config.data_dir());
     }
+    // The default depends on which directories exist, and must not change during the start.
+    let choice = DirectoryChoice::new(&config);
+    config.data_dir = Some(choice.data_dir.clone());
     let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
     // In a cluster, raft has its own thread, so that client load cannot delay heartbeats.
     let raft = runtime("raft", 1)?;
@@ -166,7 +167,7 @@ where
         None => Ok(()),
     };
     match ended.and_then(raftkv_base::blocking::outcome) {
-        Some(Err(error)) => Err(error),
+        Some(Err(error)) => Err(choice.explain(error)),
         // The member has stopped cleanly, or was aborted.
         Some(Ok(())) | None => deleted,
     }

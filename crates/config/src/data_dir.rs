@@ -15,7 +15,8 @@ use raftkv_log::MemberId;
 
 use crate::{Config, Join, PeerUrl};
 
-const DEFAULT_DIR: &str = "raftkv-default";
+/// The data directory of a start without flags.
+pub const DEFAULT_DIR: &str = "raftkv-default";
 
 impl Config {
     /// Returns `--data-dir` or its default, which depends on the contents of the working directory.

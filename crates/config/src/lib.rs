@@ -27,6 +27,7 @@ pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, MemberId, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
+pub use self::data_dir::DEFAULT_DIR;
 pub use self::etcd::{DropIn, EtcdFlags};
 use self::kind::Declare;
 pub use self::logging::{DeferredLogLine, LogFormat};

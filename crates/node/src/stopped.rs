@@ -75,7 +75,7 @@ pub enum Stopped {
     /// This member was removed. This is a normal shutdown, not a failure.
     #[error(
         "this member was removed from the cluster. To rejoin under a new ID, move its data directory aside and start \
-         it again"
+         it again with the cluster's member list or a join URL"
     )]
     Removed,
     #[error(

@@ -1,6 +1,6 @@
 //! Tests the etcd API through the JSON gateway, etcdctl and client libraries.
 
-mod flags;
+pub mod flags;
 mod installers;
 mod runbooks;
 

@@ -135,7 +135,7 @@ fn survivors_snapshot_restores_on_any_machine() {
     drop(survivor);
 
     let advice = machines.must_run("rm -r 1 2; raftkv restore saved.db --data-dir 2");
-    assert!(advice.contains("DIR/member to DIR/member.old"), "{advice}");
+    assert!(advice.contains("DIR/member to DIR/member.old") && !advice.contains("aside"), "{advice}");
     machines.must_run("mv 0/member 0/member.old");
     drop(machines.start(0, "belongs to an existing cluster"));
     // The only other machine in the list of machine 1 is still down.
@@ -219,6 +219,17 @@ fn copy_of_member_has_all_data() {
     assert_eq!(machines.ctl_once("get key"), "");
     machines.must_run("rm -r 0/member; cp -a safe 0/member");
     assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
+}
+
+#[test]
+fn advice_to_rejoin_names_the_store_inside_member() {
+    let Some(machines) = Machines::new() else { return };
+    machines.ctl_once("put key value");
+    machines.must_run("echo 'move the data directory aside' > 0/member/raftkv/mark.superseded");
+    let mut refused = machines.start(0, "move only 0/member/raftkv");
+    assert_eq!(refused.0.wait().unwrap().code(), Some(1));
+    machines.must_run("mv 0/member/raftkv old");
+    machines.start(0, "belongs to an existing cluster");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
 
+use crate::etcd::flags::{spawn, wait_logged};
 use crate::harness::*;
 use crate::machines::{publish_names, remove_address, set_address, shell_on, three_machines};
 use crate::requirements::require_mount_namespace;
@@ -562,4 +563,31 @@ fn own_name_on_loopback_serves_all_interfaces() {
     node.wait_ready();
     TcpStream::connect(("127.0.0.1", peer_port)).expect("the peer port is open on all interfaces");
     node.wait_logged("set --listen-peer", 1);
+}
+
+#[test]
+fn advice_for_a_busy_peer_port_keeps_the_store() {
+    let root = tempfile::tempdir().unwrap();
+    let (log, port, peer_port) = (root.path().join("log"), free_port(), free_port());
+    let start = |flags: &str| {
+        let flags = format!("--port {port} {flags}");
+        spawn(raftkv(&Vec::from_iter(flags.split(' '))).current_dir(&root), &log)
+    };
+    let first_flags = format!("--advertise-peer http://127.0.0.1:{peer_port}");
+    let member = start(&first_flags);
+    wait_ready(port);
+    assert_eq!(request("PUT", port, "/key", b"value").unwrap().status, 204);
+    drop(member);
+
+    let _other_program = TcpListener::bind(("127.0.0.1", peer_port)).unwrap();
+    assert_eq!(start(&first_flags).0.wait().unwrap().code(), Some(1));
+    wait_logged(&log, "add `--data-dir raftkv-default`");
+
+    let member = start(&format!("--cluster http://127.0.0.1:{}", free_port()));
+    wait_logged(&log, "empty store in raftkv-1, although raftkv-default has data");
+    drop(member);
+
+    let _member = start(&format!("--data-dir raftkv-default --advertise-peer http://127.0.0.1:{}", free_port()));
+    wait_ready(port);
+    assert_eq!(request("GET", port, "/key", b"").unwrap().status, 200);
 }

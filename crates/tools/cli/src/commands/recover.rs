@@ -27,6 +27,7 @@ If several members survive, choose the directory with the highest term, then the
 
 No flags need to change:
   1. Stop all members, and move the other data directories aside.
+     With etcd's flags, follow \"Rejoining\" in `raftkv restore --help` instead.
   2. raftkv recover --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.";
 
@@ -131,7 +132,7 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
            Each one shuts down when it contacts the new cluster. Those that cannot reach it may still form a quorum \
            and\n\
            accept writes that this cluster will never have.\n\
-         - To rejoin, move their data directories aside and start them once this member is ready.",
+         - They can rejoin without their data. The steps are printed after the recovery.",
         survivor.directory.source().display(),
         position.index,
         position.term,

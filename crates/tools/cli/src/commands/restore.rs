@@ -47,17 +47,23 @@ Examples:
   raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv
   raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
-const NEXT_STEPS: &str = "start this member with its usual flags. Once it is ready, start the others with empty \
-    data directories. Before that, read \"Rejoining\" in `raftkv restore --help`.";
-
+/// Returns what the operator does after a restore or a recovery. It assumes that the other members'
+/// directories have the same layout as this one.
+///
 /// With etcd's flags, a machine may list only itself, and would bootstrap in an empty directory.
-const ETCD_WARNING: &str = "With etcd's flags, an empty data directory may start a new, empty cluster. So on the \
-    others, rename DIR/member to DIR/member.old instead. If there is no such directory, see `raftkv restore --help`.";
-
-/// Returns what the operator does after a restore or a recovery.
 pub fn next_steps(data_dir: &Path) -> String {
-    let has_etcd_layout = [MEMBER, OLD, RENAMED].iter().any(|name| data_dir.join(name).exists());
-    if has_etcd_layout { format!("{NEXT_STEPS}\n{ETCD_WARNING}") } else { NEXT_STEPS.to_owned() }
+    let member = data_dir.join(MEMBER);
+    let preparation = if member.is_file() {
+        "move everything except the file `member` out of its data directory"
+    } else if [MEMBER, OLD, RENAMED].iter().any(|name| data_dir.join(name).exists()) {
+        "rename DIR/member to DIR/member.old"
+    } else {
+        "move its data directory aside"
+    };
+    format!(
+        "start this member with its usual flags.\nOn each other member, {preparation}, and start it once this one is \
+         ready. Before that, check for its layout under \"Rejoining\" in `raftkv restore --help`."
+    )
 }
 
 /// Create the data directory of a new cluster from a backup or an etcd snapshot
@@ -156,6 +162,8 @@ impl Restore {
         };
 
         let member = self.data_dir.join(MEMBER);
+        // The other members keep the layout of 0.3, which this one is about to leave.
+        let steps_for_old_layout = member.is_file().then(|| next_steps(&self.data_dir));
         if is_etcd_snapshot || member.exists() {
             self.replace_member().map_err(|error| {
                 CommandError::Failed(format!(
@@ -167,7 +175,8 @@ impl Restore {
         if self.access.identity.is_some() {
             warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
         }
-        succeed(format_args!("{summary}; {}", next_steps(&self.data_dir)))
+        let steps = steps_for_old_layout.unwrap_or_else(|| next_steps(&self.data_dir));
+        succeed(format_args!("{summary}; {steps}"))
     }
 
     /// Returns the directory to write the store to. etcd's `member` stays in place until the restore

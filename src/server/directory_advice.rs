@@ -1,0 +1,83 @@
+//! Keeps an operator who follows an error's advice from ending up with an empty store.
+//!
+//! The log library words that advice, but knows neither that the default data directory depends on
+//! the flags, nor that `raftkv etcd` keeps its store in a subdirectory.
+
+use std::path::{Path, PathBuf};
+
+use raftkv_backup::etcd_directory::MEMBER;
+use raftkv_backup::member_directory::nested_store;
+use raftkv_config::{Config, DEFAULT_DIR, Join};
+use raftkv_log::StartError;
+use tracing::warn;
+
+use super::error::Error;
+
+/// How a member has chosen its data directory.
+pub(super) struct DirectoryChoice {
+    pub data_dir: PathBuf,
+    is_default: bool,
+    is_drop_in: bool,
+}
+
+impl DirectoryChoice {
+    /// Chooses the directory. Warns if a single member bootstraps beside an earlier one's data.
+    pub fn new(config: &Config) -> Self {
+        let data_dir = config.data_dir();
+        let is_default = config.data_dir.is_none();
+        let is_single = config.cluster.len() == 1 && config.join == Join::No;
+        if is_default && is_single && !has_store(&data_dir) && has_store(Path::new(DEFAULT_DIR)) {
+            warn!(
+                "this member starts with an empty store in {}, although {DEFAULT_DIR} has data. To serve that data \
+                 instead, restart it with `--data-dir {DEFAULT_DIR}`, and with --advertise-peer instead of --cluster",
+                data_dir.display()
+            );
+        }
+        DirectoryChoice { data_dir, is_default, is_drop_in: config.etcd.drop_in.is_some() }
+    }
+
+    /// Completes the advice in an error, if necessary.
+    pub fn explain(&self, error: Error) -> Error {
+        let dir = self.data_dir.display();
+        let member = self.data_dir.join(MEMBER);
+        let advice = if self.is_default && advises_other_flags(&error) && has_store(&self.data_dir) {
+            format!("The default directory depends on the flags. To keep this member's data, add `--data-dir {dir}`")
+        } else if !self.is_drop_in || !advises_empty_directory(&error) {
+            return error;
+        } else if member.is_file() {
+            format!("With etcd's flags, leave {} in place, or the member may start an empty cluster", member.display())
+        } else {
+            let store = nested_store(&self.data_dir);
+            format!("With etcd's flags, move only {}, or the member may start an empty cluster", store.display())
+        };
+        Error::Directory { source: Box::new(error), advice }
+    }
+}
+
+fn has_store(dir: &Path) -> bool {
+    matches!(raftkv_log::owner(dir), Ok(Some(_)))
+}
+
+/// Returns whether the error recommends a flag on which the default directory depends.
+fn advises_other_flags(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Start(
+            StartError::NotTheOwner { .. }
+                | StartError::AnotherCluster { .. }
+                | StartError::NotSingle { .. }
+                | StartError::NotListed { .. }
+                | StartError::Bind { .. }
+                | StartError::AmbiguousEntry
+                | StartError::OtherMachine { .. }
+                | StartError::OwnUrls(_)
+        )
+    )
+}
+
+/// Returns whether the error recommends to start over without the directory's files. A marked
+/// directory has this advice only as text, which an earlier run has stored.
+fn advises_empty_directory(error: &Error) -> bool {
+    let text = error.to_string();
+    ["directory aside", "this one aside", "an empty data directory"].iter().any(|advice| text.contains(advice))
+}
