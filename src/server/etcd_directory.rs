@@ -68,6 +68,9 @@ impl UsableDirectory {
                 earlier.display()
             );
         }
+        if layout == DirectoryLayout::Nested {
+            warn_about_renamed_link(&path);
+        }
         Ok(UsableDirectory { path, layout, is_drop_in, has_store, only_joins: earlier.is_some() })
     }
 
@@ -106,6 +109,31 @@ impl UsableDirectory {
     }
 }
 
+/// Warns if `member` was a link, probably to a dedicated disk, and has been renamed.
+fn warn_about_renamed_link(data_dir: &Path) {
+    let member = data_dir.join(MEMBER);
+    let link = [RENAMED, OLD].map(|name| data_dir.join(name)).into_iter().find(|path| path.is_symlink());
+    if let Some(link) = link
+        && !member_directory::is_pinned(&member)
+    {
+        let [link, member] = [&link, &member].map(|path| path.display());
+        warn!(
+            "{link} is a link, but the store in {member} does not follow it. To use that disk, stop this member, move \
+             {member} there, and put a link in its place. Otherwise delete the old link"
+        );
+    }
+}
+
+/// Returns the shell command that moves the data in `member` to a directory called `name`.
+fn move_aside_command(member: &Path, name: &str) -> String {
+    if member_directory::is_pinned(member) {
+        let contents = Vec::from_iter(member_directory::contents(member).iter().map(|dir| quote(dir))).join(" ");
+        let target = quote(&unused_path(member, name));
+        return format!("mkdir {target} && mv {contents} {target}");
+    }
+    format!("mv {} {}", quote(member), quote(&unused_path(member.parent().unwrap_or(member), name)))
+}
+
 fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<DirectoryLayout, Error> {
     let member = data_dir.join(MEMBER);
     // A flat store has a plain file named `member`, which keeps etcd from starting.
@@ -136,23 +164,31 @@ fn choose_layout(data_dir: &Path, is_drop_in: bool) -> Result<DirectoryLayout, E
             nested.display()
         )));
     }
+    if member_directory::is_on_other_disk(&member) {
+        let (files, nested) = (quote_flat_files(data_dir)?, quote(&nested));
+        return Err(Error::Usage(format!(
+            "cannot move the store to {nested}, which is on another disk. Run this and start again:\n  \
+               mkdir -p {nested} && mv {files} {nested}"
+        )));
+    }
     Ok(DirectoryLayout::Converting)
 }
 
 /// Returns the error for a directory with both a flat store and data in `member`. The message has
 /// the shell commands to move either one aside.
 fn two_stores_error(data_dir: &Path) -> Error {
-    let files = match member_directory::flat_files(data_dir) {
-        Ok(files) => Vec::from_iter(files.iter().map(|file| quote(file))).join(" "),
-        Err(error) => return StartError::Wal(error.into()).into(),
+    let files = match quote_flat_files(data_dir) {
+        Ok(files) => files,
+        Err(error) => return error.into(),
     };
     let member = quote(&data_dir.join(MEMBER));
     let dir = quote(data_dir);
-    let [renamed, old] = [OLD, "raftkv.old"].map(|name| quote(&unused_path(data_dir, name)));
+    let move_aside = move_aside_command(&data_dir.join(MEMBER), OLD);
+    let old = quote(&unused_path(data_dir, "raftkv.old"));
     Error::Usage(format!(
         "{member} has data, but there is another store directly in {dir}. Nothing was changed.\n\
          To use the store in {dir}, run this and start again:\n  \
-           mv {member} {renamed}\n\
+           {move_aside}\n\
          To use the data in {member} instead, run this and start again:\n  \
            mkdir {old} && mv {files} {old}"
     ))
@@ -165,17 +201,23 @@ fn etcd_data_error(data_dir: &Path, member: &Path) -> Error {
         let member = member.display();
         return Error::Usage(format!("cannot read {member}: {error}; run as its owner, or change the owner"));
     }
-    let renamed = unused_path(member.parent().unwrap_or(data_dir), RENAMED);
+    let move_aside = move_aside_command(member, RENAMED);
     let database = etcd_directory::database(member);
-    let [dir, member, renamed, database] = [data_dir, member, &renamed, &database].map(quote);
+    let [dir, member, database] = [data_dir, member, &database].map(quote);
     Error::Usage(format!(
         "{member} contains etcd data, which raftkv would ignore. Nothing was changed.\n\
          To serve that data, stop all members, and run this on one of them. If etcd has run there, choose the one \
          that stopped last:\n  \
            raftkv restore {database} --data-dir {dir}\n\
          On each other member, which then copies the data from that one:\n  \
-           mv {member} {renamed}"
+           {move_aside}"
     ))
+}
+
+/// Returns the files of a flat store as words of a shell command.
+fn quote_flat_files(data_dir: &Path) -> Result<String, StartError> {
+    let files = member_directory::flat_files(data_dir).map_err(WalError::from)?;
+    Ok(Vec::from_iter(files.iter().map(|file| quote(file))).join(" "))
 }
 
 /// Returns a path as one word of a shell command.
@@ -213,6 +255,8 @@ mod tests {
             ("member/snap/", "Nested", "Nested"),
             ("member/snap/db/README.new", "Nested", "Nested"),
             ("member/snap/db/README member/wal/", "Nested joins", "Nested joins"),
+            ("member/snap/db/README member/snap/used/", "Nested joins", "Nested joins"),
+            ("member/member.old/", "Nested joins", "Nested joins"),
             ("member/raftkv/identity member.etcd/snap/db", "Nested", "Nested"),
             ("saved/snap/db/README", "Flat joins", "Nested joins"),
             ("default/member/snap/db/README", "Flat joins", "Nested joins"),

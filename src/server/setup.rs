@@ -1,6 +1,7 @@
 //! The steps of [`Server::start`](super::Server::start), in their order.
 
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures_util::FutureExt;
@@ -46,6 +47,9 @@ pub struct Setup {
     certificates: Reloader,
     tls: Tls,
     raft_runtime: runtime::Handle,
+    /// The directory of the log and the snapshots, which [`Setup::open`] finds. With `raftkv etcd`,
+    /// it is below the data directory, and may be on another disk.
+    store_dir: OnceLock<PathBuf>,
 }
 
 impl Setup {
@@ -62,7 +66,19 @@ impl Setup {
         if tls.secures(Port::Client) || tls.secures(Port::Peer) {
             tokio::spawn(certificates.clone().keep_current());
         }
-        Ok(Setup { config, started, shares, meter, metrics, backup_metrics, certificates, tls, raft_runtime })
+        let store_dir = OnceLock::new();
+        Ok(Setup {
+            config,
+            started,
+            shares,
+            meter,
+            metrics,
+            backup_metrics,
+            certificates,
+            tls,
+            raft_runtime,
+            store_dir,
+        })
     }
 
     /// Opens the data directory, and binds all ports. An empty member waits here for its cluster.
@@ -114,6 +130,7 @@ impl Setup {
         }
         let checked = directory.clone();
         options.data_dir = ports.try_during(WRITING, blocking::run(move || checked.prepare())).await?;
+        self.store_dir.get_or_init(|| options.data_dir.clone());
         Ok(directory)
     }
 
@@ -149,8 +166,9 @@ impl Setup {
             tokio::spawn(backup::run_without_schedule(store.backup_source()));
             return Ok(async {}.boxed());
         };
-        let disk_usage = self.log_options().disk_usage();
-        let stop = schedule.start(store.backup_source(), disk_usage, self.backup_metrics.clone());
+        let mut options = self.log_options();
+        options.data_dir = self.store_dir.get().expect("the log is open").clone();
+        let stop = schedule.start(store.backup_source(), options.disk_usage(), self.backup_metrics.clone());
         Ok(stop.map_err(Error::Runtime)?.boxed())
     }
 

@@ -234,8 +234,8 @@ fn no_store_is_created_beside_the_data_of_etcd() {
     for _ in 0..2 {
         let _waiting = start(root.path(), "a", &flags);
         wait_logged(&root.path().join("a.log"), "belongs to an existing cluster");
-        // etcd is already locked out, but an installer must not conclude that the member has joined.
-        assert!(dir.join("member/snap/db").is_dir() && !dir.join("member/wal").exists());
+        // etcd is already locked out, but the directory has never had a store.
+        assert!(dir.join("member/snap/db").is_dir() && !dir.join("member/snap/used").exists());
     }
     fs::remove_dir_all(dir.join("member.etcd")).unwrap();
     let _member = start(root.path(), "a", &flags);

@@ -212,8 +212,12 @@ fn copy_of_member_has_all_data() {
     let Some(machines) = Machines::new() else { return };
     machines.ctl_once("put key value");
     assert!(!machines.log(0).contains("layout of 0.3"));
-    assert_eq!(machines.must_run("ls -A 0; ls -A 0/member/wal"), "member\n");
+    assert_eq!(machines.must_run("ls -A 0"), "member\n");
     machines.must_run("! cp 0/member/snap/db saved.db");
+    // Version 0.4 has left this directory, with which an archive without data would succeed.
+    machines.must_run("mkdir 0/member/wal");
+    machines.ctl_once("get key");
+    machines.must_run("! tar -C 0/member -cf saved.tar snap wal");
 
     machines.must_run("cp -a 0/member safe; rm -r 0/member");
     assert_eq!(machines.ctl_once("get key"), "");
@@ -230,6 +234,36 @@ fn advice_to_rejoin_names_the_store_inside_member() {
     assert_eq!(refused.0.wait().unwrap().code(), Some(1));
     machines.must_run("mv 0/member/raftkv old");
     machines.start(0, "belongs to an existing cluster");
+}
+
+#[test]
+fn store_stays_on_the_disk_that_member_leads_to() {
+    let Some(machines) = Machines::new() else { return };
+    let member = machines.start(0, READY);
+    machines.ctl(0, "put key value");
+    machines.ctl(0, "snapshot save saved.db");
+    drop(member);
+    let link_etcd_data = || {
+        machines.must_run("rm -rf 0 ssd restored");
+        machines.restore_with_etcd("restored");
+        machines.must_run("mv restored/member ssd; mkdir 0; ln -s ../ssd 0/member");
+    };
+
+    link_etcd_data();
+    machines.must_run("mkdir ssd/raftkv.new; touch ssd/raftkv.new/identity");
+    machines.follow_refusal("raftkv restore");
+    assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
+    assert_eq!(machines.must_run("ls -A 0; ls -A ssd"), "member\nmember.etcd\nraftkv\nsnap\n");
+    assert!(machines.path("ssd/member.etcd/snap/db").is_file());
+
+    link_etcd_data();
+    machines.follow_refusal("mkdir");
+    drop(machines.start(0, "belongs to an existing cluster"));
+    assert!(machines.path("ssd/snap/db/README").is_file());
+
+    link_etcd_data();
+    machines.must_run("mv 0/member 0/member.etcd");
+    machines.start(0, "0/member.etcd is a link");
 }
 
 #[test]

@@ -2,14 +2,18 @@
 //!
 //! ```text
 //! member/snap/db/README   the marker: etcd refuses to start, and `cp` refuses to copy `db`
+//! member/snap/used/       empty; it shows that the member has had a store
 //! member/raftkv/          the store
-//! member/wal/             empty; as in etcd, it shows that the member has had a store
 //! ```
+//!
+//! There is no `member/wal`, so a job that archives etcd's `snap` and `wal` fails instead of saving
+//! nothing. Version 0.4 created that directory in place of `used`.
 //!
 //! A *flat* store is directly in the data directory. `raftkv serve` creates one, as did version
 //! 0.3.
 
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use raftkv_log::offline::{IDENTITY, LOG_DIR, NEW_CLUSTER, SNAPSHOT_DIR};
 use raftkv_wal::disk::{Disk, DiskError, RealDisk, replace_file};
@@ -21,6 +25,10 @@ use super::etcd_directory::{self, DATABASE, MEMBER, README, WAL};
 
 /// The directory of the store within `member`.
 const STORE: &str = "raftkv";
+/// The directory within `member` that shows that it has had a store.
+const USED: &str = "snap/used";
+/// The directory within `member` in which a restore builds a store that is not in use yet.
+const STAGED: &str = "raftkv.new";
 
 /// The file of a store in which the server records its protections.
 pub const SECURED: &str = "secured";
@@ -90,6 +98,48 @@ pub fn is_movable(data_dir: &Path) -> bool {
     set_aside::mount_point(&RealDisk, data_dir).is_none() && ![LOG_DIR, SNAPSHOT_DIR].into_iter().any(is_relative_link)
 }
 
+/// Returns whether `member` is a link or a mount point. It then leads to the disk that the operator
+/// has chosen for the store, so it must stay in place, and only its contents can be moved aside.
+pub fn is_pinned(member: &Path) -> bool {
+    member.is_dir() && (member.is_symlink() || is_on_other_disk(member))
+}
+
+/// Returns whether a rename cannot move files between `member` and the data directory.
+pub fn is_on_other_disk(member: &Path) -> bool {
+    RealDisk.is_mount_point(member)
+}
+
+/// Returns the directories of etcd and of raftkv that exist in `member`. The database is last, so
+/// an interrupted move leaves etcd's data recognizable.
+pub fn contents(member: &Path) -> Vec<PathBuf> {
+    [STORE, WAL, "snap"].map(|name| member.join(name)).into_iter().filter(|path| path.exists()).collect()
+}
+
+/// Returns an unused directory on the disk of `member`, in which a restore can build its store.
+/// Deletes what an interrupted restore has left there.
+pub fn begin_staging(data_dir: &Path) -> io::Result<PathBuf> {
+    let staged = data_dir.join(MEMBER).join(STAGED);
+    if staged.exists() {
+        fs::remove_dir_all(&staged)?;
+    }
+    Ok(staged)
+}
+
+/// Moves the contents of `member` to its new subdirectory `old`, and puts the staged store in their
+/// place. After a crash in between, `old` keeps a member from bootstrapping.
+pub fn finish_staging(data_dir: &Path, old: &Path) -> Result<(), DiskError> {
+    let member = data_dir.join(MEMBER);
+    create_durably(old)?;
+    for dir in contents(&member) {
+        RealDisk.rename(&dir, &old.join(dir.file_name().expect("each directory has a name")))?;
+        RealDisk.sync_dir(old)?;
+        RealDisk.sync_dir(&member)?;
+    }
+    create(data_dir)?;
+    RealDisk.rename(&member.join(STAGED), &nested_store(data_dir))?;
+    RealDisk.sync_dir(&member)
+}
+
 /// Creates `member` with its marker. Fails if `db` is a file, which stays unchanged.
 pub fn create(data_dir: &Path) -> Result<(), DiskError> {
     let member = data_dir.join(MEMBER);
@@ -129,7 +179,10 @@ pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
     if member.is_file() {
         Ok(())
     } else if member.is_dir() {
-        create_durably(&member.join(WAL))
+        create_durably(&member.join(USED))?;
+        // This fails if the directory is missing, has files or is a mount point. It may then stay.
+        fs::remove_dir(member.join(WAL)).ok();
+        Ok(())
     } else {
         replace_file(&RealDisk, data_dir, MEMBER, EXPLANATION.as_bytes())
     }
@@ -139,7 +192,7 @@ pub fn record_store(data_dir: &Path) -> Result<(), DiskError> {
 /// [`record_store`] has written to.
 pub fn find_earlier_store(data_dir: &Path) -> Option<PathBuf> {
     let member = data_dir.join(MEMBER);
-    let is_recorded = member.is_file() || member.join(WAL).exists();
+    let is_recorded = member.is_file() || [USED, WAL].iter().any(|name| member.join(name).exists());
     etcd_directory::renamed(data_dir).next().or(is_recorded.then_some(member))
 }
 

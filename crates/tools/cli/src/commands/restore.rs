@@ -32,12 +32,14 @@ To put keys back into a running cluster, use `raftkv revert` instead.
 
 An etcd snapshot is restored with its revisions, leases, users and roles. If a local snapshot has
 data that raftkv cannot hold, the command lists it and changes nothing. etcd's own data in
-DIR/member is renamed to DIR/member.etcd, and etcd no longer starts there.
+DIR/member is renamed to DIR/member.etcd, and etcd no longer starts there. If DIR/member is a link
+or a mount point, the store stays on its disk, and etcd's data moves to DIR/member/member.etcd.
 
 Rejoining: the other members start with empty data directories, and copy the restored member's data.
 The restored member must be running first, or they may form a new, empty cluster. With etcd's flags,
 an empty data directory may start one even then. So with those flags, on each of the others:
   - Rename the directory DIR/member to DIR/member.old instead.
+  - If DIR/member is a link or a mount point, move its contents to DIR/member/member.old.
   - If DIR/member is a plain file, as in 0.3, keep it and move everything else out of DIR.
   - If there is no DIR/member, empty DIR. Start with --initial-cluster-state existing, and list
     the restored member in --initial-cluster.
@@ -55,6 +57,8 @@ pub fn next_steps(data_dir: &Path) -> String {
     let member = data_dir.join(MEMBER);
     let preparation = if member.is_file() {
         "move everything except the file `member` out of its data directory"
+    } else if member_directory::is_pinned(&member) {
+        "keep the link or mount point DIR/member, move its contents to a new directory DIR/member/member.old"
     } else if [MEMBER, OLD, RENAMED].iter().any(|name| data_dir.join(name).exists()) {
         "rename DIR/member to DIR/member.old"
     } else {
@@ -144,7 +148,10 @@ impl Restore {
             raftkv_log::offline::begin_restore(&target).map_err(CommandError::failed)?;
         }
 
-        let chain = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
+        // Downloads are as large as the store, so they belong on its disk.
+        let member = self.data_dir.join(MEMBER);
+        let downloads = if member_directory::is_pinned(&member) { &member } else { &self.data_dir };
+        let chain = block_on(self.access.fetch(&location, self.to.as_ref(), downloads));
         let chain = chain.map_err(CommandError::failed)?;
         let source = &chain.backup;
         let own =
@@ -161,7 +168,6 @@ impl Restore {
             self.restore_backup(&chain, &target, own)?
         };
 
-        let member = self.data_dir.join(MEMBER);
         // The other members keep the layout of 0.3, which this one is about to leave.
         let steps_for_old_layout = member.is_file().then(|| next_steps(&self.data_dir));
         if is_etcd_snapshot || member.exists() {
@@ -180,7 +186,7 @@ impl Restore {
     }
 
     /// Returns the directory to write the store to. etcd's `member` stays in place until the restore
-    /// has succeeded, so the store begins beside it.
+    /// has succeeded, so the store begins beside it, or inside it if it has its own disk.
     fn target(&self) -> Result<PathBuf> {
         member_directory::check_is_outside(&self.data_dir).map_err(CommandError::Usage)?;
         if raftkv_log::offline::is_in_use(&member_directory::nested_store(&self.data_dir)) {
@@ -189,10 +195,23 @@ impl Restore {
                 self.data_dir.display()
             )));
         }
+        if self.needs_staging() {
+            return member_directory::begin_staging(&self.data_dir).map_err(|error| {
+                CommandError::Failed(format!("cannot delete an unfinished store in {MEMBER}: {error}"))
+            });
+        }
         if etcd_directory::has_data(&self.data_dir.join(MEMBER)) {
             return Ok(self.data_dir.clone());
         }
         member_directory::find_store(&self.data_dir).map_err(CommandError::Failed)
+    }
+
+    /// Returns whether the new store replaces etcd's data in a `member` that cannot be renamed.
+    fn needs_staging(&self) -> bool {
+        let member = self.data_dir.join(MEMBER);
+        member_directory::is_pinned(&member)
+            && etcd_directory::has_data(&member)
+            && !member_directory::has_flat_store(&self.data_dir)
     }
 
     fn etcd_database(&self) -> PathBuf {
@@ -220,6 +239,10 @@ impl Restore {
         if member.is_file() {
             // Version 0.3 used a plain file as the marker that keeps etcd from starting.
             fs::remove_file(&member)?;
+        } else if self.needs_staging() {
+            let renamed = etcd_directory::unused_path(&member, RENAMED);
+            member_directory::finish_staging(data_dir, &renamed).map_err(io::Error::other)?;
+            warn(format_args!("etcd's files are now in {}", renamed.display()));
         } else if etcd_directory::has_data(&member) {
             let renamed = etcd_directory::unused_path(data_dir, RENAMED);
             fs::rename(&member, &renamed)?;
