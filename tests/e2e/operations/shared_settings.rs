@@ -139,6 +139,8 @@ fn lower_limits_apply_once_all_voters_have_them() {
             node.wait_reported("the store is full, and rejects new values: it has reached its quota of 1MiB"),
             Some(1)
         );
+        node.wait_reported(&format!("to revision {}; `undo` reaches no further", compacted(node)));
+        assert!(node.status().unwrap()["history_ms"].as_u64().unwrap() < 600_000);
     }
 }
 

@@ -344,6 +344,7 @@ impl Service {
         let settings = self.log.read_settings(settings::statuses);
         let (summary, hashes) =
             self.log.read_stale(|store| (store.summary(), caller.and_then(|caller| hashes_for(caller, store))));
+        let oldest = self.log.read_stale(|store| store.loaded().ok().map(|state| state.oldest_moment()));
         Ok(Status {
             is_full,
             quota_room_bytes: quota_bytes.saturating_sub(summary.size_bytes),
@@ -354,6 +355,7 @@ impl Service {
             hashes,
             revision: summary.revision,
             compacted: summary.compacted,
+            history_ms: oldest.map(|oldest| self.now().unix_millis.saturating_sub(oldest.unix_millis)),
             keys: summary.keys,
             leases: summary.leases,
             backup: None,

@@ -32,9 +32,9 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters.
 ///
-/// On stderr, it reports each endpoint's memory breakdown, what the backups can restore, and the
-/// cluster-wide settings. It also lists corruption that was repaired in the last day, leftover data
-/// files, and members that are not upgraded yet.
+/// On stderr, it reports each endpoint's memory breakdown, how far back the history goes, what the
+/// backups can restore, and the cluster-wide settings. It also lists corruption that was repaired in
+/// the last day, leftover data files, and members that are not upgraded yet.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 

@@ -17,6 +17,7 @@ pub fn collect(statuses: &[&Status]) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(status) = newest(statuses.iter().copied()) {
         notes.extend(settings(status));
+        notes.extend(history(status));
         notes.extend(upgrade(status));
     }
     notes.extend(statuses.iter().filter_map(|status| memory(status)));
@@ -50,6 +51,17 @@ fn settings(status: &Status) -> Vec<String> {
         ));
     }
     notes
+}
+
+/// Says how far back the history goes. A key that is rewritten often can shorten it to seconds.
+fn history(status: &Status) -> Option<String> {
+    let age = match status.history_ms? / 1000 {
+        seconds @ ..120 => counted(seconds, "second"),
+        seconds @ ..7200 => counted(seconds / 60, "minute"),
+        seconds @ ..172_800 => counted(seconds / 3600, "hour"),
+        seconds => counted(seconds / 86_400, "day"),
+    };
+    Some(format!("the history goes back {age}, to revision {}; `undo` reaches no further", status.compacted))
 }
 
 /// Names the members that keep the cluster from using the newest formats.
