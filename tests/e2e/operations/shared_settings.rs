@@ -145,6 +145,16 @@ fn lower_limits_apply_once_all_voters_have_them() {
 }
 
 #[test]
+fn full_store_says_what_fills_it() {
+    let mut cluster = Cluster::with_flags(1, &["--quota-bytes=1MiB"]);
+    cluster.start_all();
+    let node = &cluster.nodes[0];
+    assert_eq!(node.put("large", "v".repeat(1_000_000)).unwrap().status, 204);
+    node.wait_reported("Values take 100% of it, the names and metadata of 1 key take 0%, and 0 leases");
+    node.wait_reported("Next: delete keys");
+}
+
+#[test]
 fn small_member_joins_only_if_the_data_fits() {
     let mut cluster = Cluster::with_flags(1, &["--memory-bytes=4GiB"]);
     cluster.start_all();

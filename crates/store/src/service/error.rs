@@ -27,7 +27,7 @@ pub enum Error {
     )]
     TxnTooLarge,
     /// The store is larger than its quota.
-    #[error("not applied: the store is full; delete keys, or see `raftkv status` for how to raise the quota")]
+    #[error("not applied: the store is full; `raftkv status` shows what fills it, and how to raise the quota")]
     StoreFull,
     /// The store is too large for this member's memory, and a deletion takes memory before it frees
     /// any.

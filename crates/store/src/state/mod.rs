@@ -451,6 +451,11 @@ impl State {
         self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES + self.leases.size_bytes()
     }
 
+    /// Returns the part of [`State::size_bytes`] that the values take.
+    pub fn value_bytes(&self) -> u64 {
+        self.live_bytes - self.key_bytes
+    }
+
     /// Returns the approximate memory usage of the history and its index of deleted keys.
     pub fn history_memory_bytes(&self) -> u64 {
         self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES

@@ -130,7 +130,7 @@ impl Quota {
             // Hysteresis: a store that hovers around its quota must not cause a log line each time.
             let is_full = is_full(if was_full { bytes + bytes / FULL_DIVISOR } else { bytes }, quota);
             match (was_full, is_full) {
-                (false, true) => warn!(bytes, quota, "the store is full: delete keys, or see `raftkv status`"),
+                (false, true) => warn!(bytes, quota, "the store is full: `raftkv status` shows what fills it"),
                 (true, false) => info!(bytes, quota, "the store is below its quota again"),
                 (false, false) | (true, true) => {}
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_base::counted;
 use raftkv_log::health::HealthReports;
 use raftkv_log::{Handle, MemberId, internal};
 use tokio::time::{Instant, sleep, timeout};
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::service::limits::quota::{self, AlarmCause};
 use crate::service::{Error, Hasher, Result, Service, Session};
 use crate::settings::{QUOTA_BYTES, format_bytes};
-use crate::state::Requirement;
+use crate::state::{Requirement, State};
 use crate::state_machine::Store;
 use crate::verdict::{ClusterProblem, ProblemKind, Verdict, advise, judge};
 
@@ -156,16 +157,38 @@ impl Service {
             None if is_at_cap => (format!("its quota of {}", format_bytes(bytes)), "give the members more memory"),
             None => (format!("its quota of {}", format_bytes(bytes)), "raise --quota-bytes"),
         };
-        let action = format!("delete keys, or {remedy}");
+        let usage = self.log.read_stale(|store| store.loaded().ok().map(describe_usage));
+        let (contents, cleanup) = usage.unwrap_or((String::new(), "delete keys"));
+        let action = format!("{cleanup}, or {remedy}");
         let percent = self.size_bytes().saturating_mul(100) / bytes.max(1);
         if alarm == Some(AlarmCause::Quota) {
-            let cause = format!("the store is full, and rejects new values: it has reached {quota}");
+            let cause = format!("the store is full, and rejects new values: it has reached {quota}{contents}");
             Some(ProblemKind::StoreFull.problem(capped_by, cause, action))
         } else if percent >= FILLING_PERCENT {
-            let cause = format!("the store uses {percent}% of {quota}");
+            let cause = format!("the store uses {percent}% of {quota}{contents}");
             Some(ProblemKind::StoreFilling.problem(capped_by, cause, action))
         } else {
             None
         }
     }
+}
+
+/// Returns a sentence about what fills the store, to append to a cause, and how to free the most.
+fn describe_usage(state: &State) -> (String, &'static str) {
+    let total_bytes = state.size_bytes();
+    let value_bytes = state.value_bytes();
+    let lease_bytes = state.leases().size_bytes();
+    let key_bytes = total_bytes - value_bytes - lease_bytes;
+    let percent = |bytes: u64| (bytes * 100 + total_bytes / 2) / total_bytes.max(1);
+    let contents = format!(
+        ". Values take {}% of it, the names and metadata of {} take {}%, and {} take {}%",
+        percent(value_bytes),
+        counted(state.len(), "key"),
+        percent(key_bytes),
+        counted(state.leases().len(), "lease"),
+        percent(lease_bytes)
+    );
+    // A key with its own TTL has a lease, too, which only the key's deletion frees.
+    let has_mostly_leases = lease_bytes > total_bytes / 2 && state.leases().len() > state.len();
+    (contents, if has_mostly_leases { "stop the client that leaks leases and revoke them" } else { "delete keys" })
 }
