@@ -3,7 +3,7 @@
 //! A [`ForwardError`] says whether the peer may have received the request. If it has not, a
 //! forwarded membership change has had no effect. Otherwise its outcome is unknown.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -33,6 +33,9 @@ pub struct PeerResponse {
     pub response: Response<Bytes>,
     /// Time from the start of the request to the end of the response.
     pub round_trip: Duration,
+    /// This member's Unix time at the end of the response. It is read within the round trip, so
+    /// that a pause of this process does not look like a difference of the clocks.
+    pub local_micros: u64,
 }
 
 /// Why a request to a peer has no response.
@@ -66,10 +69,11 @@ pub async fn exchange(
         };
         match attempt.flatten().map_err(ForwardError::Unknown)? {
             ExchangeAttempt::Response(response) => {
+                let local_micros = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
                 let round_trip = start.elapsed();
                 keep_idle(peer, sender);
                 return match verify_response(shared, peer, &response).await {
-                    Ok(_) => Ok(PeerResponse { response, round_trip }),
+                    Ok(_) => Ok(PeerResponse { response, round_trip, local_micros }),
                     // A 4xx status means that the responder, whichever it is, has done nothing.
                     Err(error) if response.status().is_client_error() => Err(ForwardError::NotSent(error.to_string())),
                     Err(error) => Err(ForwardError::Unknown(error.to_string())),

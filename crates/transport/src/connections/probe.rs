@@ -58,8 +58,9 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         }
 
         let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
-        let Ok(PeerResponse { response, round_trip }) = exchange(&shared, &peer, request).await else { continue };
-        let local_micros = unix_micros();
+        let Ok(PeerResponse { response, round_trip, local_micros }) = exchange(&shared, &peer, request).await else {
+            continue;
+        };
         let probe = match serde_json::from_slice::<Probe>(response.body()) {
             Ok(probe) if response.status() == StatusCode::OK => probe,
             _ => {
@@ -77,10 +78,12 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         // The supervisor deletes the metrics of a removed peer. Do not create them again.
         if !peer.stop.is_cancelled() {
             shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
-            shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
         }
 
-        let is_drifting = drift.abs() > CLOCK_DRIFT_SECONDS_MAX;
+        let Some(is_drifting) = exceeds_limit(drift, round_trip) else { continue };
+        if !peer.stop.is_cancelled() {
+            shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
+        }
         if is_drifting && !was_drifting {
             tracing::warn!(
                 peer = peer.id.0,
@@ -101,6 +104,15 @@ fn drift_seconds(local_micros: u64, remote_micros: u64, round_trip: Duration) ->
     (remote_micros as f64 - local_micros as f64) / 1e6 + round_trip.as_secs_f64() / 2.0
 }
 
+/// Returns whether a clock's drift exceeds the limit, or `None` if this probe cannot tell.
+///
+/// The peer may have read its clock at any time during the round trip. For example, a peer that is
+/// paused for 4 s before it responds seems to be 2 s ahead.
+fn exceeds_limit(drift_seconds: f64, round_trip: Duration) -> Option<bool> {
+    let excess_seconds = drift_seconds.abs() - CLOCK_DRIFT_SECONDS_MAX;
+    (excess_seconds.abs() > round_trip.as_secs_f64() / 2.0).then_some(excess_seconds > 0.0)
+}
+
 /// Returns the Unix time of this member. A clock before 1970 counts as 1970.
 pub fn system_clock() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
@@ -119,5 +131,15 @@ mod tests {
         let drift = drift_seconds(10_000_000, 9_900_000, Duration::from_millis(200));
         assert!(drift.abs() < 1e-9, "{drift}");
         assert!((drift_seconds(10_000_000, 12_000_000, Duration::ZERO) - 2.0).abs() < 1e-9);
+    }
+
+    #[test]
+    fn pause_is_no_clock_drift() {
+        let pause = Duration::from_secs(4);
+        for remote_micros in [6_000_000, 10_000_000] {
+            assert_eq!(exceeds_limit(drift_seconds(10_000_000, remote_micros, pause), pause), None);
+        }
+        assert_eq!(exceeds_limit(-60.0, pause), Some(true));
+        assert_eq!([0.0, 2.0].map(|drift| exceeds_limit(drift, Duration::from_millis(1))), [Some(false), Some(true)]);
     }
 }
