@@ -7,6 +7,9 @@ use std::{io, iter};
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
+/// The keys that a certificate may have.
+const KEYS: &str = "a P-256, P-384, Ed25519 or RSA key";
+
 /// Who is at the other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remote {
@@ -54,8 +57,15 @@ fn describe(error: &rustls::Error, remote: Option<Remote>) -> String {
              or start the server with --secret-file"
         ),
         rustls::Error::InvalidCertificate(error) => format!("{remote}'s certificate {}", describe_certificate(error)),
-        rustls::Error::NoCertificatesPresented => format!("{remote} sent no certificate"),
-        rustls::Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
+        // A client withholds a certificate whose key fits none of the offered signature schemes.
+        rustls::Error::NoCertificatesPresented => {
+            format!("{remote} sent no certificate; if it has one, check that it is from a trusted CA and has {KEYS}")
+        }
+        rustls::Error::AlertReceived(Alert::DecryptError) => format!(
+            "{remote} cannot verify {local}'s certificate: the secret or the CA file is wrong, or an algorithm is not \
+             supported; see {remote}'s log"
+        ),
+        rustls::Error::AlertReceived(Alert::UnknownCA) => {
             format!("{remote} does not know the CA of {local}'s certificate: the secret or the CA file is wrong")
         }
         rustls::Error::AlertReceived(Alert::CertificateExpired) => format!(
@@ -143,8 +153,11 @@ fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
 pub fn describe_certificate(error: &CertificateError) -> String {
     let date = |time: &UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is from an unknown CA: the secret or the CA file is wrong".to_owned()
+        CertificateError::UnknownIssuer => "is from an unknown CA: the secret or the CA file is wrong".to_owned(),
+        // webpki reports a short key like a wrong signature.
+        CertificateError::BadSignature => {
+            "is from an unknown CA: the secret or the CA file is wrong, or an RSA key has fewer than 2048 bits"
+                .to_owned()
         }
         CertificateError::ExpiredContext { not_after, .. } => {
             format!("expired at {}; renew it, or correct the clock", date(not_after))
@@ -164,10 +177,15 @@ pub fn describe_certificate(error: &CertificateError) -> String {
         CertificateError::InvalidPurposeContext { required, .. } => {
             format!("does not allow {required}; add that to its extended key usage")
         }
-        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
-        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "uses an unsupported algorithm, such as P-521 or SHA-1; use P-256, P-384, Ed25519 or RSA".to_owned()
-        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => format!(
+            "or one of its CAs is signed with {}, which is not supported; reissue it with SHA-256 or SHA-384, from a CA \
+             with {KEYS}",
+            algorithm_name(signature_algorithm_id)
+        ),
+        CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { public_key_algorithm_id, .. } => format!(
+            "or one of its CAs has an unsupported key: {}; reissue it with {KEYS}",
+            algorithm_name(public_key_algorithm_id)
+        ),
         // rustls passes these errors of webpki on without a type of its own.
         CertificateError::Other(error) => match &*error.to_string() {
             "UnsupportedCertVersion" => {
@@ -183,7 +201,47 @@ pub fn describe_certificate(error: &CertificateError) -> String {
     }
 }
 
+/// Names an unsupported algorithm, given its identifier in DER.
+fn algorithm_name(id: &[u8]) -> &'static str {
+    const NAMES: [(&[u8], &str); 11] = [
+        (b"\x2a\x86\x48\xce\x3d\x04\x01", "ECDSA and SHA-1"),
+        (b"\x2a\x86\x48\xce\x3d\x04\x03\x01", "ECDSA and SHA-224"),
+        (b"\x2a\x86\x48\xce\x3d\x04\x03\x04", "ECDSA and SHA-512"),
+        (b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x04", "RSA and MD5"),
+        (b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x05", "RSA and SHA-1"),
+        (b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a", "RSA-PSS with its own key type or unusual parameters"),
+        (b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0e", "RSA and SHA-224"),
+        (b"\x2b\x81\x04\x00\x0a", "secp256k1"),
+        (b"\x2b\x81\x04\x00\x21", "P-224"),
+        (b"\x2b\x81\x04\x00\x23", "P-521"),
+        (b"\x2b\x65\x71", "Ed448"),
+    ];
+    let found = NAMES.iter().find(|(oid, _)| id.windows(oid.len()).any(|part| part == *oid));
+    found.map_or("an unknown algorithm (see `openssl x509 -text`)", |(_, name)| name)
+}
+
 /// Extracts the name from webpki's `DnsName("a")` or `IpAddress(::1)`.
 fn bare(name: &str) -> &str {
     name.split_once('(').map_or(name, |(_, rest)| rest.trim_matches(['"', ')']))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::alg_id;
+
+    use super::*;
+
+    #[test]
+    fn unsupported_algorithm_is_named() {
+        let signature = CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id: alg_id::ECDSA_SHA512.to_vec(),
+            supported_algorithms: Vec::new(),
+        };
+        assert!(describe_certificate(&signature).contains("signed with ECDSA and SHA-512"));
+        let key = CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
+            signature_algorithm_id: alg_id::ECDSA_SHA256.to_vec(),
+            public_key_algorithm_id: alg_id::ECDSA_P521.to_vec(),
+        };
+        assert!(describe_certificate(&key).contains("unsupported key: P-521"));
+    }
 }
