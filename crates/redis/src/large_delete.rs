@@ -1,9 +1,10 @@
-//! Runs a `DEL` with more keys than a transaction can have, as several transactions.
+//! Runs a `DEL` with more keys or bytes than a transaction can have, as several transactions.
 //!
 //! Cache libraries clear their entries with `KEYS` and one `DEL`, however many there are.
 
 use bytes::Bytes;
-use raftkv_store::{Block, Error, KeyRange, OPS_MAX, Requirement, Session, check_key};
+use raftkv_store::command::Command;
+use raftkv_store::{Block, Error, KeyRange, OPS_MAX, Requirement, Session, check_key, fits_log_entry};
 use tracing::info;
 
 use super::commands::keys::deleted_count;
@@ -16,8 +17,14 @@ use super::step::delete;
 const BATCH_KEYS: usize = 1000;
 
 /// Returns whether a command is a deletion that does not fit into one transaction.
-pub fn is_needed(command: &CommandSpec, arguments: &[Bytes]) -> bool {
-    command.has(Flag::DeletesKeys) && arguments[1..].len() > OPS_MAX
+pub fn is_needed(command: &CommandSpec, arguments: &[Bytes], database: Database) -> bool {
+    let keys = &arguments[1..];
+    if !command.has(Flag::DeletesKeys) || keys.len() <= BATCH_KEYS {
+        return false;
+    }
+    // The exact size decides, so that every deletion that can be atomic is.
+    keys.len() > OPS_MAX
+        || command.step(arguments, database).is_ok_and(|step| !fits_log_entry(&Command::Txn(vec![step.block])))
 }
 
 /// Deletes the keys, and returns how many existed. Nothing is deleted if a key is invalid or

@@ -249,7 +249,7 @@ impl<'a> Runner<'a> {
         if matches!(command.run, Run::Script(_)) && !self.port.scripts.is_enabled {
             return CommandRoute::Reject(Frame::unsupported("scripts are disabled by --redis-scripts false"));
         }
-        if !is_in_transaction && large_delete::is_needed(command, arguments) {
+        if !is_in_transaction && large_delete::is_needed(command, arguments, self.client.database) {
             return CommandRoute::LargeDelete;
         }
         if arguments.len() > ATOMIC_ARGUMENTS_MAX {

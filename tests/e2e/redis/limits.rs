@@ -110,3 +110,17 @@ fn keys_and_one_del_clear_100_000_keys() {
     assert_eq!(clear.query::<(u64, u64)>(&mut redis).unwrap(), (100_001, 0));
     check(ports[0], &[("EXISTS prices::0", ":1")]);
 }
+
+/// The keys are fewer than a transaction may have, but together larger.
+#[test]
+fn one_del_clears_keys_of_more_than_4_mib() {
+    let (_cluster, ports) = start_with_flags(1, &[]);
+    let mut redis = connect(ports[0]);
+    assert_eq!(query(&mut redis, "SELECT 1"), "OK");
+    let keys = Vec::from_iter((0..1100).map(|number| format!("{number:04000}")));
+    for key in [&keys[0], &keys[1099]] {
+        redis::cmd("SET").arg(key).arg(1).exec(&mut redis).unwrap();
+    }
+    assert!(redis::pipe().atomic().del(&keys).exec(&mut redis).is_err(), "a transaction stays atomic");
+    assert_eq!(redis::cmd("DEL").arg(&keys).query::<u64>(&mut redis).unwrap(), 2);
+}

@@ -68,7 +68,7 @@ pub use self::operations::pipeline::{Pipeline, PipelineError};
 pub use self::operations::reads::List;
 pub use self::operations::script::context::TxnContext;
 use self::operations::verdict::ServerProblems;
-pub use self::operations::writes::check_key;
+pub use self::operations::writes::{check_key, fits_log_entry};
 pub use self::revisioned::{Header, Result, Revisioned};
 pub use self::session::{Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};

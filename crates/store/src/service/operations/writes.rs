@@ -275,6 +275,11 @@ impl Session<'_> {
     }
 }
 
+/// Returns whether a command is small enough to be proposed.
+pub fn fits_log_entry(command: &Command<'_>) -> bool {
+    size_bytes(command) < ENCODED_BYTES_MAX as u64
+}
+
 /// The result of a command that went through the log.
 type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
@@ -302,7 +307,7 @@ impl Service {
 
     /// Checks that a command fits into a log entry, and reserves its space in the store.
     pub(crate) fn reserve_space(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
-        if size_bytes(command) >= ENCODED_BYTES_MAX as u64 {
+        if !fits_log_entry(command) {
             return Err(Error::TxnTooLarge);
         }
         self.check_deletion(command)?;
