@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use hyper::StatusCode;
 use hyper::header::HeaderName;
-use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection};
+use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection, Session};
 
 /// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
@@ -31,6 +31,8 @@ pub struct ApiError {
     pub header: Option<Header>,
     /// Whether the response closes the connection.
     pub closes: bool,
+    /// Why the store denied the request, if it did.
+    denial: Option<Denial>,
 }
 
 impl ApiError {
@@ -52,6 +54,12 @@ impl ApiError {
     /// Adds the position of the store at the rejection. `Header` is not an HTTP header.
     pub fn header(self, header: Header) -> Self {
         ApiError { header: Some(header), ..self }
+    }
+
+    /// Adds the user and the missing permission to a denial by the session `kv`.
+    pub fn explain_denial(self, kv: Session<'_>) -> Self {
+        let Some(denial) = self.denial else { return self };
+        ApiError { reason: self.reason.replace(&denial.to_string(), &kv.explain(denial)).into(), ..self }
     }
 
     pub fn with_code(self, code: &'static str) -> Self {
@@ -195,6 +203,9 @@ impl ApiError {
         let mut rejection = ApiError::new(status(error), reason);
         if error == store::Error::AnotherCluster {
             rejection.code = Some("another_cluster");
+        }
+        if let store::Error::Apply(ApplyError::Denied(denial)) = error {
+            rejection.denial = Some(denial);
         }
         rejection.retries = matches!(rejection.status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
         rejection

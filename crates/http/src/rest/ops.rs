@@ -31,7 +31,9 @@ pub async fn respond(
             StatusCode::CONFLICT,
             format!("not applied: these paths are reserved: {RESERVED}; choose another key"),
         )),
-        (&Method::GET | &Method::HEAD, Some(service)) => content(request, kv, service).await,
+        (&Method::GET | &Method::HEAD, Some(service)) => {
+            content(request, kv, service).await.map_err(|error| error.explain_denial(kv))
+        }
         (&Method::GET | &Method::HEAD, None) => {
             Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/"))
         }

@@ -46,7 +46,7 @@ pub async fn respond(
         },
         _ => ApiError::method(ALLOW),
     };
-    reject(api, method, builder, rejection)
+    reject(api, method, builder, rejection.explain_denial(kv))
 }
 
 /// Returns the error response for a key request.

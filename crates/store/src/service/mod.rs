@@ -18,6 +18,7 @@ mod audit;
 mod auth;
 pub(crate) mod backup_source;
 mod caller;
+mod denial;
 mod error;
 mod limits;
 mod operations;
@@ -70,7 +71,7 @@ pub use self::operations::script::context::TxnContext;
 use self::operations::verdict::ServerProblems;
 pub use self::operations::writes::{check_key, fits_log_entry};
 pub use self::revisioned::{Header, Result, Revisioned};
-pub use self::session::{Consistency, Session};
+pub use self::session::{Consistency, DenialNote, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use crate::command::{
     Access, AuthChange, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, LeaseOption,

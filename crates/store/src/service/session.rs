@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
@@ -63,13 +64,18 @@ pub enum Consistency {
 pub struct Session<'a> {
     pub(super) service: &'a Service,
     pub(super) caller: &'a Caller,
+    pub(super) denial_note: Option<&'a DenialNote>,
 }
+
+/// What the caller lacked at the last denial of a request. See [`Session::noting_denials`].
+#[derive(Debug, Default)]
+pub struct DenialNote(pub(super) Mutex<Option<String>>);
 
 impl Service {
     /// Returns the operations for this caller.
     pub fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
         caller.account.touch();
-        Session { service: self, caller }
+        Session { service: self, caller, denial_note: None }
     }
 }
 
@@ -108,7 +114,13 @@ impl<'a> Session<'a> {
         if self.caller.login.is_some() || self.service.leadership().leader.is_some() || self.must_wait_for_users() {
             self.wait_for(Consistency::Linearizable).await?;
         }
-        self.check(requirement).map_err(|denial| self.reject(self.deny(denial, requirement)))
+        let Err(denial) = self.check(requirement) else { return Ok(()) };
+        self.service.log.read_stale(|store| {
+            if let Ok(state) = store.loaded() {
+                self.note_denial(state, requirement);
+            }
+        });
+        Err(self.reject(self.deny(denial, requirement)))
     }
 
     /// Assigns the connection to the caller's user if the login is valid, as each authorized
@@ -145,7 +157,9 @@ impl<'a> Session<'a> {
 
     /// Checks that the caller may do something in `state`, and records a denial.
     pub(super) fn authorize_in(&self, state: &State, requirement: Requirement<'_>) -> Result<(), ApplyError> {
-        self.caller.authorize(state, requirement).map_err(|denial| self.deny(denial, requirement))
+        let Err(denial) = self.caller.authorize(state, requirement) else { return Ok(()) };
+        self.note_denial(state, requirement);
+        Err(self.deny(denial, requirement))
     }
 
     /// Runs a lookup on the local store. Writes wait until it returns.
@@ -229,7 +243,7 @@ impl<'a> Session<'a> {
         let caller = self.caller.clone();
         blocking::run(move || {
             let _held = (permit, turn);
-            let session = Session { service: &service, caller: &caller };
+            let session = Session { service: &service, caller: &caller, denial_note: None };
             // This thread also drops the copy, which may be the last owner of a million keys.
             let result = copy.map(|state| read(Guarded { state: &state, session }, &work_limit)).split()?;
             Ok((result, RESULT_COPIES * work_limit.spent().bytes))

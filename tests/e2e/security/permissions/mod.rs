@@ -57,6 +57,31 @@ impl Secured {
     }
 }
 
+#[test]
+fn denial_names_the_user_and_what_the_user_lacks() {
+    let secured = Secured::start(1, &[]);
+    let (root, app) = (secured.client(0, ROOT), secured.client(0, APP));
+    let lease = root.request("POST", "/v1/leases?ttl=1h", "").json()["lease"].to_string();
+    root.must("PUT", &format!("/v1/kv/hidden?lease={lease}"), "v");
+    let txn = json!({ "then": [{ "put": { "key": "w/a", "value": "" } }], "else": [{ "get": { "prefix": "x/" } }] });
+    for (method, path, body, lack) in [
+        ("GET", "/w/a", "", r#"may not read the key "w/a""#),
+        ("PUT", "/v1/kv/r/a", "", r#"may not write the key "r/a""#),
+        ("POST", "/v1/kv/w/a?add=1", "", r#"may not read the key "w/a""#),
+        ("POST", "/v1/txn", &txn.to_string(), r#"may not read the prefix "x/""#),
+        ("GET", "/v1/watch", "", "may not read all keys"),
+        ("GET", "/v1/users", "", "lacks the role root"),
+        // The user may not learn the names of these keys.
+        ("DELETE", &format!("/v1/leases/{lease}"), "", &format!("may not write all keys of the lease {lease}")),
+    ] {
+        let denied = app.request(method, path, body);
+        let text =
+            if path.starts_with("/v1/") { denied.json()["detail"].as_str().unwrap().to_owned() } else { denied.text() };
+        let expected = format!("permission denied: the user \"app\" {lack}");
+        assert!(denied.status == 403 && text.trim_end().ends_with(&expected), "{method} {path}: {text}");
+    }
+}
+
 /// A follower gets each request right after the leader has changed the permissions.
 #[test]
 fn permissions_are_the_same_in_every_protocol() {

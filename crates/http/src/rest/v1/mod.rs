@@ -129,7 +129,7 @@ pub async fn respond(
         Ok(kv) => match Parameters::parse(uri.query()) {
             Ok(parameters) => {
                 let request = ApiRequest { api, client, kv, events, method, headers, parameters, body };
-                routes::respond(request, path).await
+                routes::respond(request, path).await.map_err(|error| error.explain_denial(kv))
             }
             Err(rejection) => Err(rejection),
         },

@@ -66,20 +66,37 @@ impl Auth {
         }
 
         let rights = Rights { auth: self, leases, name: identity.user, user };
-        let is_permitted = match requirement {
-            Requirement::User => true,
-            Requirement::Writer => rights.may_write_some_key(),
-            Requirement::Root => false,
-            Requirement::OwnUser(name) => name == identity.user,
-            Requirement::OwnRole(name) => user.roles.contains(name),
-            Requirement::Read(keys) => rights.cover(Role::readable, keys),
-            Requirement::Write(keys) => rights.cover(Role::writable, keys),
-            Requirement::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
-            Requirement::Txn(blocks) => rights.permit_txn(blocks),
-            Requirement::Command(command) => rights.permit_command(command),
-        };
-        if is_permitted { Ok(()) } else { Err(Denial::Forbidden) }
+        rights.permit(requirement).map_err(|_| Denial::Forbidden)
     }
+
+    /// Describes the first thing that a user lacks for a request that [`Auth::authorize`] has
+    /// forbidden, such as `may not read the key "a"`.
+    pub(crate) fn describe_lack(&self, leases: &Leases, name: &str, requirement: Requirement<'_>) -> Option<String> {
+        let rights = Rights { auth: self, leases, name, user: self.user(name)? };
+        rights.permit(requirement).err().map(|lack| lack.to_string())
+    }
+}
+
+/// What a user lacks. The client sees it, so it holds only what the request itself has named. For
+/// example, it never names a key that is attached to a lease.
+#[derive(Debug, thiserror::Error)]
+enum Lack<'a> {
+    #[error("may not {} {}", .0, describe_keys(.1))]
+    Keys(&'static str, KeyRange<'a>),
+    #[error("may not {0} all keys of the lease {1}")]
+    Lease(&'static str, u64),
+    #[error("may not write any key")]
+    AnyWrite,
+    #[error("lacks the role root")]
+    Root,
+}
+
+fn describe_keys(keys: &KeyRange<'_>) -> String {
+    if *keys == KeyRange::ALL { "all keys".to_owned() } else { keys.to_string() }
+}
+
+fn require(is_met: bool, lack: Lack<'_>) -> Result<(), Lack<'_>> {
+    if is_met { Ok(()) } else { Err(lack) }
 }
 
 /// The permissions of a user without the role `root`.
@@ -91,20 +108,50 @@ struct Rights<'s> {
 }
 
 impl Rights<'_> {
-    fn permit_command(&self, command: &Command<'_>) -> bool {
+    fn permit<'r>(&self, requirement: Requirement<'r>) -> Result<(), Lack<'r>> {
+        match requirement {
+            Requirement::User => Ok(()),
+            Requirement::Writer => require(self.may_write_some_key(), Lack::AnyWrite),
+            Requirement::Root => Err(Lack::Root),
+            Requirement::OwnUser(name) => require(name == self.name, Lack::Root),
+            Requirement::OwnRole(name) => require(self.user.roles.contains(name), Lack::Root),
+            Requirement::Read(keys) => self.permit_read(keys),
+            Requirement::Write(keys) => self.permit_write(keys),
+            Requirement::ReadLease(lease) => {
+                require(self.cover_lease(Role::readable, lease), Lack::Lease("read", lease))
+            }
+            Requirement::Txn(blocks) => self.permit_txn(blocks),
+            Requirement::Command(command) => self.permit_command(command),
+        }
+    }
+
+    fn permit_read<'r>(&self, keys: &KeyRange<'r>) -> Result<(), Lack<'r>> {
+        if self.cover(Role::readable, keys) { Ok(()) } else { Err(Lack::Keys("read", keys.clone())) }
+    }
+
+    fn permit_write<'r>(&self, keys: &KeyRange<'r>) -> Result<(), Lack<'r>> {
+        if self.cover(Role::writable, keys) { Ok(()) } else { Err(Lack::Keys("write", keys.clone())) }
+    }
+
+    fn permit_command<'r>(&self, command: &'r Command<'r>) -> Result<(), Lack<'r>> {
         match command {
-            Command::Put { key, .. } => self.find(Role::writable, key).is_some(),
+            Command::Put { key, .. } => {
+                require(self.find(Role::writable, key).is_some(), Lack::Keys("write", KeyRange::One(key[..].into())))
+            }
             Command::Txn(_) | Command::Script(_) => self.permit_txn(command.blocks()),
-            Command::IssueToken(_) | Command::RevokeToken(_) => true,
-            Command::Grant { .. } => self.may_write_some_key() || self.leases.count_of(self.name) < READER_LEASES_MAX,
+            Command::IssueToken(_) | Command::RevokeToken(_) => Ok(()),
+            Command::Grant { .. } => require(
+                self.may_write_some_key() || self.leases.count_of(self.name) < READER_LEASES_MAX,
+                Lack::AnyWrite,
+            ),
             Command::Revoke { lease } => self.permit_leases([*lease].into_iter()),
             Command::Renew { leases } | Command::OpenLeases { leases } => self.permit_leases(leases.iter().copied()),
-            Command::Compact { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
+            Command::Compact { .. } | Command::Alarm { .. } | Command::Auth(_) => Err(Lack::Root),
             // Only members send these.
             Command::Settings { .. }
             | Command::RenewTokens(_)
             | Command::RecordBackup { .. }
-            | Command::CloseLeases(_) => false,
+            | Command::CloseLeases(_) => Err(Lack::Root),
         }
     }
 
@@ -113,37 +160,41 @@ impl Rights<'_> {
     }
 
     /// Nested transactions are further blocks, so this covers every depth.
-    fn permit_txn(&self, blocks: &[Block<'_>]) -> bool {
-        let mut compares = blocks.iter().flat_map(|block| &block.when);
+    fn permit_txn<'r>(&self, blocks: &'r [Block<'r>]) -> Result<(), Lack<'r>> {
+        for compare in blocks.iter().flat_map(|block| &block.when) {
+            self.permit_read(&compare.keys)?;
+        }
         let ops = || blocks.iter().flat_map(Block::ops);
-        compares.all(|compare| self.cover(Role::readable, &compare.keys))
-            && ops().all(|op| self.permit_op(op))
-            && self.permit_leases(ops().filter_map(Op::attached_lease))
+        ops().try_for_each(|op| self.permit_op(op))?;
+        self.permit_leases(ops().filter_map(Op::attached_lease))
     }
 
-    fn permit_op(&self, op: &Op<'_>) -> bool {
-        let may_write = |keys: &KeyRange<'_>, also_reads: bool| {
-            self.cover(Role::writable, keys) && (!also_reads || self.cover(Role::readable, keys))
+    fn permit_op<'r>(&self, op: &'r Op<'r>) -> Result<(), Lack<'r>> {
+        let may_write = |keys: &KeyRange<'r>, also_reads: bool| {
+            self.permit_write(keys)?;
+            if also_reads { self.permit_read(keys) } else { Ok(()) }
         };
         match op {
-            Op::Get(query) => self.cover(Role::readable, &query.keys),
+            Op::Get(query) => self.permit_read(&query.keys),
             Op::Put { key, prev, .. } => may_write(&KeyRange::One(key[..].into()), *prev),
             Op::Delete { keys, prev } => may_write(keys, *prev),
             // Their results reveal the value or its length.
             Op::Add { key, .. } | Op::Append { key, .. } => may_write(&KeyRange::One(key[..].into()), true),
-            Op::Txn(_) | Op::Step(_) => true,
+            Op::Txn(_) | Op::Step(_) => Ok(()),
         }
     }
 
-    /// Returns whether the user may renew or revoke these leases, or attach keys to them.
+    /// Checks that the user may renew or revoke these leases, or attach keys to them.
     ///
     /// A lease decides when its keys are deleted, so the user needs write permission for all of
     /// them. A user without any write permission cannot use the leases of other users.
-    fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> bool {
+    fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> Result<(), Lack<'static>> {
         let is_foreign = |lease| self.leases.owner(lease).is_some_and(|owner| owner != self.name);
-        let permit =
-            |lease| self.cover_lease(Role::writable, lease) && (!is_foreign(lease) || self.may_write_some_key());
-        BTreeSet::from_iter(leases).into_iter().all(permit)
+        for lease in BTreeSet::from_iter(leases) {
+            require(self.cover_lease(Role::writable, lease), Lack::Lease("write", lease))?;
+            require(!is_foreign(lease) || self.may_write_some_key(), Lack::AnyWrite)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the user has a right on every possible key of a range.
