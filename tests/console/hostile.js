@@ -78,9 +78,11 @@ story(async ({ page, see, click, check }) => {
       }
     }),
   );
-  for (const path of ['/page.html', '/v1/kv/page.html']) {
-    await Promise.all([page.waitForEvent('download'), page.evaluate((path) => void (location = path), path)]);
-  }
+  await Promise.all([page.waitForEvent('download'), page.evaluate(() => void (location = '/v1/kv/page.html'))]);
+  await page.evaluate(() => void (location = '/page.html'));
+  await page.waitForURL('**/page.html');
+  assert.equal(await page.locator('body').innerText(), PAGE);
+  await page.goto(members[0]);
 
   // Another site may link to the console, which then works, but not to the data.
   const other = members[0].replace('127.0.0.1', 'localhost');

@@ -137,10 +137,18 @@ fn http_methods_and_headers_are_respected() {
     let node = &cluster.nodes[0];
     node.must_put("page", "<script>alert(1)</script>");
     let page = node.get("page").unwrap();
-    assert_eq!(page.headers["content-type"], "application/octet-stream");
+    assert_eq!(page.headers["content-type"], "text/plain; charset=utf-8");
+    assert_eq!(node.get("v1/kv/page").unwrap().headers["content-type"], "application/octet-stream");
+    assert_eq!(request("PUT", node.port, "/binary", b"\xff").unwrap().status, 204);
+    for (path, kind) in [("/page", "text/plain; charset=utf-8"), ("/binary", "application/octet-stream")] {
+        for method in ["GET", "HEAD"] {
+            assert_eq!(request(method, node.port, path, b"").unwrap().headers["content-type"], kind, "{method}");
+        }
+    }
     assert_eq!(page.headers["x-content-type-options"], "nosniff");
     assert_eq!(node.get("page?consistency=stale").unwrap().status, 200);
-    assert_eq!(node.put("page?ttl=5", "x").unwrap().status, 400, "an unknown query parameter is an error");
+    let with_ttl = node.put("page?ttl=5s", "x").unwrap();
+    assert_eq!((with_ttl.status, with_ttl.text().contains("use /v1/kv/page")), (400, true), "{}", with_ttl.text());
     let head = request("HEAD", node.port, "/page", b"").unwrap();
     assert_eq!((head.status, head.headers["content-length"].as_str(), head.body.len()), (200, "25", 0));
     assert_eq!(head.headers["etag"], "\"2\"");

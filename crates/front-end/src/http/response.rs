@@ -78,7 +78,7 @@ impl Body for ResponseBody {
     }
 }
 
-pub const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
+pub const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream; charset=utf-8");
 pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
 pub const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
@@ -159,8 +159,8 @@ impl ResponseBuilder {
     }
 
     /// Responds to a HEAD request for a value.
-    pub fn value_length(self, length: usize) -> HttpResponse {
-        self.with(header::CONTENT_LENGTH, length.into()).with(header::CONTENT_TYPE, BYTES).empty(StatusCode::OK)
+    pub fn value_length(self, kind: HeaderValue, length: usize) -> HttpResponse {
+        self.with(header::CONTENT_LENGTH, length.into()).with(header::CONTENT_TYPE, kind).empty(StatusCode::OK)
     }
 
     pub fn content(self, status: StatusCode, kind: HeaderValue, content: impl Into<Bytes>) -> HttpResponse {

@@ -45,7 +45,8 @@ impl Protocol for Starting {
             }
             // A browser's `EventSource` would never reconnect after a 503.
             Ok(Ok(request)) if String::from_utf8_lossy(request).contains(": text/event-stream\r\n") => {
-                let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream\r\n\r\n";
+                let head =
+                    "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream; charset=utf-8\r\n\r\n";
                 connection.finish([head, RECONNECT].concat().as_bytes()).await;
             }
             _ => {

@@ -10,11 +10,11 @@
 //! Each response carries the index and term of the write, or of the state that was read. `ETag` is
 //! the revision of the key's last write.
 
-use hyper::{Method, StatusCode};
+use hyper::{Method, StatusCode, Uri};
 use raftkv_front_end::Api;
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_front_end::http::response::{BYTES, HttpResponse, ResponseBuilder};
+use raftkv_front_end::http::response::{BYTES, HttpResponse, ResponseBuilder, TEXT};
 use raftkv_store::{self as store, ClusterChange, Header, KeyValue, LeaseOption, Member, Session};
 
 use super::HttpRequest;
@@ -75,7 +75,7 @@ pub fn usage(request: &HttpRequest<'_>) -> ApiError {
 
 async fn put(request: &mut HttpRequest<'_>, kv: Session<'_>, key: &[u8]) -> Result<Header, ApiError> {
     let HttpRequest { client, uri, headers, body, .. } = request;
-    Parameters::parse(uri.query())?.reject_unused()?;
+    Parameters::parse(uri.query())?.reject_unused().map_err(|error| suggest_v1(uri, error))?;
     let preconditions = headers.preconditions(key)?;
     headers.reject_unused()?;
     let value = body::value(client, body).await?;
@@ -91,9 +91,15 @@ async fn get(
     kv: Session<'_>,
     key: &[u8],
 ) -> Result<store::Revisioned<Option<KeyValue>>, ApiError> {
-    let consistency = Parameters::parse(request.uri.query())?.only_consistency()?;
+    let consistency =
+        Parameters::parse(request.uri.query())?.only_consistency().map_err(|error| suggest_v1(request.uri, error))?;
     request.headers.reject_unused()?;
     kv.get(key, None, consistency).await.map_err(ApiError::read)
+}
+
+/// Adds the key's path under `/v1` to an error about a parameter, because that path takes more.
+fn suggest_v1(uri: &Uri, error: ApiError) -> ApiError {
+    ApiError::bad_request(format!("{}. For options such as ttl= or revision=, use /v1/kv{}", error.reason, uri.path()))
 }
 
 fn value(
@@ -108,11 +114,14 @@ fn value(
     };
     let builder = builder.revision(entry.revisions.modify);
     if request.headers.has_etag(entry.revisions.modify) {
-        builder.empty(StatusCode::NOT_MODIFIED)
-    } else if request.method == Method::HEAD {
-        builder.value_length(entry.value.len())
+        return builder.empty(StatusCode::NOT_MODIFIED);
+    }
+    // raftexample also guesses HTML, which would run as a page of the console's origin.
+    let kind = if str::from_utf8(&entry.value).is_ok() { TEXT } else { BYTES };
+    if request.method == Method::HEAD {
+        builder.value_length(kind, entry.value.len())
     } else {
-        builder.content(StatusCode::OK, BYTES, entry.value)
+        builder.content(StatusCode::OK, kind, entry.value)
     }
 }
 

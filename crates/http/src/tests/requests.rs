@@ -23,7 +23,7 @@ async fn written_value_is_read() {
     for target in ["/my-key", "/my%2Dkey", "http://localhost:1/my-key", "/my-key?consistency=stale", "/my-key?"] {
         let got = client.ask(request("GET", target)).await;
         assert_eq!((got.status, got.text()), (200, "hello"), "{target}");
-        assert_eq!(got.header("content-type"), Some("application/octet-stream"));
+        assert_eq!(got.header("content-type"), Some("text/plain; charset=utf-8"));
         assert_eq!(got.header("etag"), Some("\"2\""));
         assert_eq!(got.header("x-raft-index"), Some("2"));
         assert_eq!(got.header("x-content-type-options"), Some("nosniff"));

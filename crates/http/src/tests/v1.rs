@@ -428,6 +428,23 @@ async fn watch_resumes_after_last_event() {
     assert_eq!(client.v1("GET", "watch?revision=4", "", "").await.status, 410);
 }
 
+/// Python's HTTP clients guess the encoding of a stream, and split it on Unicode's line breaks.
+#[tokio::test]
+async fn streams_declare_utf8_and_escape_line_breaks() {
+    let server = Server::start().await;
+    assert_eq!(server.client().await.v1("PUT", "kv/k", "", "✅\u{85}ü\u{2028}\u{2029}.").await.status, 204);
+    for (target, headers, kind) in [
+        ("watch?initial", "", "text/event-stream; charset=utf-8"),
+        ("kv", "accept: application/x-ndjson\r\n", "application/x-ndjson; charset=utf-8"),
+    ] {
+        let mut client = server.client().await;
+        client.send(request_with("GET", target, headers, "")).await;
+        assert_eq!(client.head().await.header("content-type"), Some(kind));
+        client.read_until("\"value\":").await;
+        assert_eq!(client.read_until(".\"").await, r#""✅\u0085ü\u2028\u2029.""#);
+    }
+}
+
 /// A browser reconnects after a stream has ended, but not after an error status.
 #[tokio::test]
 async fn watch_on_starting_member_is_told_to_reconnect() {
@@ -437,7 +454,7 @@ async fn watch_on_starting_member_is_told_to_reconnect() {
     watcher.send(request_with("GET", "watch", "accept: text/event-stream\r\n", "")).await;
     tokio::spawn(port::serve_while_starting(vec![listener], Default::default(), CancellationToken::new()));
     let head = watcher.head().await;
-    assert_eq!((head.status, head.header("content-type")), (200, Some("text/event-stream")));
+    assert_eq!((head.status, head.header("content-type")), (200, Some("text/event-stream; charset=utf-8")));
     watcher.read_until("retry: 1000\n\n").await;
 }
 

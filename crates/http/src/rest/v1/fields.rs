@@ -1,9 +1,12 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
+use std::io::{self, Write};
+
 use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{Borrowed, Field, ListEntry};
 use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
+use serde_json::ser::{Formatter, Serializer};
 
 /// Lends a key or a value to a response.
 pub fn borrow(bytes: &[u8]) -> Borrowed<'_> {
@@ -27,9 +30,29 @@ pub fn bytes(name: &'static str, text: Option<String>, base64: Option<String>) -
     Field::decode(name, text, base64).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
+/// Formats JSON that stays one line for every reader. JSON permits Unicode's line breaks in a
+/// string, but Python's `splitlines`, and so its HTTP clients, split on them.
+struct OneLine;
+
+impl Formatter for OneLine {
+    fn write_string_fragment<W: ?Sized + Write>(&mut self, out: &mut W, fragment: &str) -> io::Result<()> {
+        let mut written = 0;
+        // This check is much faster than the search.
+        if !fragment.is_ascii() {
+            for (at, line_break) in
+                fragment.char_indices().filter(|(_, c)| matches!(c, '\u{85}' | '\u{2028}' | '\u{2029}'))
+            {
+                write!(out, "{}\\u{:04x}", &fragment[written..at], u32::from(line_break))?;
+                written = at + line_break.len_utf8();
+            }
+        }
+        out.write_all(&fragment.as_bytes()[written..])
+    }
+}
+
 /// Appends `value` and a newline.
 pub fn write_line(out: &mut Vec<u8>, value: &impl Serialize) {
-    serde_json::to_writer(&mut *out, value).expect("responses serialize to JSON");
+    value.serialize(&mut Serializer::with_formatter(&mut *out, OneLine)).expect("responses serialize to JSON");
     out.push(b'\n');
 }
 

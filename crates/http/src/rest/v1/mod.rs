@@ -124,7 +124,8 @@ pub async fn respond(
     let api = &*client.api;
     let path = &uri.path()[PREFIX.len()..];
     let is_idempotent = headers.is_idempotent();
-    let is_event_source = path == "watch" && headers.accept.as_ref() == Some(&EVENTS);
+    let is_event_source =
+        path == "watch" && headers.accept.as_ref().is_some_and(|accept| accept == "text/event-stream");
     let result = match kv {
         Ok(kv) => match Parameters::parse(uri.query()) {
             Ok(parameters) => {
@@ -161,7 +162,7 @@ pub async fn respond(
         ResponseContent::None => builder.empty(status),
         ResponseContent::Json(json) => builder.content(status, JSON, json),
         ResponseContent::Value(value) => builder.content(status, BYTES, value),
-        ResponseContent::Length(length) => builder.value_length(length),
+        ResponseContent::Length(length) => builder.value_length(BYTES, length),
         ResponseContent::Stream(kind, body) => builder.stream(status, kind, body),
     }
 }
