@@ -39,6 +39,8 @@ const CALLS_MAX: usize = 8;
 /// After a failed connection attempt, requests fail fast for this long. The stream has its own
 /// backoff. Together they dial a dead peer at most 10 times per second.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// A peer that has never been reached gets this long to start before it is logged as unreachable.
+const START_GRACE: Duration = Duration::from_secs(10);
 /// The incarnation before the first handshake. No directory has the ID 0.
 const NO_INCARNATION: Incarnation = Incarnation { directory_id: 0, boot: 0 };
 
@@ -125,6 +127,8 @@ struct ConnectionHealth {
     stream: Option<StreamState>,
     /// The last state that was logged.
     logged: Option<StreamState>,
+    /// When the first attempt to open the stream ended.
+    first_attempt: Option<Instant>,
     log_throttle: LogThrottle,
     round_trip: Option<Duration>,
     clock_drift_seconds: Option<f64>,
@@ -398,7 +402,10 @@ impl Peer {
             health.last_error = error;
         }
 
-        if health.logged == Some(stream) {
+        // Members that start together find each other's ports closed, or not ready yet.
+        let is_new = health.first_attempt.get_or_insert_with(Instant::now).elapsed() < START_GRACE;
+        let may_be_starting = is_new && health.logged.is_none() && stream == StreamState::Unreachable;
+        if may_be_starting || health.logged == Some(stream) {
             return;
         }
         // `Open` is recorded once per stream. There is no later chance to log it, so the throttle
@@ -489,11 +496,29 @@ mod tests {
         assert_eq!(peer.check_incarnation(incarnation(2, 1)), Ok(()), "the node decides between directories");
     }
 
+    #[test]
+    fn new_peer_gets_time_to_start_before_a_warning() {
+        let logged_after = |peer: &Peer, state| {
+            peer.set_stream_state(state, None);
+            peer.health.lock().logged
+        };
+        let absent = unlisted_peer();
+        assert_eq!(logged_after(&absent, StreamState::Unreachable), None);
+        absent.health.lock().first_attempt = Some(Instant::now() - START_GRACE);
+        assert_eq!(logged_after(&absent, StreamState::Unreachable), Some(StreamState::Unreachable));
+
+        let crashed = unlisted_peer();
+        crashed.set_stream_state(StreamState::Open, None);
+        assert_eq!(logged_after(&crashed, StreamState::Unreachable), Some(StreamState::Unreachable));
+        assert_eq!(logged_after(&unlisted_peer(), StreamState::TlsFailed), Some(StreamState::TlsFailed));
+    }
+
     /// The stream keeps breaking right after it opens. Its final state must be logged.
     #[test]
     fn flapping_stream_logs_one_disconnect_per_second() {
         let peer = unlisted_peer();
         let logged = || peer.health.lock().logged;
+        peer.set_stream_state(StreamState::Open, None);
         for _ in 0..10 {
             peer.set_stream_state(StreamState::Unreachable, None);
             assert!(logged().is_some());
