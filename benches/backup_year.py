@@ -21,7 +21,7 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
-from urllib.request import Request, urlopen
+from urllib.request import ProxyHandler, Request, build_opener
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
@@ -125,7 +125,8 @@ class ArchivingMember(Member):
         return self.wait_for("the backup status changes", poll, seconds=math.inf, pause=0.1)
 
     def put_archived(self, key, value):
-        revision = int(urlopen(Request(f"{self.url}/v1/kv/{key}", value, method="PUT")).headers["X-Raft-Revision"])
+        response = build_opener(ProxyHandler({})).open(Request(f"{self.url}/v1/kv/{key}", value, method="PUT"))
+        revision = int(response.headers["X-Raft-Revision"])
         return self.wait(lambda backup: backup["newest"]["revision"] >= revision)
 
     def usage(self):

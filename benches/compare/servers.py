@@ -370,7 +370,9 @@ class ApiServer:
         request = urllib.request.Request(f"{self.url}/readyz", headers={"Authorization": f"Bearer {self.TOKEN}"})
         # The certificate is self-signed.
         context = ssl._create_unverified_context()
-        wait_for("kube-apiserver is ready", lambda: urllib.request.urlopen(request, context=context, timeout=5).read())
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        direct = urllib.request.build_opener(*handlers)
+        wait_for("kube-apiserver is ready", lambda: direct.open(request, timeout=5).read())
         return self
 
     def stop(self):

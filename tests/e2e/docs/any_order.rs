@@ -124,6 +124,7 @@ fn check_each_after(first: Start) {
                 let [second, third] = [2, 3].map(|id| checkout.serve(&member_of_three(id)));
                 assert!(visit_and_stop([waiting, second, third], &[9121, 22380, 32380]));
             }
+            (Procfile, Script) | (Script, Procfile) => assert!(second.run(&checkout)),
             _ => assert_eq!(second.run(&checkout), second == first && second != Demo),
         }
     }

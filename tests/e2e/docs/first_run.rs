@@ -55,3 +55,39 @@ fn cluster_script_with_taken_peer_port_starts_none() {
     assert!(error.contains(&format!("member 3: {address} is already in use")), "{error}");
     assert_eq!(checkout.must_run("scripts/cluster status").matches(" down ").count(), 3);
 }
+
+#[test]
+fn cluster_script_manages_a_member_of_the_procfile() {
+    if !require_shell_tools() {
+        return;
+    }
+    let checkout = Checkout::new(Shell::Bash);
+    checkout.must_run("scripts/cluster start; curl -sSf http://127.0.0.1:12380/k -XPUT -d v; scripts/cluster kill 1");
+    let procfile = read("Procfile");
+    let (_, command) = procfile.lines().next().unwrap().split_once(": ").unwrap();
+    let _member = checkout.serve(command);
+    assert_eq!(checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:12380/k")), "v");
+    assert!(checkout.must_run("curl -sSf http://127.0.0.1:12380/status").starts_with(r#"{"id":1,"#));
+
+    assert!(!checkout.must_run("scripts/cluster status").contains(" down "));
+    assert!(checkout.must_run("scripts/cluster start").contains("member 1 is already running"));
+    checkout.must_run("scripts/cluster stop 1");
+    assert!(!checkout.run("curl -s http://127.0.0.1:12380/livez").status.success());
+}
+
+#[test]
+fn cluster_starts_behind_a_proxy_without_warnings() {
+    if !require_shell_tools() {
+        return;
+    }
+    let checkout = Checkout::new(Shell::Bash);
+    // Nothing listens at the proxy's address.
+    let script = "no_proxy= NO_PROXY= http_proxy=http://127.0.0.1:42380 scripts/cluster";
+    checkout.must_run(&format!("{script} start"));
+    let status = checkout.must_run(&format!("{script} status"));
+    assert!(!status.contains('?'), "{status}");
+    let logs = checkout.must_run("cat target/cluster/*.log");
+    // Other tests may keep the disk busy.
+    let is_warning = |line: &&str| line.contains(" WARN ") && !line.contains("disk");
+    assert_eq!(Vec::from_iter(logs.lines().filter(is_warning)), [""; 0]);
+}
