@@ -14,10 +14,12 @@ const LOCK_LOST: u8 = 5;
 pub const CLIENT_EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  the key does not exist, a condition failed, keys still differ, or `status` or `verify` found a problem
+  1  the key does not exist, a condition failed, keys still differ, or
+     `status` or `verify` found a problem
   2  invalid arguments
   3  not applied: nothing was changed
-  4  the outcome is unknown or could not be printed: a write may have been applied";
+  4  the outcome is unknown or could not be printed: a write may have been
+     applied";
 
 pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 

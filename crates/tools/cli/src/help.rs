@@ -1,4 +1,5 @@
 //! The overview that `raftkv --help` prints: the commands, grouped by task, and some examples.
+//! Also fits the text after a command's flags to the terminal.
 
 use clap::Command;
 
@@ -51,6 +52,36 @@ pub fn group_commands(program: Command) -> Command {
     program.help_template(sections.join("\n"))
 }
 
+/// Joins the lines of each paragraph after the flags, in all commands. clap wraps every line to the
+/// terminal, so it would otherwise wrap them twice.
+pub fn join_lines(mut command: Command) -> Command {
+    if let Some(text) = command.get_after_help().map(ToString::to_string) {
+        command = command.after_help(join_paragraphs(&text));
+    }
+    if let Some(text) = command.get_after_long_help().map(ToString::to_string) {
+        command = command.after_long_help(join_paragraphs(&text));
+    }
+    command.mut_subcommands(join_lines)
+}
+
+/// Indented lines are examples or lists, and stay apart unless one has been wrapped in the source.
+fn join_paragraphs(text: &str) -> String {
+    const WRAPPED_CHARS_MIN: usize = 100;
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let mut joined = String::new();
+    let mut previous = "";
+    for line in text.lines() {
+        let is_prose = indent(previous) == 0 || previous.len() >= WRAPPED_CHARS_MIN;
+        if is_prose && !previous.is_empty() && !line.is_empty() && indent(line) == indent(previous) {
+            joined.extend([" ", line.trim_start()]);
+        } else {
+            joined.extend([if joined.is_empty() { "" } else { "\n" }, line]);
+        }
+        previous = line;
+    }
+    joined
+}
+
 /// clap has one heading for all subcommands, so each group is rendered as a command of its own.
 fn render_group(program: &Command, heading: &'static str, names: &[&'static str]) -> String {
     let mut group = Command::new("group")
@@ -71,6 +102,27 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
+
+    #[test]
+    fn paragraphs_are_joined_and_examples_are_not() {
+        let long = "x".repeat(100);
+        let text = format!("One\ntwo.\n\nExamples:\n  {long}\n  y:\n    raftkv a\n    raftkv b");
+        assert_eq!(join_paragraphs(&text), format!("One two.\n\nExamples:\n  {long} y:\n    raftkv a\n    raftkv b"));
+    }
+
+    /// clap would break a longer command, which then could not be copied.
+    #[test]
+    fn example_commands_fit_into_80_columns() {
+        let mut too_long = Vec::new();
+        for command in crate::Cli::command().get_subcommands() {
+            let text = command.get_after_long_help().or(command.get_after_help()).map(ToString::to_string);
+            let is_command = |line: &&str| ["  raftkv ", "  curl "].iter().any(|start| line.contains(start));
+            too_long.extend(
+                text.unwrap_or_default().lines().filter(is_command).filter(|line| line.len() > 80).map(str::to_owned),
+            );
+        }
+        assert!(too_long.is_empty(), "{too_long:#?}");
+    }
 
     #[test]
     fn every_command_is_in_exactly_one_group() {

@@ -101,7 +101,7 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
     let typed = Vec::from_iter(args);
     let mut args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
     let mut variables = env::vars_os().collect();
-    let definition = help::group_commands(Cli::command());
+    let definition = help::group_commands(help::join_lines(Cli::command()));
     let mut warnings = Vec::new();
     if let Some(command) = definition.find_subcommand(&args[1]) {
         warnings = repeats::merge(command, &mut args);
@@ -109,6 +109,7 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
     }
     let (matches, settings) = sources::parse(definition, args.clone(), &variables).map_err(|error| {
         let error = arguments::restore_single_dash(error, &typed);
+        let error = habits::add_tips(error, &args);
         let error = etcd::suggest_command(error, &args);
         server_flags::suggest_endpoints(error, &Cli::command(), &args)
     })?;

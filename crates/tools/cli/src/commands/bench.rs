@@ -40,9 +40,11 @@ Examples:
   Send one write at a time, and print the results as JSON:
     raftkv bench --connections 1 --output json
   Write a million keys once:
-    raftkv bench --keys 1000000 --distribution sequential --stop-after 1000000 --warm-up 0s --keep-keys
+    raftkv bench --keys 1000000 --distribution sequential \\
+      --stop-after 1000000 --warm-up 0s --keep-keys
   Put the same load on etcd over gRPC, where 64 clients share four HTTP/2 connections:
-    raftkv bench --protocol etcd --connections 4 --pipeline 16 http://127.0.0.1:2379
+    raftkv bench --protocol etcd --connections 4 --pipeline 16 \\
+      http://127.0.0.1:2379
   Load a secured cluster as a user who may write the prefix _bench/:
     raftkv bench --cacert ca.crt --user bench https://kv1:9121
 

@@ -26,7 +26,8 @@ Examples:
   Write web.crt and web.key, add their user, and log in with them:
     raftkv cert user web --secret-file secret
     raftkv user add web --no-password --secret-file secret
-    curl --cacert ca.crt --cert web.crt --key web.key https://kv1:9121/v1/users/web";
+    curl --cacert ca.crt --cert web.crt --key web.key \\
+      https://kv1:9121/v1/users/web";
 
 /// Create certificates for clients from the cluster secret
 #[derive(Debug, Args)]

@@ -20,7 +20,8 @@ role root. The command says what etcd cannot represent, and prints the etcdutl c
 Examples:
   raftkv export > all.jsonl
   raftkv export config/ --prefix --at 1h > config.jsonl
-  raftkv export config/ --prefix --at 2026-03-06T17:00:00Z --from s3://backups/prod
+  raftkv export config/ --prefix --at 2026-03-06T17:00:00Z \\
+    --from s3://backups/prod
   raftkv export --format etcd --file back.db";
 
 /// Print keys and values as JSON lines, or write a snapshot for etcd

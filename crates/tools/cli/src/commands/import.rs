@@ -21,7 +21,8 @@ are not copied. To replace etcd with an exact copy, use `raftkv restore` instead
 Examples:
   raftkv import config.jsonl --dry-run
   raftkv import snapshot.db --prefix /registry/ --delete
-  raftkv export config/ --prefix --endpoints old1 | raftkv import - --endpoints new1";
+  raftkv export config/ --prefix --endpoints old1 |
+    raftkv import - --endpoints new1";
 
 /// Copy the keys from an export, a backup or an etcd snapshot
 #[derive(Debug, Args)]

@@ -46,7 +46,8 @@ an empty data directory may start one even then. So with those flags, on each of
 
 Examples:
   raftkv restore s3://backups/prod --data-dir /var/lib/raftkv
-  raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv
+  raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z \\
+    --data-dir /var/lib/raftkv
   raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
 /// Returns what the operator does after a restore or a recovery. It assumes that the other members'

@@ -19,7 +19,8 @@ printed. Keys that another client changes meanwhile are reported and not overwri
 Examples:
   raftkv revert config/db --to 4711
   raftkv revert config/ --prefix --to 10m --dry-run
-  raftkv revert config/ users/ --prefix --to 2026-03-06T17:00:00Z --from s3://backups/prod --yes
+  raftkv revert config/ users/ --prefix --to 2026-03-06T17:00:00Z \\
+    --from s3://backups/prod --yes
   raftkv revert config/ --prefix --from config.jsonl";
 
 /// Revert keys to their values at an earlier revision or time

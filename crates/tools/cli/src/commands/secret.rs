@@ -14,7 +14,8 @@ Examples:
   Create the secret once, and then copy the file to each member:
     (umask 077; raftkv secret new > secret)
   Start each member with the secret:
-    raftkv --secret-file secret --cluster https://kv1:9021,https://kv2:9021,https://kv3:9021
+    raftkv --secret-file secret \\
+      --cluster https://kv1:9021,https://kv2:9021,https://kv3:9021
   Write a key as root:
     raftkv put greeting hello --secret-file secret";
 

@@ -12,7 +12,8 @@ const EXAMPLES: &str = r#"The exit code is 1 if a condition has failed, and the 
 
 Example:
   raftkv txn '{"if": [{"key": "stock", "value": "1"}],
-    "then": [{"delete": {"key": "stock"}}, {"put": {"key": "order/7", "value": "sold"}}],
+    "then": [{"delete": {"key": "stock"}},
+             {"put": {"key": "order/7", "value": "sold"}}],
     "else": [{"get": {"key": "stock"}}]}'"#;
 
 /// Run a transaction, in the JSON format of `POST /v1/txn`
