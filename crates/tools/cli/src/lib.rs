@@ -8,6 +8,7 @@ mod confirm;
 mod demo;
 mod error;
 mod etcd;
+mod habits;
 mod help;
 mod keys;
 pub mod load_generator;

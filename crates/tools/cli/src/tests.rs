@@ -283,6 +283,34 @@ fn invalid_client_argument_is_explained() {
     parse("put a -- -abc").unwrap();
 }
 
+#[test]
+fn habit_from_etcdctl_gets_a_tip_and_no_guess() {
+    for (typed, tip) in [
+        ("get app/ --prefix --keys-only", "'raftkv list PREFIX'"),
+        ("get a -w json", "'-o json'"),
+        ("--write-out=table member list", "'-o json'"),
+        ("get a --rev=5", "'--at REVISION'"),
+        ("get a/ --prefix --sort-by=MODIFY", "ascending order"),
+        ("get a z", "'PREFIX --prefix'"),
+        ("del a/ -r", "'PREFIX --prefix'"),
+        ("put a", "stdin"),
+        ("endpoint status -w table", "'raftkv status'"),
+        ("--endpoints kv1:2379 snapshot save a.db", "'raftkv backup FILE'"),
+        ("lease keep-alive 1", "'raftkv lease renew ID --keep-alive'"),
+        ("lock job echo hi", "put '--' before it"),
+        ("undo config/db", "'raftkv history KEY'"),
+        ("undo 5 config/", "'--prefix PREFIX'"),
+        ("start", "without a command"),
+    ] {
+        let error = parse(typed).expect_err(typed);
+        assert!(error.contains(tip) && !error.contains("similar") && !error.contains("'-- -"), "{typed}: {error}");
+    }
+    for typed in ["put endpoint x y", "list --limit 1 --bogus", "lock job --bogus -- grep -w x"] {
+        let error = parse(typed).expect_err(typed);
+        assert!(!error.contains("'raftkv ") && !error.contains("'-o json'"), "{typed}: {error}");
+    }
+}
+
 /// After `raftkv --port 12380`, a user tries the same flag with `get`.
 #[test]
 fn server_address_flag_suggests_endpoints() {

@@ -1,0 +1,93 @@
+//! Gives a tip for a command line that would work with another tool, usually etcdctl.
+//!
+//! clap guesses by spelling, so it offers `--key`, the TLS key, for `--keys-only`. The habits are not
+//! aliases, because etcdctl's output and exit codes differ from ours.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+/// Stands for an argument that is neither a flag nor expected.
+const EXTRA: &str = "<EXTRA>";
+
+/// The commands, the words, and the tip for any of these words after any of these commands.
+///
+/// An empty list matches everything. A word such as `<VALUE>` is an argument that is missing or
+/// invalid.
+const TIPS: &[(&[&str], &[&str], &str)] = &[
+    (&["start", "run", "server"], &[], "to start a server, run 'raftkv' without a command"),
+    (&["endpoint"], &[], "use 'raftkv health' or 'raftkv status', or 'raftkv verify' to compare the members' data"),
+    (&["snapshot"], &[], "use 'raftkv backup FILE', 'raftkv restore FILE' or 'raftkv inspect FILE'"),
+    (&["compaction"], &[], "use 'raftkv compact REVISION'"),
+    (&["defrag"], &[], "members defragment automatically; 'raftkv status' shows their memory"),
+    (&["alarm"], &[], "'raftkv status' lists all problems, each with its remedy"),
+    (&["move-leader"], &[], "use 'raftkv leader transfer ID'"),
+    (&["elect"], &[], "use 'raftkv lock NAME -- COMMAND'"),
+    (&["make-mirror"], &[], "to copy the keys once, use 'raftkv export' and 'raftkv import'"),
+    (&["check"], &[], "use 'raftkv bench'"),
+    (&["lease"], &["keep-alive"], "use 'raftkv lease renew ID --keep-alive'"),
+    (&["lease"], &["timetolive"], "use 'raftkv lease get ID'"),
+    (&["user"], &["grant-role", "revoke-role"], "use 'raftkv user grant USER ROLE' or 'raftkv user revoke USER ROLE'"),
+    (&["role"], &["grant-permission", "revoke-permission"], "use 'raftkv role grant' or 'raftkv role revoke'"),
+    (&["member"], &["--peer-urls"], "use 'raftkv member add URL' or 'raftkv member update ID URL'"),
+    (&["get"], &["--keys-only", "--limit"], "use 'raftkv list PREFIX', which has --keys-only and --limit"),
+    (&["get", "list"], &["--count-only"], "use 'raftkv list PREFIX --count'"),
+    (&["get", "list"], &["--sort-by", "--order"], "keys come in ascending order; for another, sort '-o json'"),
+    (&["get"], &["--hex"], "'-o json' prints binary data in base64"),
+    (&["get"], &["--print-value-only"], "'raftkv get KEY' prints only the value"),
+    (&["get"], &["--consistency"], "reads are linearizable unless you add --stale"),
+    (&["get", "list"], &["--rev"], "use '--at REVISION'"),
+    (&["watch"], &["--rev"], "use '--revision REVISION'"),
+    (
+        &["get", "del", "watch"],
+        &["-r", "--recursive", "--from-key", EXTRA],
+        "to select several keys, use 'PREFIX --prefix'",
+    ),
+    (&["undo", "import"], &[EXTRA], "to select some of the keys, use '--prefix PREFIX'"),
+    (&["lock", "watch"], &[EXTRA], "to run a command, put '--' before it"),
+    (&["put", "del", "watch"], &["--prev-kv"], "'raftkv history KEY' shows the previous values"),
+    (&["put"], &["<VALUE>"], "to read the value from stdin, use 'raftkv put KEY -'"),
+    (&["put"], &["--ignore-lease"], "name the lease again with --lease; 'raftkv get KEY -o json' shows it"),
+    (&["txn"], &["-i", "--interactive"], "write the transaction as JSON, as 'raftkv txn --help' shows"),
+    (
+        &["undo"],
+        &["<REVISION>"],
+        "'raftkv history KEY' shows the revisions of a key, and 'raftkv revert KEY' restores it",
+    ),
+    (&[], &["-w", "--write-out"], "use '-o json' or '-o table'"),
+    (&[], &["--command-timeout", "--dial-timeout"], "use '--timeout TIME'"),
+    (&[], &["--insecure-skip-tls-verify"], "raftkv always verifies the server; use --cacert or --secret-file"),
+    (&[], &["--password"], "use --password-file or RAFTKV_PASSWORD, because other users can see arguments"),
+];
+
+/// Replaces clap's guesses if the arguments show a known habit. `args` are normalized, so `args[1]`
+/// is the command.
+pub fn add_tips(mut error: clap::Error, args: &[OsString]) -> clap::Error {
+    let typed = args[2..].iter().filter_map(|arg| arg.to_str()).take_while(|arg| *arg != "--");
+    let mut words = Vec::from_iter(typed.filter_map(|arg| arg.split('=').next()));
+    match error.get(ContextKind::InvalidArg) {
+        Some(ContextValue::String(arg)) if error.kind() != ErrorKind::UnknownArgument => words.push(arg),
+        Some(ContextValue::String(arg)) if !arg.starts_with('-') => words.push(EXTRA),
+        Some(ContextValue::Strings(missing)) => words.extend(missing.iter().map(String::as_str)),
+        _ => {}
+    }
+
+    let mut tips = Vec::new();
+    for &(commands, triggers, tip) in TIPS {
+        let has_command = commands.is_empty() || commands.iter().any(|command| args[1] == *command);
+        let has_word = triggers.is_empty() || triggers.iter().any(|word| words.contains(word));
+        if has_command && has_word {
+            tips.push(tip.into());
+        }
+    }
+    if tips.is_empty() {
+        return error;
+    }
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+    error.remove(ContextKind::SuggestedSubcommand);
+    // The usage line would show the similar flag.
+    if error.remove(ContextKind::SuggestedArg).is_some() {
+        error.remove(ContextKind::Usage);
+    }
+    error
+}
