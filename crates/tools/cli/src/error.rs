@@ -75,6 +75,13 @@ impl CommandError {
         Error::Compacted(format!("{why}. For older revisions, add --from with the URL of the backups").into()).into()
     }
 
+    /// Adds advice to the error for a denied request.
+    pub fn advise_if_forbidden(error: impl Into<Self>, advice: &str) -> Self {
+        let error = error.into();
+        let CommandError::Client(Error::Forbidden(why)) = error else { return error };
+        Error::Forbidden(format!("{why}{advice}").into()).into()
+    }
+
     pub fn exit_code(&self) -> u8 {
         match self {
             CommandError::Reported(code) => *code,
@@ -140,10 +147,15 @@ pub fn succeed(result: impl Display) -> Result<()> {
 
 /// Prints a message to stderr, after the program name.
 pub fn warn(message: impl Display) {
+    print_to_stderr(format_args!("raftkv: {message}"));
+}
+
+/// Prints a line to stderr.
+pub fn print_to_stderr(line: impl Display) {
     // The test harness captures only this macro.
     if cfg!(test) {
-        return eprintln!("raftkv: {message}");
+        return eprintln!("{line}");
     }
     // If stderr is closed, there is nowhere to report that. `eprintln!` would panic.
-    writeln!(io::stderr(), "raftkv: {message}").ok();
+    writeln!(io::stderr(), "{line}").ok();
 }

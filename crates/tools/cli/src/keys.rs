@@ -1,5 +1,7 @@
 //! The arguments that select keys, and the hints for a selection that matches none.
 
+use std::time::Duration;
+
 use clap::Args;
 use raftkv_client::{Client, Error, Range};
 
@@ -7,6 +9,10 @@ use crate::error::{CommandError, Result, warn};
 use crate::printer::escape_line;
 
 pub const PREFIX_HINT: &str = "; to select the keys that start with it, add --prefix";
+const WILDCARD_HINT: &str = "; * is not a wildcard, so omit it, and add --prefix or use `raftkv list`";
+
+/// How long a request may take that only decides about a warning.
+const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct KeySelection {
@@ -65,16 +71,53 @@ impl KeySelection {
     }
 }
 
+/// Returns the end of a message about a name that selects nothing. `is_prefix` means that it would
+/// match with `--prefix`.
+pub fn hint(name: &[u8], is_prefix: bool) -> &'static str {
+    if name.ends_with(b"*") {
+        WILDCARD_HINT
+    } else if is_prefix {
+        PREFIX_HINT
+    } else {
+        ""
+    }
+}
+
+/// Warns if a single key was probably meant as a prefix. It is for commands that also make sense
+/// for a key that does not exist yet, so it needs more evidence than [`is_prefix`].
+pub async fn warn_if_prefix(client: &Client, range: &Range) {
+    let Range::Key(key) = range else { return };
+    let client = client.clone().timeout(WARNING_TIMEOUT).on_retry(|_| {});
+    let is_absent = client.count(range).await.is_ok_and(|count| count == 0);
+    if is_absent && (looks_like_prefix(key) || is_prefix(&client, &[key, &b"/"[..]].concat()).await) {
+        warn(format_args!("warning: this selects only the key \"{}\"{}", escape_line(key), hint(key, true)));
+    }
+}
+
+/// Whether a name ends like a directory or a pattern.
+pub fn looks_like_prefix(name: &[u8]) -> bool {
+    matches!(name.last(), Some(b'/' | b':' | b'*'))
+}
+
+/// Adds a hint to the denial of a command that needs all keys unless it has a `prefix`.
+pub fn suggest_narrowing(error: impl Into<CommandError>, prefix: Option<&str>) -> CommandError {
+    let advice = if prefix.is_none() { "; add --prefix with a prefix that the user may read and write" } else { "" };
+    CommandError::advise_if_forbidden(error, advice)
+}
+
 /// Says that a selection is empty. `is_prefix` means that it would match with `--prefix`.
 pub fn warn_no_match(name: &[u8], is_prefix: bool) {
-    let hint = if is_prefix { PREFIX_HINT } else { "" };
-    warn(format_args!("no key matches \"{}\"{hint}", escape_line(name)));
+    warn(format_args!("no key matches \"{}\"{}", escape_line(name), hint(name, is_prefix)));
 }
 
 /// Returns the error for a key that the cluster lacks.
 pub async fn missing(client: &Client, key: &str) -> CommandError {
-    let hint = if is_prefix(client, key.as_bytes()).await { PREFIX_HINT } else { "" };
-    Error::NotFound(format!("{}{hint}", CommandError::no_key(key)).into()).into()
+    no_key(key, is_prefix(client, key.as_bytes()).await)
+}
+
+/// Returns the error for a key that does not exist.
+pub fn no_key(key: &str, is_prefix: bool) -> CommandError {
+    Error::NotFound(format!("{}{}", CommandError::no_key(key), hint(key.as_bytes(), is_prefix)).into()).into()
 }
 
 /// Whether keys of the cluster start with `name`. This only selects a hint, so a failure means no.

@@ -53,7 +53,7 @@ impl ClientCommand for Get {
             let Some(found) = client.get(&self.key).await? else { return Err(keys::missing(client, &self.key).await) };
             Some(found)
         };
-        let found = found.ok_or_else(|| CommandError::no_key(&self.key))?;
+        let found = found.ok_or_else(|| keys::no_key(&self.key, keys::looks_like_prefix(self.key.as_bytes())))?;
         out.value(&self.key, &found)
     }
 }

@@ -103,8 +103,14 @@ async fn print_history(
         // This is the last page. If `cursor` is `None`, it is also the first.
         if page.cursor.is_none() {
             if page.changes.is_empty() && cursor.is_none() {
-                let is_prefix = matches!(range, Range::Key(key) if keys::is_prefix(client, key).await);
-                warn(format_args!("no change matches{}", if is_prefix { keys::PREFIX_HINT } else { "" }));
+                let hint = match range {
+                    // All keys under the prefix may have been deleted.
+                    Range::Key(key) => {
+                        keys::hint(key, keys::looks_like_prefix(key) || keys::is_prefix(client, key).await)
+                    }
+                    Range::Prefix(_) | Range::Between { .. } => "",
+                };
+                warn(format_args!("no change matches{hint}"));
             }
             let OldestMoment { revision, time } = page.oldest;
             if since.is_none() && revision > 1 {

@@ -7,6 +7,7 @@ use raftkv_client::{Client, Range};
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
+use crate::keys;
 use crate::reconcile::{Reconcile, ReconcileOptions};
 use crate::source::{BackupAccess, Completeness};
 
@@ -91,7 +92,8 @@ impl ClientCommand for Import {
             options: &self.options,
         };
         // A dry run ends here.
-        let Some(plan) = reconcile.plan(out).await? else { return Ok(()) };
+        let plan = reconcile.plan(out).await.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?;
+        let Some(plan) = plan else { return Ok(()) };
         if plan.has_deletions() {
             reconcile.confirm(&plan)?;
         }

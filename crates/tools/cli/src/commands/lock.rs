@@ -162,7 +162,10 @@ impl Lock {
                 // The request is safe to repeat. If the cluster stays unavailable, the lease is
                 // lost.
                 Err(Error::Unknown(_) | Error::NotApplied(_)) if !left.is_zero() => sleep(RETRY_DELAY).await,
-                Err(error) => return Err(error.into()),
+                Err(error) => {
+                    let advice = format!("; the lock needs readwrite on the prefix \"{}/\"", self.name);
+                    return Err(CommandError::advise_if_forbidden(error, &advice));
+                }
             }
         }
     }
@@ -237,7 +240,7 @@ impl Lock {
 }
 
 /// Listens for the signals that this process passes on to the command.
-fn forwarded_signals() -> io::Result<Signals> {
+pub fn forwarded_signals() -> io::Result<Signals> {
     // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that. A
     // shell that survives its own SIGHUP shows that the signal is ignored.
     let probe = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();

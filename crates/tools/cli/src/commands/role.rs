@@ -2,10 +2,11 @@
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use raftkv_client::{Access, Client, Permission, Range, Role as Listed};
+use raftkv_client::{Access, Client, Error, Permission, Range, Role as Listed};
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, CommandGroup, OutputFormat, Printer, Result};
+use crate::keys;
 use crate::printer::escape_line;
 
 const EXAMPLES: &str = "\
@@ -133,16 +134,30 @@ impl ClientCommand for CommandGroup<RoleCommand> {
                 name
             }
             RoleCommand::Grant { role: RoleNameArg { name }, access, selection } => {
-                client.grant_permission(&name, &Permission { access, keys: selection.keys()? }).await?;
+                let permission = Permission { access, keys: selection.keys()? };
+                client.grant_permission(&name, &permission).await?;
+                keys::warn_if_prefix(client, &permission.keys).await;
                 name
             }
             RoleCommand::Revoke { role: RoleNameArg { name }, selection } => {
-                client.revoke_permission(&name, &selection.keys()?).await?;
+                revoke(client, &name, &selection.keys()?).await?;
                 name
             }
         };
         out.result(&json!({ "name": name }), "")
     }
+}
+
+/// Revokes a permission. If the role has it for a prefix instead of the key, the error says so.
+async fn revoke(client: &Client, role: &str, range: &Range) -> Result<()> {
+    let revoked = client.revoke_permission(role, range).await;
+    if let (Err(Error::NotFound(why)), Range::Key(key)) = (&revoked, range)
+        && let Ok(role) = client.role(role).await
+        && role.permissions.iter().any(|granted| matches!(&granted.keys, Range::Prefix(prefix) if prefix == key))
+    {
+        return Err(Error::NotFound(format!("{why}{}", keys::PREFIX_HINT).into()).into());
+    }
+    Ok(revoked?)
 }
 
 fn print(role: &Listed, out: &mut Printer) -> Result<()> {

@@ -1,9 +1,10 @@
 //! `raftkv undo`.
 
 use clap::Args;
-use raftkv_client::{Client, Range};
+use raftkv_client::{Client, Error, Range};
 
 use super::{ClientCommand, CommandError, Printer, Result};
+use crate::keys;
 use crate::reconcile::undo;
 use crate::reconcile::undo::UndoOptions;
 use crate::source::SourceArgs;
@@ -42,8 +43,18 @@ impl ClientCommand for Undo {
     async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
         self.source.select_own_backups(client).await?;
         let range = Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes());
+        let page = client.list(&range, true, None, 1, None).await;
+        let newest = page.map_err(|error| keys::suggest_narrowing(error, self.prefix.as_deref()))?.revision;
         let revision = match &self.source.from {
             Some(url) => Revision::from_backups(client, &self.source.access, url, range, self.revision).await?,
+            // The server would name the revision before this one, at which the read starts.
+            None if self.revision > newest => {
+                let why = format!(
+                    "revision {} is in the future; the newest is {newest}, see `raftkv history`",
+                    self.revision
+                );
+                return Err(Error::Rejected(why.into()).into());
+            }
             None => {
                 Revision::from_history(client, range, self.revision).await.map_err(CommandError::suggest_backups)?
             }

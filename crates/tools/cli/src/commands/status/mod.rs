@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use self::wrap::wrap;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
-use crate::error::{FAILED, warn};
+use crate::error::{FAILED, print_to_stderr};
 
 /// The width of the output in the table format.
 const LINE_CHARS_MAX: usize = 100;
@@ -77,10 +77,11 @@ impl ClientCommand for ShowStatus {
         }
 
         out.flush()?;
-        for message in notes.iter().chain(&errors) {
+        let notes = notes.iter().map(|note| format!("note: {note}"));
+        for line in notes.chain(errors.iter().map(|error| format!("raftkv: {error}"))) {
             match out.output() {
-                OutputFormat::Table => warn(wrap(message, LINE_CHARS_MAX - "raftkv: ".len())),
-                OutputFormat::Plain | OutputFormat::Json => warn(message),
+                OutputFormat::Table => print_to_stderr(wrap(&line, LINE_CHARS_MAX)),
+                OutputFormat::Plain | OutputFormat::Json => print_to_stderr(line),
             }
         }
         let is_healthy = errors.is_empty() && responses.iter().all(|response| response.verdict.problems.is_empty());
