@@ -6,6 +6,7 @@ mod client;
 mod configuration;
 mod demo;
 mod help;
+mod hints;
 mod lock;
 
 use std::io;

@@ -1,5 +1,5 @@
-//! Child processes that must not outlive `raftkv`: the command of `lock`, and the members of
-//! `demo`.
+//! Child processes that must not outlive `raftkv`: the commands of `lock` and `watch`, and the
+//! members of `demo`.
 
 use std::io::{self, PipeWriter, Write};
 use std::os::fd::AsFd;
@@ -23,7 +23,7 @@ const WATCHDOG: &str = "read group && { read _; kill -s KILL -- \"-$group\"; }";
 /// A command with its descendants. They are killed when this is dropped, or when this process dies.
 pub struct ProcessGroup {
     id: Pid,
-    _watchdog: Option<Watchdog>,
+    watchdog: Option<Watchdog>,
 }
 
 impl ProcessGroup {
@@ -35,7 +35,7 @@ impl ProcessGroup {
             report_id_before_exec(&mut command, watchdog.stdin().as_fd().try_clone_to_owned()?.into());
         }
         let child = command.process_group(0).spawn()?;
-        Ok((ProcessGroup { id: Pid::from_child(&child), _watchdog: watchdog }, child))
+        Ok((ProcessGroup { id: Pid::from_child(&child), watchdog }, child))
     }
 
     /// Waits until the command exits, and returns its exit code as a shell would.
@@ -55,7 +55,7 @@ impl ProcessGroup {
             let stopped_by = status.stopping_signal();
             if stopped_by == Some(Signal::TTIN.as_raw()) || stopped_by == Some(Signal::TTOU.as_raw()) {
                 warn(format_args!(
-                    "killing the command, because it tried to use the terminal, which `raftkv lock` does not support"
+                    "killing the command, because it tried to use the terminal, which raftkv does not support"
                 ));
                 self.signal(Signal::KILL);
             }
@@ -68,6 +68,12 @@ impl ProcessGroup {
         while test_kill_process_group(self.id).is_ok() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Lets the remaining processes run on, also after this process has ended.
+    pub fn release(mut self) {
+        self.watchdog = None;
+        std::mem::forget(self);
     }
 
     /// Sends a signal to all processes, and resumes the stopped ones so that they can handle it.

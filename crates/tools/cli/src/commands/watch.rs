@@ -3,23 +3,34 @@
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Event};
+use rustix::process::Signal;
+use tokio::task::spawn_blocking;
 
+use super::lock::forwarded_signals;
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::error::warn;
-use crate::keys::OneKey;
+use crate::keys::{self, OneKey};
+use crate::process_group::ProcessGroup;
 
 const EXAMPLES: &str = "\
 COMMAND runs once for each change, in order. It gets the new value on stdin, and the variables RAFTKV_EVENT (put or
-delete), RAFTKV_EVENT_KEY and RAFTKV_EVENT_REVISION. If it fails, the watch prints a warning and continues.
+delete), RAFTKV_EVENT_KEY and RAFTKV_EVENT_REVISION. If it fails, the watch prints a warning and continues. It cannot
+read from the terminal. A signal that stops the watch also goes to a running command, which is killed after 10s.
 
 Examples:
   raftkv watch config/db
   raftkv watch config/ --prefix --initial
-  raftkv watch config/nginx --initial -- sh -c '[ $RAFTKV_EVENT = put ] && cat > nginx.conf && nginx -s reload'";
+  raftkv watch config/nginx --initial -- \\
+    sh -c '[ $RAFTKV_EVENT = put ] && cat > nginx.conf && nginx -s reload'";
+
+/// How long a command may take to exit after the watch has passed on a signal.
+const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// Print the changes of a key or a prefix, or run a command for each
 #[derive(Debug, Args)]
@@ -48,19 +59,46 @@ impl ClientCommand for Watch {
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let range = self.key.range();
-        let mut handle = |event: &Event| match &self.command[..] {
-            [] => out.event(event),
-            [program, arguments @ ..] => run(Command::new(program).args(arguments), event),
+        let mut running = None;
+        if self.command.is_empty() {
+            return self.follow(client, out, &mut running).await;
+        }
+        let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
+        let signal = tokio::select! {
+            biased;
+            signal = signals.next() => signal,
+            outcome = self.follow(client, out, &mut running) => return outcome,
         };
+        // A supervisor may start the next watch at once, whose command must not overlap with this one.
+        if let Some(group) = running {
+            group.signal(Signal::from_named_raw(signal).unwrap_or(Signal::TERM));
+            group.wait_empty(STOP_GRACE).await;
+        }
+        Err(die_by(signal))
+    }
+}
+
+/// Ends this process by a signal that it has handled. systemd counts that as a clean stop, and an
+/// exit code as a failure. Returns only on a system without a shell.
+fn die_by(signal: i32) -> CommandError {
+    // tokio never removes a handler, but exec does.
+    let _no_shell = Command::new("sh").args(["-c", &format!("kill -{signal} $$")]).exec();
+    CommandError::Reported(128 + signal as u8)
+}
+
+impl Watch {
+    /// Handles events until an error. `running` holds the user's command while it runs.
+    async fn follow(self, client: &Client, out: &mut Printer, running: &mut Option<ProcessGroup>) -> Result<()> {
+        let range = self.key.range();
         let mut watch = if self.initial {
             // A watch retries without end. A script that needs the current keys must instead get an
             // error after --timeout, as from any other read.
             client.list(&range, true, None, 1, None).await?;
-            client.watch_initial(range).await?
+            client.watch_initial(range.clone()).await?
         } else {
-            client.watch(range, self.revision).await?
+            client.watch(range.clone(), self.revision).await?
         };
+        keys::warn_if_prefix(client, &range).await;
         let mut is_first = true;
         loop {
             let update = watch.next().await?;
@@ -72,14 +110,21 @@ impl ClientCommand for Watch {
                 ));
             }
             is_first = false;
-            update.events.iter().try_for_each(&mut handle)?;
+            for event in &update.events {
+                match &self.command[..] {
+                    [] => out.event(event)?,
+                    [program, arguments @ ..] => run(program, arguments, event, running).await?,
+                }
+            }
         }
     }
 }
 
 /// Runs the user's command for one event, and waits for it.
-fn run(command: &mut Command, event: &Event) -> Result<()> {
-    let program = command.get_program().display().to_string();
+async fn run(program: &OsStr, arguments: &[OsString], event: &Event, running: &mut Option<ProcessGroup>) -> Result<()> {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::piped());
+    let program = program.display();
     let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));
     // A variable cannot hold a zero byte.
     let pieces = Vec::from_iter(event.key.split(|byte| *byte == 0));
@@ -87,14 +132,20 @@ fn run(command: &mut Command, event: &Event) -> Result<()> {
     command.env("RAFTKV_EVENT", event.kind());
     command.env("RAFTKV_EVENT_KEY", OsStr::from_bytes(&key));
     command.env("RAFTKV_EVENT_REVISION", event.revision.to_string());
-    let mut child = command.stdin(Stdio::piped()).spawn().map_err(failed)?;
-    let value = event.put.as_ref().map_or(&[][..], |put| &put.value);
+    let (group, mut child) = ProcessGroup::spawn(command).map_err(failed)?;
+    let mut stdin = child.stdin.take().expect("stdin is piped");
+    let value = event.put.as_ref().map(|put| put.value.clone()).unwrap_or_default();
     // The command need not read the value.
-    child.stdin.take().expect("stdin is piped").write_all(value).ok();
-    let status = child.wait().map_err(failed)?;
-    if !status.success() {
+    let written = spawn_blocking(move || stdin.write_all(&value));
+    let (_, code) = tokio::join!(written, running.insert(group).wait());
+    // The command may have started a service in the background.
+    if let Some(group) = running.take() {
+        group.release();
+    }
+    let code = code.map_err(failed)?;
+    if code != 0 {
         warn(format_args!(
-            "{program} has failed for revision {} ({status}); the watch continues without a retry",
+            "{program} has failed for revision {} (exit code {code}); the watch continues without a retry",
             event.revision
         ));
     }
