@@ -15,6 +15,7 @@ story(async ({ page, see, click, check }) => {
   await see('live');
   // Each key with its label. A browser would drop `..` from a URL's path.
   const keys = {
+    ' a b ': '\\x20a b\\x20',
     '..': '..',
     [MARKUP]: MARKUP,
     'a&b=%41#\\': 'a&b=%41#\\\\',
@@ -22,7 +23,7 @@ story(async ({ page, see, click, check }) => {
     '\xff\0': '\\xff\\x00',
   };
   for (const key of Object.keys(keys)) await txn('put', key, PAGE);
-  await see('5 new changes');
+  await see('6 new changes');
   await see(PAGE);
   await click('Keys');
   await page.locator('table.keys').waitFor();

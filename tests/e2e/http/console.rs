@@ -63,6 +63,11 @@ fn folders_leases_and_edits_are_visible() {
 }
 
 #[test]
+fn ten_tabs_follow_the_changes_at_once() {
+    run_story("tabs", || Cluster::start(1));
+}
+
+#[test]
 fn hostile_keys_and_values_stay_data() {
     run_story("hostile", || Cluster::start(1));
 }

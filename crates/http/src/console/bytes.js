@@ -43,13 +43,16 @@ export function fromField(object, name) {
 }
 
 /** Returns one line of text, with `\xNN` for invalid or invisible bytes, and `\\` for a backslash. */
-export function toLabel(bytes) {
+export function toLine(bytes) {
   return bytes.replace(SPECIAL, (sequence) => {
     const text = toText(sequence);
     if (text === '\\') return '\\\\';
     return text === null || INVISIBLE.test(text) ? sequence.replace(/[^]/g, (byte) => `\\x${hexOf(byte)}`) : text;
   });
 }
+
+/** Like `toLine`, for a key. It also escapes the spaces at both ends, which would be invisible. */
+export const toLabel = (bytes) => toLine(bytes).replace(/^ +| +$/g, (spaces) => '\\x20'.repeat(spaces.length));
 
 /** Reverses `toLabel`. */
 export function fromLabel(label) {

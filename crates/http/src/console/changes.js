@@ -4,7 +4,7 @@
 // watch, and reads the newest changes from the history a few times per second.
 
 import * as api from './api.js';
-import { fromField, toLabel } from './bytes.js';
+import { fromField, toLabel, toLine } from './bytes.js';
 import { button, fill, h, notice, patch, showOutcome, table } from './dom.js';
 import { clock, count, integer } from './format.js';
 import { masked } from './mask.js';
@@ -21,9 +21,15 @@ const CHANGES_MAX = 1000;
 const REVISION_ROWS_MAX = 5;
 const RENDER_MS = 400;
 const RETRY_MS = 1000;
+const POLL_MS = 500;
+// After a poll with this many events, more may be waiting, so the next poll starts at once.
+const BACKLOG_EVENTS = 10;
 const PREVIEW_BYTES = 120;
 
-/** Follows the server-sent events of a watch. `EventSource` cannot send a token. */
+/**
+ * Counts the events of a watch. It polls, because a browser has only six HTTP/1 connections to a
+ * member for all its tabs, and a stream would keep one.
+ */
 class Feed {
   state = 'connecting';
   /** Why the feed is interrupted or has a gap. */
@@ -40,8 +46,10 @@ class Feed {
   /** Continues after the last event, and reconnects until `signal` aborts. */
   async follow(signal) {
     while (!signal.aborted) {
+      let delayMs = POLL_MS;
       try {
-        await this.#read(signal);
+        // A hidden tab catches up when it is shown.
+        if (!document.hidden && (await this.#poll(signal)) >= BACKLOG_EVENTS) continue;
       } catch (error) {
         if (signal.aborted) return;
         if (error.status === 403) {
@@ -53,32 +61,23 @@ class Feed {
           this.#lastId = undefined;
           this.problem = `Some changes before ${clock(Date.now())} are not counted, because they were compacted.`;
         }
+        this.state = 'reconnecting';
+        delayMs = RETRY_MS;
       }
-      this.state = 'reconnecting';
-      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+      await new Promise((resolve) => setTimeout(resolve, delayMs));
     }
   }
 
-  async #read(signal) {
-    const response = await api.send('GET', 'v1/watch', {
-      query: { prefix: this.#prefix, last_event_id: this.#lastId },
-      signal,
-    });
+  /** Returns the number of new events. */
+  async #poll(signal) {
+    const query = { prefix: this.#prefix, last_event_id: this.#lastId, wait: '10ms' };
+    const { events, last_event_id: lastId } = await api.call('GET', 'v1/watch', { query });
+    signal.throwIfAborted();
+    if (this.state !== 'live') this.connections++;
     this.state = 'live';
-    this.connections++;
-    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    let rest = '';
-    while (true) {
-      const chunk = await reader.read();
-      if (chunk.done) return;
-      const events = (rest + chunk.value).split('\n\n');
-      rest = events.pop();
-      for (const event of events) {
-        const id = event.match(/^id: (.*)/m);
-        if (id) this.#lastId = id[1];
-        if (/^event: (put|delete)/.test(event)) this.total++;
-      }
-    }
+    this.#lastId = lastId;
+    this.total += events.length;
+    return events.length;
   }
 }
 
@@ -98,7 +97,7 @@ function row(change, isFirst, undo) {
     h('td', {}, isFirst && change.user),
     h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
-    h('td.mono.muted', {}, value && masked(toLabel(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : ''))),
+    h('td.mono.muted', {}, value && masked(toLine(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : ''))),
     h('td', {}, isFirst && may('write', keyRange(key)) && button('Undo', () => undo(change.revision), 'small')),
   );
 }
@@ -178,7 +177,7 @@ export function changesView(parameters, signal) {
     fill(toggle, 'Pause');
   }
 
-  // A paused feed has no connection, and resumes without a gap.
+  // A paused feed sends no requests, and resumes without a gap.
   function pause() {
     connection.abort();
     feed.state = 'paused';
@@ -197,12 +196,12 @@ export function changesView(parameters, signal) {
   }
 
   function render() {
-    // The member ends the watch only some seconds after it has lost its leader.
+    // The member rejects polls only some seconds after it has lost its leader.
     const shown = monitor.isStale && feed.state === 'live' ? 'reconnecting' : feed.state;
     patch(state, h('span.muted', {}, count(feed.total, 'new change')), h(`span.badge.${shown}`, {}, shown));
     patch(problem, monitor.isStale ? staleNotice() : feed.problem && notice('warning', feed.problem));
 
-    // The list is out of date after each event, and after each new connection.
+    // The list is out of date after each event, and after each reconnection.
     const version = `${feed.connections} ${feed.total}`;
     // A link must not change its target while it has the focus.
     const isBusy = isLoading || list.contains(document.activeElement);

@@ -126,6 +126,6 @@ function chart(title, fields, format, value, note) {
       h('line.axis', { x2: WIDTH, y1: HEIGHT, y2: HEIGHT }),
       series,
     ),
-    h('small.muted', {}, peak > 0 ? `Peak ${format(peak)} in the last ${duration(span / 1000)}` : 'No requests yet'),
+    h('small.muted', {}, peak > 0 ? `Peak ${format(peak)} in the last ${duration(span / 1000)}` : 'Nothing yet'),
   );
 }

@@ -187,7 +187,7 @@ function backup({ backup, cluster_id }, result, report) {
     h(
       'div',
       {},
-      !backup && h('p.muted', {}, 'Scheduled backups are off. Turn them on with ', h('code', {}, '--backup-to'), '.'),
+      !backup && h('p.muted', {}, 'Scheduled backups are off. Turn them on with ', h('code.flag', {}, '--backup-to'), '.'),
       backup && !last && h('p.muted', {}, 'There is no backup yet.'),
       last &&
         h(

@@ -1,6 +1,6 @@
 // The history of one key: who changed it and when, with a diff of each change.
 
-import { fromField, toHexDump, toLabel, toText } from './bytes.js';
+import { fromField, toHexDump, toLine, toText } from './bytes.js';
 import { diffLines } from './diff.js';
 import { button, fill, h, notice } from './dom.js';
 import { dateTime, indentJson, integer, size } from './format.js';
@@ -91,5 +91,5 @@ function diff(before, after) {
 function toLines(value) {
   const start = value.slice(0, COMPARED_BYTES_MAX);
   if (toText(value) === null) return toHexDump(start);
-  return (start === value && indentJson(toText(value))) || start.split('\n').map(toLabel).join('\n');
+  return (start === value && indentJson(toText(value))) || start.split('\n').map(toLine).join('\n');
 }

@@ -1,7 +1,7 @@
 // Leases, their keys, and the locks that they hold or wait for.
 
 import * as api from './api.js';
-import { fromField, toLabel } from './bytes.js';
+import { fromField, toLabel, toLine } from './bytes.js';
 import { button, confirm, facts, h, notice, patch, showOutcome, table } from './dom.js';
 import { count, duration, integer } from './format.js';
 import { masked } from './mask.js';
@@ -141,7 +141,7 @@ async function locksCard(leases, note) {
 function queueEntry(json) {
   if (json.lease === '0') return keyLink(fromField(json, 'key'));
   const value = fromField(json, 'value');
-  const description = toLabel(value.slice(0, DESCRIPTION_BYTES_MAX)) + (value.length > DESCRIPTION_BYTES_MAX ? '…' : '');
+  const description = toLine(value.slice(0, DESCRIPTION_BYTES_MAX)) + (value.length > DESCRIPTION_BYTES_MAX ? '…' : '');
   return [value && h('div', {}, masked(description)), h('div', {}, leaseLink(json.lease))];
 }
 

@@ -1,6 +1,6 @@
 // The folders and the keys under a prefix. Each list has its own pages, so neither hides the other.
 
-import { fromField, toLabel, toText } from './bytes.js';
+import { fromField, toLabel, toLine, toText } from './bytes.js';
 import { h, table } from './dom.js';
 import { count, duration, integer, size } from './format.js';
 import { masked } from './mask.js';
@@ -135,5 +135,5 @@ function preview(start, length) {
   // The cut may have split a character.
   const whole = isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]*$/, '') : start;
   if (length === 0 || toText(whole) === null) return h('em.muted', {}, length ? 'binary' : 'empty');
-  return toLabel(whole.replace(/[\t\r\n][\t\r\n ]*/g, ' ')) + (isCut ? '…' : '');
+  return toLine(whole.replace(/[\t\r\n][\t\r\n ]*/g, ' ')) + (isCut ? '…' : '');
 }

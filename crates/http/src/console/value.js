@@ -1,6 +1,6 @@
 // Shows a value as text, JSON or hex.
 
-import { toHexDump, toLabel, toText } from './bytes.js';
+import { toHexDump, toLine, toText } from './bytes.js';
 import { h } from './dom.js';
 import { indentJson, size } from './format.js';
 import { revealable } from './mask.js';
@@ -30,7 +30,7 @@ export function formatsOf(value) {
   const json = text !== null && value.length <= SHOWN_BYTES_MAX ? indentJson(text) : null;
   const start = value.slice(0, SHOWN_BYTES_MAX);
   const formats = {
-    text: () => (isPlain(text) ? text.slice(0, SHOWN_BYTES_MAX) : start.split('\n').map(toLabel).join('\n')),
+    text: () => (isPlain(text) ? text.slice(0, SHOWN_BYTES_MAX) : start.split('\n').map(toLine).join('\n')),
     json: json !== null && (() => json),
     hex: () => toHexDump(start),
   };
