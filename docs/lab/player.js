@@ -16,11 +16,90 @@ const WORD_MILLIS = 220;
 /** Each change of the election timers stays for this long, unless the countdown would exceed its limit. */
 const TICK_MILLIS = 220;
 const COUNTDOWN_MILLIS_MAX = 3000;
+/** The preview pauses for this long between two steps. */
+const PREVIEW_MILLIS = 900;
 
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
 const players = [];
 
-class Player {
+/** The diagram and the logs of a recording. */
+class Stage {
+  diagram = h('div.lab-diagram');
+  logs = h('div.lab-logs', { role: 'group', 'aria-label': 'Logs', tabindex: 0 });
+
+  constructor(steps) {
+    this.extent = extent(steps);
+  }
+
+  /** Runs the timers of a wait, or lets messages fly, and then shows the effects. */
+  async animate(step) {
+    const states = countdown(step);
+    const tickMillis = Math.min(TICK_MILLIS, COUNTDOWN_MILLIS_MAX / states.length);
+    for (const state of step.kind === 'wait' ? states : []) {
+      const drawing = this.draw(step, state);
+      await new Promise((resolve) => setTimeout(resolve, tickMillis));
+      // The reader may have gone to another step.
+      if (!drawing.isConnected) return;
+    }
+    const drawing = this.draw(step, states.at(-1) ?? step.before);
+    await Promise.allSettled(drawing.getAnimations({ subtree: true }).map((flight) => flight.finished));
+    if (drawing.isConnected) this.draw(step, step.after);
+  }
+
+  /** Draws a state during a step or at its end, and returns the diagram. */
+  draw(step, state) {
+    const isInFlight = state !== step.after;
+    const { memberCount, indexes } = this.extent;
+    this.diagram.replaceChildren(drawDiagram({ state, step, memberCount, isInFlight }));
+    this.logs.replaceChildren(drawLogs({ state, before: step.before, indexes }));
+    return this.diagram.firstChild;
+  }
+}
+
+/** Plays an experiment in a loop, without its text. It ends before the answer to the question. */
+class Preview extends Stage {
+  position = 0;
+  isPlaying = !reducedMotion.matches;
+  isOnScreen = false;
+
+  constructor(steps) {
+    super(steps);
+    this.steps = steps.filter((step) => !step.answer);
+    this.caption = h('div');
+    this.toggle = h('button', { onclick: () => this.setPlaying(!this.isPlaying) });
+    const bar = h('div.lab-caption', {}, this.caption, this.toggle);
+    this.element = h('section.lab-player.lab-preview', { 'aria-label': 'An election' }, bar, this.diagram, this.logs);
+    this.setPlaying(this.isPlaying);
+    this.show();
+    new IntersectionObserver((changes) => (this.isOnScreen = changes.at(-1).isIntersecting)).observe(this.element);
+    this.loop();
+  }
+
+  setPlaying(isPlaying) {
+    this.isPlaying = isPlaying;
+    this.toggle.textContent = isPlaying ? 'Pause' : 'Play';
+  }
+
+  async show() {
+    const step = this.steps[this.position];
+    this.caption.replaceChildren(describeTitle(step));
+    if (moves(step)) await this.animate(step);
+    else this.draw(step, step.after);
+  }
+
+  async loop() {
+    for (;;) {
+      await new Promise((resolve) => setTimeout(resolve, PREVIEW_MILLIS));
+      if (!this.isPlaying || !this.isOnScreen) continue;
+      this.position = (this.position + 1) % this.steps.length;
+      await this.show();
+    }
+  }
+}
+
+const moves = (step) => ['messages', 'wait'].includes(step.kind) && !reducedMotion.matches;
+
+class Player extends Stage {
   position = 0;
   isAnswered = false;
   /** The timer for the next step, or null while paused. */
@@ -29,9 +108,9 @@ class Player {
   linkedPosition = null;
 
   constructor(experiment, steps) {
+    super(steps);
     this.experiment = experiment;
     this.number = parseInt(experiment.name);
-    this.extent = extent(steps);
     // The question is a step of its own, in which nothing changes.
     this.questionPosition = steps.findIndex((step) => step.answer);
     // If the answer goes back in time, the question is about that earlier state.
@@ -52,8 +131,6 @@ class Player {
 
   build() {
     const title = `experiment ${this.number}`;
-    this.diagram = h('div.lab-diagram');
-    this.logs = h('div.lab-logs', { role: 'group', 'aria-label': 'Logs', tabindex: 0 });
     this.text = h('div.lab-text', { 'aria-live': 'polite' });
     return h(
       'section.lab-player',
@@ -196,7 +273,7 @@ class Player {
 
   show(position) {
     const step = this.steps[position];
-    const isAnimated = position === this.position + 1 && ['messages', 'wait'].includes(step.kind) && !reducedMotion.matches;
+    const isAnimated = position === this.position + 1 && moves(step);
     this.position = position;
     this.linkedPosition = null;
     this.updateControls();
@@ -228,30 +305,6 @@ class Player {
     const prose = h('div.lab-prose', {}, paragraphs);
     const lists = [describeMessages(step), describeChanges(step), describeSurroundings(step.after)];
     this.text.replaceChildren(describeTitle(step), prose, ...lists);
-  }
-
-  /** Runs the timers of a wait, or lets messages fly, and then shows the effects. */
-  async animate(step) {
-    const states = countdown(step);
-    const tickMillis = Math.min(TICK_MILLIS, COUNTDOWN_MILLIS_MAX / states.length);
-    for (const state of step.kind === 'wait' ? states : []) {
-      const drawing = this.draw(step, state);
-      await new Promise((resolve) => setTimeout(resolve, tickMillis));
-      // The reader may have gone to another step.
-      if (!drawing.isConnected) return;
-    }
-    const drawing = this.draw(step, states.at(-1) ?? step.before);
-    await Promise.allSettled(drawing.getAnimations({ subtree: true }).map((flight) => flight.finished));
-    if (drawing.isConnected) this.draw(step, step.after);
-  }
-
-  /** Draws a state during a step or at its end, and returns the diagram. */
-  draw(step, state) {
-    const isInFlight = state !== step.after;
-    const { memberCount, indexes } = this.extent;
-    this.diagram.replaceChildren(drawDiagram({ state, step, memberCount, isInFlight }));
-    this.logs.replaceChildren(drawLogs({ state, before: step.before, indexes }));
-    return this.diagram.firstChild;
   }
 }
 
@@ -286,6 +339,9 @@ addEventListener('hashchange', followLink);
 // All other scripts have run by then.
 addEventListener('DOMContentLoaded', () => {
   findExperiments().forEach(install);
+  if (players.length > 0) {
+    document.querySelector('main h1').after(new Preview(loadSteps(players[0].experiment.name)).element);
+  }
   // The players have moved the heading that a link has asked for.
   document.querySelector(':target')?.scrollIntoView();
   followLink();

@@ -14,10 +14,26 @@ function assertDistinctFunctions() {
   assert.deepEqual(names, [...new Set(names)]);
 }
 
+/** The page opens on a cluster that elects a leader, unless the reader prefers reduced motion. */
+async function watchPreview(page, open) {
+  const preview = page.getByLabel('An election');
+  await page.emulateMedia({ reducedMotion: 'reduce' });
+  await open('docs/lab.html');
+  await preview.getByRole('button', { name: 'Play' }).waitFor();
+  await page.emulateMedia({ reducedMotion: 'no-preference' });
+  await page.reload();
+  const { y, height } = await preview.boundingBox();
+  assert(y + height < page.viewportSize().height, 'the preview is on the first screen');
+  await preview.getByText('candidate', { exact: true }).waitFor();
+  await preview.getByRole('button', { name: 'Pause' }).click();
+  await preview.getByRole('button', { name: 'Play' }).waitFor();
+}
+
 story(async ({ page, open, check }) => {
   assertDistinctFunctions();
+  await watchPreview(page, open);
   await open('docs/lab.html#experiment-1-step-14');
-  assert.equal(await page.locator('.lab-player').count(), 8);
+  assert.equal(await page.locator('.lab-player:not(.lab-preview)').count(), 8);
 
   const player = page.getByLabel('Player for experiment 1');
   await player.getByText('The leader announces the commit.').waitFor();

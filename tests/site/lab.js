@@ -254,7 +254,7 @@ story(async ({ page, open, check }) => {
   }
   for (const size of PROJECTORS) {
     await page.setViewportSize(size);
-    for (const each of await page.locator('.lab-player').all()) await fitProjector(page, each);
+    for (const each of await page.locator('.lab-player:not(.lab-preview)').all()) await fitProjector(page, each);
   }
   // This screen has the same shape as the last one, so the largest experiment is enough.
   await page.setViewportSize({ width: 1920, height: 1080 });
