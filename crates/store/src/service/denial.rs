@@ -21,7 +21,8 @@ impl<'a> Session<'a> {
 
     /// Returns the message for a denial of this session, with the user and what the user lacks.
     ///
-    /// It names only the user if the permission was revoked while a write was in the log.
+    /// It names only the user if the denial came from another task, as when a permission is revoked
+    /// while a write is in the log.
     pub fn explain(&self, denial: Denial) -> String {
         let lack = self.denial_note.and_then(|DenialNote(note)| note.lock().clone());
         match (denial, self.caller.user(), lack) {

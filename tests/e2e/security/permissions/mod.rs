@@ -72,7 +72,8 @@ fn denial_names_the_user_and_what_the_user_lacks() {
         ("GET", "/v1/watch", "", "may not read all keys"),
         ("GET", "/v1/users", "", "lacks the role root"),
         // The user may not learn the names of these keys.
-        ("DELETE", &format!("/v1/leases/{lease}"), "", &format!("may not write all keys of the lease {lease}")),
+        ("DELETE", &format!("/v1/leases/{lease}"), "", "may not write all keys of a lease"),
+        ("GET", "/v1/leases", "", "may not read all keys of a lease"),
     ] {
         let denied = app.request(method, path, body);
         let text =

@@ -42,6 +42,7 @@ impl Session<'_> {
     }
 
     async fn read_auth<T: Send + 'static>(&self, read: fn(&Auth) -> T) -> Result<T> {
+        self.authorize(Requirement::Root).await?;
         self.wait_for(Consistency::Linearizable).await?;
         self.read_long(move |state: Guarded<'_>, _: &WorkLimit| Ok(read(state.require(Requirement::Root)?.auth())))
             .await

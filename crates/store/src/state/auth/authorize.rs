@@ -78,13 +78,13 @@ impl Auth {
 }
 
 /// What a user lacks. The client sees it, so it holds only what the request itself has named. For
-/// example, it never names a key that is attached to a lease.
+/// example, it never names a lease or its keys, which a list of leases would reveal.
 #[derive(Debug, thiserror::Error)]
 enum Lack<'a> {
     #[error("may not {} {}", .0, describe_keys(.1))]
     Keys(&'static str, KeyRange<'a>),
-    #[error("may not {0} all keys of the lease {1}")]
-    Lease(&'static str, u64),
+    #[error("may not {0} all keys of a lease")]
+    Lease(&'static str),
     #[error("may not write any key")]
     AnyWrite,
     #[error("lacks the role root")]
@@ -117,9 +117,7 @@ impl Rights<'_> {
             Requirement::OwnRole(name) => require(self.user.roles.contains(name), Lack::Root),
             Requirement::Read(keys) => self.permit_read(keys),
             Requirement::Write(keys) => self.permit_write(keys),
-            Requirement::ReadLease(lease) => {
-                require(self.cover_lease(Role::readable, lease), Lack::Lease("read", lease))
-            }
+            Requirement::ReadLease(lease) => require(self.cover_lease(Role::readable, lease), Lack::Lease("read")),
             Requirement::Txn(blocks) => self.permit_txn(blocks),
             Requirement::Command(command) => self.permit_command(command),
         }
@@ -191,7 +189,7 @@ impl Rights<'_> {
     fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> Result<(), Lack<'static>> {
         let is_foreign = |lease| self.leases.owner(lease).is_some_and(|owner| owner != self.name);
         for lease in BTreeSet::from_iter(leases) {
-            require(self.cover_lease(Role::writable, lease), Lack::Lease("write", lease))?;
+            require(self.cover_lease(Role::writable, lease), Lack::Lease("write"))?;
             require(!is_foreign(lease) || self.may_write_some_key(), Lack::AnyWrite)?;
         }
         Ok(())
