@@ -71,7 +71,8 @@ fn join_paragraphs(text: &str) -> String {
     let mut joined = String::new();
     let mut previous = "";
     for line in text.lines() {
-        let is_prose = indent(previous) == 0 || previous.len() >= WRAPPED_CHARS_MIN;
+        let is_table_row = previous.starts_with("  -");
+        let is_prose = indent(previous) == 0 || (previous.len() >= WRAPPED_CHARS_MIN && !is_table_row);
         if is_prose && !previous.is_empty() && !line.is_empty() && indent(line) == indent(previous) {
             joined.extend([" ", line.trim_start()]);
         } else {
@@ -108,6 +109,8 @@ mod tests {
         let long = "x".repeat(100);
         let text = format!("One\ntwo.\n\nExamples:\n  {long}\n  y:\n    raftkv a\n    raftkv b");
         assert_eq!(join_paragraphs(&text), format!("One two.\n\nExamples:\n  {long} y:\n    raftkv a\n    raftkv b"));
+        let table = format!("  --a  {long}\n  --b  y");
+        assert_eq!(join_paragraphs(&table), table);
     }
 
     /// clap would break a longer command, which then could not be copied.
@@ -116,7 +119,9 @@ mod tests {
         let mut too_long = Vec::new();
         for command in crate::Cli::command().get_subcommands() {
             let text = command.get_after_long_help().or(command.get_after_help()).map(ToString::to_string);
-            let is_command = |line: &&str| ["  raftkv ", "  curl "].iter().any(|start| line.contains(start));
+            let is_command = |line: &&str| {
+                ["raftkv ", "curl "].iter().any(|start| line.starts_with("  ") && line.trim_start().starts_with(start))
+            };
             too_long.extend(
                 text.unwrap_or_default().lines().filter(is_command).filter(|line| line.len() > 80).map(str::to_owned),
             );
