@@ -17,7 +17,7 @@
 //!    a file of those. `log` appends frames to segments, `spare` prepares the next segment, and
 //!    [`writer`] runs the log on its own thread.
 //! 2. Read: `recovery` reads the segments back, and returns the entries. `reader` reads old
-//!    entries while the log is open.
+//!    entries while the log is open, with the help of `frame_index`.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
 //!    [`set_aside`] keeps the bad ones. `other_format` refuses directories of unknown formats.
@@ -31,6 +31,7 @@
 mod copy_on_write;
 pub mod disk;
 mod error;
+mod frame_index;
 pub mod identity;
 pub mod locked_disk;
 mod log;

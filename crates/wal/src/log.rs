@@ -22,8 +22,9 @@ use raftkv_cluster::{LogPosition, Member, MemberId};
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
+use crate::frame_index::{FrameIndex, IndexedFrame};
 use crate::identity::IDENTITY;
-use crate::reader::{EntryReader, FrameIndex, IndexedFrame};
+use crate::reader::EntryReader;
 use crate::record::FRAME_BYTES_MAX;
 use crate::recovery::replay::RecordReplay;
 use crate::segment::{ClosedSegment, FIRST_ID, Segment};
@@ -93,7 +94,7 @@ pub(crate) struct WalStats {
     pub(crate) written_bytes: AtomicU64,
     pub(crate) cut_bytes: AtomicU64,
     pub(crate) extent: Mutex<Extent>,
-    pub(crate) frames: Mutex<FrameIndex>,
+    pub(crate) frames: Arc<Mutex<FrameIndex>>,
 }
 
 /// The segments that the log needs, and the sequence number after its last durable frame.
@@ -129,7 +130,7 @@ impl Wal {
 
     /// Returns a reader for the durable entries, which other threads may use.
     pub fn reader(&self) -> EntryReader {
-        EntryReader { disk: self.disk.clone(), dir: self.options.dir.clone(), stats: self.stats.clone() }
+        EntryReader { disk: self.disk.clone(), dir: self.options.dir.clone(), frames: self.stats.frames.clone() }
     }
 
     /// Creates a new log. It is durable when this returns.

@@ -29,7 +29,7 @@ use self::frame_reader::{FrameReader, READ_BYTES};
 use self::replay::RecordReplay;
 use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
-use crate::reader::{FrameIndex, IndexedFrame};
+use crate::frame_index::{FrameIndex, IndexedFrame};
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
 use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
 use crate::{record, sector, segment};
