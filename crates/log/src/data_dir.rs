@@ -443,6 +443,13 @@ impl DataDir {
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let newest = newest_intact_snapshot(&snapshots, &mut corruption)?;
         let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
+        // The corruption may be in segments that were kept only for followers.
+        if !corruption.is_empty()
+            && recovered.entries.last() <= Some(base.index)
+            && let Some(later) = Recovered::read_after(disk.clone(), &data_dir.join(LOG_DIR), base)?
+        {
+            recovered = later;
+        }
         let continues = recovered.entries.continues(base);
         if !continues && newest.is_none() {
             return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());

@@ -133,13 +133,30 @@ impl Recovered {
         let ids = segment::ids(disk.as_ref(), dir)?;
         let (replay, corruption) = match recovery::recover(disk.as_ref(), dir) {
             Ok(whole) => (whole.replay, None),
-            Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids), Some(corruption)),
+            Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids).0, Some(corruption)),
         };
         // Without segments, the range is empty.
         let first = ids.first().copied().unwrap_or(1);
         let last = ids.last().copied().unwrap_or(0);
         let recovered = Recovered { segments: ids.len(), ..Recovered::new(replay, disk, dir, first..=last) };
         Ok((recovered, corruption))
+    }
+
+    /// Like [`Recovered::read`], but begins after a snapshot, and skips any corruption before it.
+    /// Returns `None` if no intact entry follows the snapshot.
+    pub fn read_after(disk: Arc<dyn Disk>, dir: &Path, snapshot: LogPosition) -> Result<Option<Self>, Error> {
+        let ids = segment::ids(disk.as_ref(), dir)?;
+        let mut remaining = &ids[..];
+        while let (Some(&first), Some(&last)) = (remaining.first(), remaining.last()) {
+            let (mut replay, later) = recovery::read_until_corruption(disk.as_ref(), dir, remaining);
+            if replay.entries.last() > Some(snapshot.index) && replay.entries.continues(snapshot) {
+                replay.entries.remove_up_to(snapshot.index);
+                replay.base = Some(snapshot);
+                return Ok(Some(Recovered { segments: ids.len(), ..Recovered::new(replay, disk, dir, first..=last) }));
+            }
+            remaining = later;
+        }
+        Ok(None)
     }
 
     /// Describes the log in `segments`, whose records `replay` has read.

@@ -36,11 +36,7 @@ impl Entries {
     /// Returns whether these entries can be applied on top of a snapshot: they begin right after
     /// it, or contain its last entry.
     pub fn continues(&self, snapshot: LogPosition) -> bool {
-        match self.terms.first() {
-            None => true,
-            Some(first) if snapshot.index + 1 == first => true,
-            Some(_) => self.terms.at(snapshot.index) == Some(snapshot.term),
-        }
+        self.terms.continues(snapshot)
     }
 
     /// Discards all entries.

@@ -112,18 +112,21 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     Ok(RecoveredLog { replay, closed, active, index, last_frame, cut_bytes })
 }
 
-/// Replays the segments up to the first corruption. The oldest segments may be missing.
-pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> RecordReplay {
+/// Replays the segments up to the first corruption. The oldest segments may be missing. Also
+/// returns the later segments, at which another attempt could begin.
+pub fn read_until_corruption<'a>(disk: &dyn Disk, dir: &Path, ids: &'a [u64]) -> (RecordReplay, &'a [u64]) {
     let replay = RecordReplay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, ..Scanner::default() };
     // Stop at the first gap: of the IDs 3, 4 and 6, read 3 and 4.
     let consecutive = ids.chunk_by(|id, next| id + 1 == *next).next().unwrap_or_default();
+    let mut scanned = 0;
     for id in consecutive {
         let path = segment::path(dir, *id);
         let Ok((_, scan)) = scanner.scan_segment(disk, &path, *id) else { break };
         scanner.previous = Some((path, scan));
+        scanned += 1;
     }
-    scanner.replay
+    (scanner.replay, ids.get(scanned.max(1)..).unwrap_or_default())
 }
 
 /// Checks that a segment has every frame up to, but excluding, the sequence number `end`. Returns

@@ -23,6 +23,15 @@ impl Terms {
         Terms { first, len: last.index + 1 - first, runs: vec![LogPosition { index: first, ..last }] }
     }
 
+    /// Returns whether the entries begin right after a snapshot, or contain its last entry.
+    pub fn continues(&self, snapshot: LogPosition) -> bool {
+        match self.first() {
+            None => true,
+            Some(first) if snapshot.index + 1 == first => true,
+            Some(_) => self.at(snapshot.index) == Some(snapshot.term),
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }

@@ -308,6 +308,30 @@ fn offline_read_returns_the_log_before_a_gap() {
 }
 
 #[test]
+fn offline_read_skips_corruption_before_a_snapshot() {
+    let disk = MemoryDisk::new();
+    let mut wal = create(&disk).unwrap();
+    (2..60).for_each(|index| wal.append(&[append(1, index..index + 1)]).unwrap());
+    let end = wal.closed[1].last_index;
+    let breakages: [fn(&MemoryDisk); 3] = [
+        |disk| disk.remove(&segment_path(2)).unwrap(),
+        |disk| disk.flip(&segment_path(2), 8),
+        |disk| disk.flip(&segment_path(2), 8 * (HEADER_BYTES + 2)),
+    ];
+    for corrupt in breakages {
+        let disk = Arc::new(disk.fork());
+        corrupt(&disk);
+        let after = |index, term| Recovered::read_after(disk.clone(), &options().dir, position(index, term)).unwrap();
+        for index in [end, end + 3] {
+            let entries = read(&after(index, 1).unwrap());
+            assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.index)), Vec::from_iter(index + 1..60));
+        }
+        assert!(after(end - 1, 1).is_none(), "an entry after the snapshot is lost");
+        assert!(after(end + 3, 2).is_none(), "the snapshot is of another history");
+    }
+}
+
+#[test]
 fn entries_continue_only_a_state_of_their_history() {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
