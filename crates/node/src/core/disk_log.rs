@@ -2,13 +2,13 @@
 //!
 //! Entries leave memory in *batches* of one term. For each batch, only the term, the size and the
 //! log hashes at both ends stay, because raft and flow control need them at once. The entries
-//! themselves are *fetched* in the background, a whole batch at a time.
+//! themselves are *fetched* in the background. One fetch covers a batch, or several small ones.
 //!
 //! For example, a follower needs entry 120, of the batch from 101 to 150. Raft is told that the
 //! entries are temporarily unavailable, and sends nothing. The node fetches the batch, raft's next
 //! attempt succeeds, and the batch is evicted once entry 150 is sent.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use raft::StorageError;
 use raft::eraftpb::Entry;
@@ -16,14 +16,17 @@ use raftkv_cluster::LogPosition;
 
 use super::log_hash::extend_hash;
 
+/// The size at which a batch ends, and up to which a fetch joins small ones.
+pub const BATCH_BYTES_MAX: u64 = 2 << 20;
+
 /// The batches between the start of the log and the entries in memory.
 #[derive(Debug, Default)]
 pub struct DiskLog {
     /// The position just before the first batch.
     start: LogPosition,
     batches: VecDeque<Batch>,
-    /// The results of fetches, by the first index of the batch. `None` stands for a failure.
-    fetched: BTreeMap<u64, Option<Fetched>>,
+    /// The results of fetches, at most one for each follower. `None` stands for a failure.
+    fetched: Vec<(Batch, Option<Fetched>)>,
 }
 
 /// Contiguous entries of one term. They are committed and durable.
@@ -37,6 +40,12 @@ pub struct Batch {
     /// The cumulative size of the batches before this one, and including this one.
     start_bytes: u64,
     end_bytes: u64,
+}
+
+impl Batch {
+    fn contains(&self, index: u64) -> bool {
+        (self.first..=self.last.index).contains(&index)
+    }
 }
 
 /// The entries of a batch, and the log hash through each.
@@ -88,7 +97,6 @@ impl DiskLog {
         let is_dropped = |batch: &mut Batch| batch.last.index <= index && end_bytes - batch.start_bytes > bytes_max;
         while let Some(batch) = self.batches.pop_front_if(is_dropped) {
             self.start = batch.last;
-            self.fetched.remove(&batch.first);
         }
     }
 
@@ -109,6 +117,24 @@ impl DiskLog {
         Some(self.batches[self.batches.partition_point(|batch| batch.last.index < index)])
     }
 
+    /// Returns the batch to fetch for the entry at `index`. A read has a fixed cost, so this joins
+    /// the following batches of the same term, as far as they fit.
+    pub fn batch_to_fetch(&self, index: u64) -> Option<Batch> {
+        let mut joined = self.batch(index)?;
+        while let Some(next) = self.batch(joined.last.index + 1)
+            && next.last.term == joined.last.term
+            && next.end_bytes - joined.start_bytes <= BATCH_BYTES_MAX
+        {
+            joined = Batch { last: next.last, hash: next.hash, end_bytes: next.end_bytes, ..joined };
+        }
+        Some(joined)
+    }
+
+    /// Whether all entries of `batch` are still part of the log.
+    pub fn has(&self, batch: Batch) -> bool {
+        batch.first > self.start.index && self.batch(batch.last.index).is_some_and(|last| last.hash == batch.hash)
+    }
+
     /// Returns the term of the entry at `index`, which may be the one at the start.
     pub fn term(&self, index: u64) -> Option<u64> {
         if index == self.start.index { Some(self.start.term) } else { Some(self.batch(index)?.last.term) }
@@ -117,18 +143,21 @@ impl DiskLog {
     /// Returns the log hash through `index`, if the next entry is fetched or begins a batch.
     pub fn hash(&self, index: u64) -> Option<u64> {
         let batch = self.batch(index + 1)?;
-        let Some(nth) = index.checked_sub(batch.first) else { return Some(batch.previous_hash) };
-        Some(self.fetched.get(&batch.first)?.as_ref()?.hashes[nth as usize])
+        if index < batch.first {
+            return Some(batch.previous_hash);
+        }
+        let (batch, fetched) = self.find_fetched(index)?;
+        Some(fetched.as_ref()?.hashes[(index - batch.first) as usize])
     }
 
-    /// Returns the entries from `index` to the end of its batch.
+    /// Returns the entries from `index` to the end of its fetch.
     ///
     /// After a failed fetch, they count as compacted, so raft sends a snapshot instead.
     pub fn entries(&self, index: u64) -> Result<&[Entry], StorageError> {
-        let batch = self.batch(index).ok_or(StorageError::Compacted)?;
-        match self.fetched.get(&batch.first) {
-            Some(Some(fetched)) => Ok(&fetched.entries[(index - batch.first) as usize..]),
-            Some(None) => Err(StorageError::Compacted),
+        self.batch(index).ok_or(StorageError::Compacted)?;
+        match self.find_fetched(index) {
+            Some((batch, Some(fetched))) => Ok(&fetched.entries[(index - batch.first) as usize..]),
+            Some((_, None)) => Err(StorageError::Compacted),
             None => Err(StorageError::LogTemporarilyUnavailable),
         }
     }
@@ -141,19 +170,24 @@ impl DiskLog {
         (batch.end_bytes - batch.start_bytes) * remaining / count + self.end_bytes() - batch.end_bytes
     }
 
-    /// Whether the result of a fetch of this batch is in memory.
-    pub fn is_fetched(&self, batch: Batch) -> bool {
-        self.fetched.contains_key(&batch.first)
+    /// Whether a fetch of the entry at `index` has ended.
+    pub fn is_fetched(&self, index: u64) -> bool {
+        self.find_fetched(index).is_some()
     }
 
     /// Stores the result of a fetch.
     pub fn insert(&mut self, batch: Batch, fetched: Option<Fetched>) {
-        self.fetched.insert(batch.first, fetched);
+        self.fetched.push((batch, fetched));
     }
 
-    /// Evicts all fetched batches but these.
-    pub fn retain(&mut self, batches: &[Batch]) {
-        self.fetched.retain(|first, _| batches.iter().any(|batch| batch.first == *first));
+    /// Evicts all fetched batches but those that have one of these entries.
+    pub fn retain(&mut self, indexes: &[u64]) {
+        self.fetched.retain(|(batch, _)| indexes.iter().any(|index| batch.contains(*index)));
+    }
+
+    /// Returns the result of a fetch of the entry at `index`, preferably a successful one.
+    fn find_fetched(&self, index: u64) -> Option<&(Batch, Option<Fetched>)> {
+        self.fetched.iter().filter(|(batch, _)| batch.contains(index)).max_by_key(|(_, fetched)| fetched.is_some())
     }
 
     fn end_bytes(&self) -> u64 {

@@ -17,16 +17,18 @@ impl Core {
         let mut needed = Vec::new();
         let mut missing = Vec::new();
         for (_, progress) in self.raft.peers().filter(|_| self.is_leader()) {
-            let Some(batch) = disk.batch(progress.next_idx) else { continue };
+            if disk.batch(progress.next_idx).is_none() {
+                continue;
+            }
             // A follower that is down never responds to its probe.
             let is_waiting = match progress.state {
                 ProgressState::Probe => !progress.paused,
                 ProgressState::Replicate => true,
                 ProgressState::Snapshot => continue,
             };
-            needed.push(batch);
-            if is_waiting && !disk.is_fetched(batch) {
-                missing.push(batch);
+            needed.push(progress.next_idx);
+            if is_waiting && !disk.is_fetched(progress.next_idx) {
+                missing.extend(disk.batch_to_fetch(progress.next_idx));
             }
         }
         self.raft.mut_store().disk.retain(&needed);
@@ -35,7 +37,7 @@ impl Core {
 
     /// Whether `batch` is still part of the log.
     pub fn has_batch(&self, batch: Batch) -> bool {
-        self.raft.store().disk.batch(batch.first) == Some(batch)
+        self.raft.store().disk.has(batch)
     }
 
     /// Provides the entries of a batch. With `None`, the followers that need it get a snapshot.

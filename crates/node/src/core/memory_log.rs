@@ -17,15 +17,12 @@ use raftkv_cluster::LogPosition;
 use raftkv_wal::record::entry_bytes;
 
 use super::Configuration;
-use super::disk_log::DiskLog;
+use super::disk_log::{BATCH_BYTES_MAX, DiskLog};
 use super::log_hash::extend_hash;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
 /// Freeing everything that a snapshot covers in one go would stall writes.
 const FREED_MAX: Threshold = Threshold { normal: 2048, tiny: 1 };
-
-/// The size at which a batch of dropped entries ends. A fetch reads one batch.
-const BATCH_BYTES_MAX: u64 = 2 << 20;
 
 /// Maximum capacity that [`Storage::entries`] preallocates. Most iterations need less.
 const RESERVED_MAX: usize = 512;

@@ -22,6 +22,8 @@ pub struct Fetcher {
     running: JoinSet<FetchOutcome>,
     /// When the running read began.
     started_at: Tick,
+    /// The number of reads so far.
+    reads: usize,
 }
 
 /// The entries of a batch, or why they cannot be read.
@@ -32,15 +34,20 @@ pub struct FetchOutcome {
 
 impl Fetcher {
     pub fn new(reader: EntryReader) -> Self {
-        Fetcher { reader, running: JoinSet::new(), started_at: Tick::START }
+        Fetcher { reader, running: JoinSet::new(), started_at: Tick::START, reads: 0 }
     }
 
     /// Starts to read a batch for which a follower waits. Gives up on it if another read hangs.
     pub fn fetch_missing(&mut self, core: &mut Core, now: Tick) {
-        for batch in core.update_fetched() {
-            if self.running.is_empty() {
-                self.start(batch, now);
-            } else if now - self.started_at >= TIMEOUT_TICKS.get() {
+        let missing = core.update_fetched();
+        if missing.is_empty() {
+            return;
+        }
+        if self.running.is_empty() {
+            // The followers take turns.
+            self.start(missing[self.reads % missing.len()], now);
+        } else if now - self.started_at >= TIMEOUT_TICKS.get() {
+            for batch in missing {
                 give_up(batch, "the disk is not responding", core);
             }
         }
@@ -48,6 +55,7 @@ impl Fetcher {
 
     fn start(&mut self, batch: Batch, now: Tick) {
         self.started_at = now;
+        self.reads += 1;
         let reader = self.reader.clone();
         let read = move || {
             let entries = reader.read(batch.first, batch.last).map_err(|error| error.to_string())?;

@@ -72,7 +72,8 @@ async fn returning_member_gets_only_what_it_missed() {
 
         // The follower compares each of these hashes with its own. The last appends are from memory.
         let appends = node.others.state().accepted.clone();
-        assert!(appends.len() > 100 && appends[0].message.index == end);
+        assert_eq!(appends[0].message.index, end);
+        assert!((2..10).contains(&appends.len()), "small batches are joined: {} appends", appends.len());
         for pair in appends.windows(2) {
             let hash = pair[0].message.entries.iter().fold(pair[0].header.previous_log_hash.unwrap(), extend_hash);
             assert_eq!(pair[1].header.previous_log_hash, Some(hash), "after entry {}", pair[1].message.index);
