@@ -312,7 +312,7 @@ impl RequestMeasurement<'_> {
             name,
             key: redact(&key),
             address: self.account.address(),
-            user: self.account.user().unwrap_or_default().to_owned(),
+            user: self.account.shown_user().to_owned(),
             outcome: self.outcome.label(),
             started: self.started,
             duration,
@@ -372,5 +372,10 @@ mod tests {
         let expected = r#"put "orders/*" from 10.0.0.21:4410 as "shop" (etcd, canceled) in "#;
         assert!(count == 3 && slowest.to_string().starts_with(expected), "{count}: {slowest}");
         assert!(requests.slow.is_empty());
+
+        // A proxy sends the next user's request on the same connection.
+        account.set_user("billing");
+        finish(ProtocolLabel::Http, Operation::Get, OutcomeLabel::Ok, 61, 0);
+        assert_eq!(requests.slow.take().unwrap().1.user, "(several)");
     }
 }

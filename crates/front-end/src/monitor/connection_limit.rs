@@ -45,12 +45,16 @@ impl ConnectionLimit {
     }
 }
 
-/// Returns a clause that names the IP address with the most connections, if any is open.
+/// Returns a clause that names the IP address with the most connections. Returns `None` if most
+/// connections have closed since, because the client that is left may be innocent.
 fn heaviest_address(api: &Api) -> Option<String> {
     let mut connections = BTreeMap::new();
     for ((address, _), activity) in api.limits.net.budget.clients().0 {
         *connections.entry(address).or_insert(0) += activity.connections;
     }
-    let (address, count) = connections.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count > 0)?;
+    if 2 * connections.values().sum::<u64>() < api.limits.net.connections_max as u64 {
+        return None;
+    }
+    let (address, count) = connections.into_iter().max_by_key(|(_, count)| *count)?;
     Some(format!("; {address} has the most, with {count}"))
 }

@@ -67,11 +67,13 @@ pub(super) struct ConnectionCounters {
     new_leases: AtomicU64,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    /// The open watchers. This count never moves.
-    watchers: AtomicU64,
     /// Whether `recent_request` is from that time, too.
     has_sample: AtomicBool,
     recent_request: Mutex<Option<Arc<str>>>,
+    /// The open watchers. This count never moves.
+    watchers: AtomicU64,
+    /// Whether a second user has logged in, as on a proxy's connection.
+    pub has_several_users: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -143,7 +145,12 @@ impl Budget {
 
 impl AccountUsage {
     fn client_id(&self) -> Option<ClientId> {
-        Some((self.address.get()?.ip(), self.user.get().map_or("", |user| &**user).to_owned()))
+        Some((self.address.get()?.ip(), self.shown_user().to_owned()))
+    }
+
+    fn shown_user(&self) -> &str {
+        let is_shared = self.counters.has_several_users.load(Relaxed);
+        if is_shared { "(several)" } else { self.user.get().map_or("", |user| &**user) }
     }
 
     fn recent_request(&self, weight: u64) -> Option<(u64, Arc<str>)> {
@@ -180,6 +187,11 @@ impl Account {
     /// Returns the client's address, or `None` for an outgoing connection.
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.address.get().copied()
+    }
+
+    /// Returns the connection's user for an operator: its name, `(several)`, or an empty string.
+    pub fn shown_user(&self) -> &str {
+        self.0.shown_user()
     }
 
     /// Records the client's address. Only an account with an address appears in the table.

@@ -283,7 +283,9 @@ impl Account {
     /// name is empty for a client that needs no authentication.
     #[inline]
     pub fn set_user(&self, user: &str) {
-        self.0.user.get_or_init(|| user.into());
+        if **self.0.user.get_or_init(|| user.into()) != *user {
+            self.0.counters.has_several_users.store(true, Relaxed);
+        }
     }
 
     /// Returns how much memory a burst of requests may take. It is 0 before login, so that an
