@@ -346,6 +346,8 @@ impl Service {
         let (summary, hashes) =
             self.log.read_stale(|store| (store.summary(), caller.and_then(|caller| hashes_for(caller, store))));
         let oldest = self.log.read_stale(|store| store.loaded().ok().map(|state| state.oldest_moment()));
+        // A store has no time before its first write.
+        let oldest = oldest.filter(|oldest| oldest.unix_millis > 0);
         Ok(Status {
             is_full,
             quota_room_bytes: quota_bytes.saturating_sub(summary.size_bytes),
