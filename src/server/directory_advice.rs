@@ -42,6 +42,8 @@ impl DirectoryChoice {
         let member = self.data_dir.join(MEMBER);
         let advice = if self.is_default && advises_other_flags(&error) && has_store(&self.data_dir) {
             format!("The default directory depends on the flags. To keep this member's data, add `--data-dir {dir}`")
+        } else if self.is_drop_in && matches!(error, Error::Start(StartError::Bind { .. })) {
+            "With etcd's flags, change --listen-peer-urls and --initial-advertise-peer-urls".to_owned()
         } else if !self.is_drop_in || !advises_empty_directory(&error) {
             return error;
         } else if member.is_file() {

@@ -102,8 +102,8 @@ fn hint(error: &StartError) -> String {
     match error {
         StartError::NotTheOwner { owner, .. } => format!("; use --id {owner} or another --data-dir"),
         StartError::AnotherCluster { members } => format!(
-            ". Add `--data-dir {}` to start a new cluster. If the members have only changed their addresses, add \
-             --moved-from {members} on each one",
+            ". Add `--data-dir {}` to start a new, empty cluster. To add members to this one, begin --cluster with \
+             {members}. If the members have only changed their addresses, add --moved-from {members} on each one",
             unused_data_dir()
         ),
         StartError::NotSingle { .. } => format!(
@@ -112,7 +112,8 @@ fn hint(error: &StartError) -> String {
             unused_data_dir()
         ),
         StartError::CannotJoin { .. } => format!(
-            ". Add `--data-dir {}` to join that cluster, or use this member's earlier flags to serve its own store",
+            ". Add `--data-dir {}` to join that cluster without this member's data, or use its earlier flags to \
+             serve its own store",
             unused_data_dir()
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),

@@ -66,8 +66,9 @@ pub fn next_steps(data_dir: &Path) -> String {
         "move its data directory aside"
     };
     format!(
-        "start this member with its usual flags.\nOn each other member, {preparation}, and start it once this one is \
-         ready. Before that, check for its layout under \"Rejoining\" in `raftkv restore --help`."
+        "start this member with its usual flags and --data-dir {}.\nOn each other member, {preparation}, and start it \
+         once this one is ready. Before that, check for its layout under \"Rejoining\" in `raftkv restore --help`.",
+        data_dir.display()
     )
 }
 
@@ -196,12 +197,19 @@ impl Restore {
                 self.data_dir.display()
             )));
         }
+        let member = self.data_dir.join(MEMBER);
+        if member.is_symlink() && !member.exists() {
+            return Err(CommandError::Failed(format!(
+                "{} is a broken link; mount or create its target, or remove the link",
+                member.display()
+            )));
+        }
         if self.needs_staging() {
             return member_directory::begin_staging(&self.data_dir).map_err(|error| {
                 CommandError::Failed(format!("cannot delete an unfinished store in {MEMBER}: {error}"))
             });
         }
-        if etcd_directory::has_data(&self.data_dir.join(MEMBER)) {
+        if etcd_directory::has_data(&member) {
             return Ok(self.data_dir.clone());
         }
         member_directory::find_store(&self.data_dir).map_err(CommandError::Failed)
