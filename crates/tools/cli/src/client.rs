@@ -1,10 +1,10 @@
 //! What all client commands share: the connection flags, the runtime and the printer.
 
 use std::ffi::OsStr;
-use std::fs;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
+use std::{env, fs};
 
 use clap::{Args, Subcommand};
 use raftkv_client::Client;
@@ -75,7 +75,7 @@ pub struct ConnectionArgs {
     /// https:// if you use a secret or a certificate, or send a password or a token to another
     /// machine.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
-    #[arg(additive(|_| true), default_value = DEFAULT_ENDPOINT)]
+    #[arg(additive(has_one_scheme), default_value = DEFAULT_ENDPOINT)]
     endpoints: String,
 
     /// Request timeout, including retries, up to 30s
@@ -101,6 +101,9 @@ impl<R: ClientCommand> RemoteCommand<R> {
 
     async fn send(self) -> Result<()> {
         let ConnectionArgs { endpoints, timeout, output, security } = self.connection;
+        if endpoints == DEFAULT_ENDPOINT && env::var_os("ETCDCTL_ENDPOINTS").is_some() {
+            warn(format_args!("ignoring ETCDCTL_ENDPOINTS, and using {DEFAULT_ENDPOINT}; set RAFTKV_ENDPOINTS"));
+        }
         let client = report_retries(security.client(&endpoints)?.timeout(timeout));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = match self.request.send(&client, &mut out).await {
@@ -117,6 +120,11 @@ impl<R: ClientCommand> RemoteCommand<R> {
         sent?;
         flushed
     }
+}
+
+/// Returns whether a list of endpoints names at most one scheme. The client rejects a mixture.
+fn has_one_scheme(list: &str) -> bool {
+    !(list.contains("http://") && list.contains("https://"))
 }
 
 /// Makes a client print a notice as soon as all endpoints have failed once.

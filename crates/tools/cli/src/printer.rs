@@ -42,11 +42,16 @@ pub struct Printer {
     table_width: Option<u16>,
 }
 
+/// Returns whether a character is a control character, or one of Unicode's line separators.
+fn is_special(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}')
+}
+
 /// Escapes control characters other than `kept`, which a terminal would interpret.
 pub fn escape(text: &[u8], kept: &[char]) -> String {
     let mut escaped = String::new();
     for c in String::from_utf8_lossy(text).chars() {
-        if c.is_control() && !kept.contains(&c) {
+        if is_special(c) && !kept.contains(&c) {
             escaped.extend(c.escape_default());
         } else {
             escaped.push(c);
@@ -91,16 +96,16 @@ impl Printer {
         self.is_terminal
     }
 
-    /// Prints JSON as one line. On a terminal, also escapes the control characters that JSON
-    /// allows.
+    /// Prints JSON as one line. Also escapes the control characters and line separators that JSON
+    /// allows, but that a terminal or a line reader would interpret.
     pub fn json(&mut self, json: &impl ToString) -> io::Result<()> {
         let line = json.to_string();
-        if !self.is_terminal {
+        if !self.is_terminal && line.is_ascii() {
             return writeln!(self.out, "{line}");
         }
         let mut escaped = String::new();
         for c in line.chars() {
-            if c.is_control() {
+            if is_special(c) {
                 escaped += &format!("\\u{:04x}", u32::from(c));
             } else {
                 escaped.push(c);

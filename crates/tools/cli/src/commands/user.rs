@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, User as Listed};
 use serde_json::json;
 
-use super::{ClientCommand, CommandGroup, OutputFormat, Printer, Result};
+use super::{ClientCommand, CommandError, CommandGroup, OutputFormat, Printer, Result};
 use crate::password::PasswordSource;
 use crate::printer::escape_line;
 
@@ -93,6 +93,12 @@ impl ClientCommand for CommandGroup<UserCommand> {
         let name = match self.command {
             UserCommand::List => return client.users().await?.iter().try_for_each(|user| print(user, out)),
             UserCommand::Get(UserNameArg { name }) => return print(&client.user(&name).await?, out),
+            // etcdctl takes NAME:PASSWORD. The error must not repeat it.
+            UserCommand::Add { login, no_password: false } if login.name.contains(':') => {
+                let why = "give only the user's name, without ':'; the password comes from a prompt, \
+                           --new-password-file or RAFTKV_NEW_PASSWORD";
+                return Err(CommandError::Usage(why.to_owned()));
+            }
             UserCommand::Add { login, no_password } => {
                 let password = if no_password { None } else { Some(login.password()?) };
                 client.add_user(&login.name, password.as_deref()).await?;
