@@ -165,7 +165,9 @@ fn kubernetes_service_variables_are_ignored() {
         ("RAFTKV_SERVICE_HOST", "10.96.0.5"),
         ("RAFTKV_SERVICE_PORT", "9121"),
     ];
-    assert_eq!(rejection(&["--id", "9"], &variables), rejection(&["--id", "9"], &[]));
+    // The first line has the time and the version.
+    let [with, without] = [&variables[..], &[]].map(|variables| rejection(&["--id", "9"], variables));
+    assert!(with.lines().skip(1).eq(without.lines().skip(1)) && with.contains("--id 9"), "{with}\n{without}");
 }
 
 #[test]
