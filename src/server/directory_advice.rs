@@ -67,7 +67,6 @@ fn advises_other_flags(error: &Error) -> bool {
         Error::Start(
             StartError::NotTheOwner { .. }
                 | StartError::AnotherCluster { .. }
-                | StartError::NotSingle { .. }
                 | StartError::NotListed { .. }
                 | StartError::Bind { .. }
                 | StartError::AmbiguousEntry
