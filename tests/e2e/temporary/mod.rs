@@ -260,7 +260,7 @@ fn peer_port_conflict_names_the_flags() {
     let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
     let mut second = raftkv(&["--port", "0", "--cluster", &format!("http://127.0.0.1:{port}")]);
     let error = String::from_utf8(second.current_dir(&dir).output().unwrap().stderr).unwrap();
-    assert!(error.contains("--cluster") && error.contains("--temporary"), "{error}");
+    assert!(error.contains("--advertise-peer") && error.contains("--temporary"), "{error}");
 }
 
 #[test]
