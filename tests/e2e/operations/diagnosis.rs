@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftkv_test_support::gateway::must_call;
 use rustix::process::Signal;
@@ -118,6 +118,20 @@ fn clients_adds_up_members_and_names_a_dead_one() {
     let (code, row, stderr) = clients(&cluster.nodes[0]);
     assert_eq!((code, &row["members"]), (Some(1), &json!([1, 2])));
     assert!(stderr.contains("the clients of member 3 are missing"), "{stderr}");
+}
+
+#[test]
+fn clients_with_frozen_member_ends_in_time() {
+    let cluster = Cluster::start(3);
+    let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+    cluster.nodes[0].signal(Signal::STOP);
+
+    let started = Instant::now();
+    let (code, stdout, stderr) = run(&["clients", "--timeout", "12s", "--endpoints", &endpoints]);
+    assert!(started.elapsed() < Duration::from_secs(12), "{:?}", started.elapsed());
+    assert_eq!(code, Some(1));
+    assert!(stdout.contains(" 2,3 "), "{stdout}");
+    assert!(stderr.contains("the clients of member 1 are missing"), "{stderr}");
 }
 
 /// The leak and the operator have the same address.

@@ -138,6 +138,11 @@ impl Client {
         Client { timeout: timeout.min(TIMEOUT_MAX), ..self }
     }
 
+    /// Returns the request timeout.
+    pub fn current_timeout(&self) -> Duration {
+        self.timeout
+    }
+
     /// Calls `callback` when all members have failed and the client keeps retrying, once per
     /// request or outage.
     pub fn on_retry(self, callback: impl Fn(&Error) + Send + Sync + 'static) -> Self {

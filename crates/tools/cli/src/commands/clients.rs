@@ -20,7 +20,7 @@ const COLUMNS: [&str; 11] =
 /// request shows up to 64 bytes of a key, and never a value.
 ///
 /// It needs the role root, but no quorum. It asks the endpoints, and each other member at its
-/// advertised URL. Exits with 1 if it cannot ask a member.
+/// advertised URL. Exits with 1 if a member does not respond within a third of --timeout.
 #[derive(Debug, Args)]
 pub struct Clients {}
 
@@ -35,12 +35,14 @@ impl ClientCommand for Clients {
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let members = client.members_stale().await?;
-        let mut lists = ask_endpoints(client).await?;
+        // A frozen member delays both its endpoint and its advertised URL.
+        let impatient = client.clone().timeout(client.current_timeout() / 3);
+        let (members, lists) = tokio::join!(client.members_stale(), ask_endpoints(&impatient));
+        let (members, mut lists) = (members?, lists?);
 
         let mut requests = Vec::new();
         for member in members.into_iter().filter(|member| !lists.contains_key(&member.id)) {
-            requests.push((member.id, tokio::spawn(ask_member(client.clone(), member))));
+            requests.push((member.id, tokio::spawn(ask_member(impatient.clone(), member))));
         }
         let mut failures = Vec::new();
         for (id, request) in requests {
