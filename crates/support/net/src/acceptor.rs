@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::connection::{Connection, Plain, Secured};
+use super::connection::{Connection, Plain, Secured, canonical};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
 use super::peer_address;
@@ -67,7 +67,7 @@ impl Acceptor {
             return Some((connection(Plain(socket)), None));
         }
         // This fails if the client has already disconnected.
-        let from = socket.stream.peer_addr().ok()?;
+        let from = canonical(socket.stream.peer_addr().ok()?);
         let negotiated = timeout(self.limits.handshake_timeout, self.negotiate(socket, from, protocol));
         // Boxed, so that the connection's task does not keep the memory of the handshake.
         let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
@@ -117,7 +117,7 @@ impl Acceptor {
     async fn check_member(&self, encrypted: &Encrypted, from: SocketAddr) -> io::Result<()> {
         encrypted.check_hosts(&self.tls.credentials.borrow())?;
         if self.tls.verifies_peer_address {
-            peer_address::verify(encrypted.remote_hosts(), from.ip().to_canonical(), &self.tls.peer_names).await?;
+            peer_address::verify(encrypted.remote_hosts(), from.ip(), &self.tls.peer_names).await?;
         }
         Ok(())
     }

@@ -239,7 +239,7 @@ pub(crate) async fn dial(address: SocketAddr, source: Option<IpAddr>) -> io::Res
 }
 
 /// Converts an IPv4-mapped address, such as `::ffff:127.0.0.1`, to IPv4.
-fn canonical(address: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
