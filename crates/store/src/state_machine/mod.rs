@@ -150,8 +150,7 @@ impl StateMachine for Store {
     /// Returns a copy for a slow entry, which the log then applies on another thread.
     fn copy_for(&self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) -> Option<Self> {
         let log_time = entry.time()?;
-        let state = self.expect_loaded();
-        let is_slow = state.is_slow(log_time, envelopes) || state.closes_many_leases(entry.position.term);
+        let is_slow = self.expect_loaded().is_slow(entry.position.term, log_time, envelopes);
         if is_slow { Some(self.clone()) } else { None }
     }
 

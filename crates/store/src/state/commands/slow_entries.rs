@@ -22,20 +22,17 @@ use crate::state::State;
 const KEYS_MAX: Threshold = Threshold { normal: 500, tiny: 2 };
 
 impl State {
-    /// Returns whether an entry with this time and these envelopes is slow.
-    pub(crate) fn is_slow(&self, log_time: Timestamp, envelopes: &[Envelope<'_>]) -> bool {
+    /// Returns whether an entry with this term, this time and these envelopes is slow.
+    pub(crate) fn is_slow(&self, term: u64, log_time: Timestamp, envelopes: &[Envelope<'_>]) -> bool {
         let commands = envelopes.iter().flat_map(|envelope| &envelope.commands);
         let affected: usize = commands.map(|command| self.affected(command)).sum();
         let changes_many_keys = self.expiring(log_time) + affected > KEYS_MAX.get();
         let has_higher_work_limit = envelopes.iter().any(|envelope| envelope.is_long);
         // The last entry has dropped the small chunks, so only a large one can still be in excess.
         let frees_large_chunk = self.must_drop_changes();
-        changes_many_keys || has_higher_work_limit || frees_large_chunk
-    }
-
-    /// Returns whether an entry of this term closes so many open leases that it is slow.
-    pub(crate) fn closes_many_leases(&self, term: u64) -> bool {
-        term > self.time_term && self.leases.open_count() > KEYS_MAX.get()
+        // A new term closes all open leases.
+        let closes_many_leases = term > self.time_term && self.leases.open_count() > KEYS_MAX.get();
+        changes_many_keys || has_higher_work_limit || frees_large_chunk || closes_many_leases
     }
 
     /// Returns how many keys and leases expire at this time. It stops counting above [`KEYS_MAX`].
@@ -116,7 +113,7 @@ mod tests {
 
     /// Returns whether the next entry is slow if it has this envelope, and no time has passed.
     fn is_next_slow<'a>(state: &State, envelope: impl Into<Envelope<'a>>) -> bool {
-        state.is_slow(state.log_time(), &[envelope.into()])
+        state.is_slow(state.time_term, state.log_time(), &[envelope.into()])
     }
 
     #[test]
@@ -124,8 +121,8 @@ mod tests {
         let state = state_with_large_lease();
         let deadline = state.log_time().after(1000);
         let tick = [Envelope::default()];
-        assert!(!state.is_slow(deadline, &tick));
-        assert!(state.is_slow(deadline.after(1), &tick));
+        assert!(!state.is_slow(state.time_term, deadline, &tick));
+        assert!(state.is_slow(state.time_term, deadline.after(1), &tick));
     }
 
     #[test]
