@@ -40,6 +40,28 @@ fn forgotten_prefix_gets_a_hint() {
     assert!(warning.contains("add --prefix"), "{warning}");
 }
 
+#[test]
+fn misleading_argument_or_variable_gets_a_hint() {
+    let stderr = super::rejection(&["put", "schedule", "@daily"], &[]);
+    assert!(stderr.contains("cannot read daily") && stderr.contains("put '--' before it"), "{stderr}");
+
+    let stderr = super::rejection(&["user", "add", "app:SECRET"], &[]);
+    assert!(stderr.contains("without ':'") && !stderr.contains("SECRET"), "{stderr}");
+
+    // The command fails before it sends a request to the default endpoint.
+    let etcdctl = [("ETCDCTL_ENDPOINTS", "kv1:2379")];
+    assert!(super::rejection(&["put", "k", "@none"], &etcdctl).contains("ignoring ETCDCTL_ENDPOINTS"));
+    assert!(!super::rejection(&["put", "k", "@none", "--endpoints", "kv1:2379"], &etcdctl).contains("ETCDCTL"));
+}
+
+#[test]
+fn json_output_has_no_line_separators() {
+    let cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", "ü\u{85}\u{2028}\u{2029}");
+    let (_, stdout, _) = run(&["get", "k", "-o", "json", "--endpoints", &cluster.nodes[0].endpoint()]);
+    assert!(stdout.contains(r#""ü\u0085\u2028\u2029""#), "{stdout}");
+}
+
 /// The first run leaves a service in the background. The second is stopped while its child runs.
 #[test]
 fn stopped_watch_ends_only_its_running_command() {

@@ -54,6 +54,11 @@ const TIPS: &[(&[&str], &[&str], &str)] = &[
         &["<REVISION>"],
         "'raftkv history KEY' shows the revisions of a key, and 'raftkv revert KEY' restores it",
     ),
+    (
+        &["restore"],
+        &["--name", "--initial-cluster", "--initial-advertise-peer-urls", "--initial-cluster-token"],
+        "restore on one machine with only --data-dir; each member gets its other flags when it starts",
+    ),
     (&[], &["-w", "--write-out"], "use '-o json' or '-o table'"),
     (&[], &["--command-timeout", "--dial-timeout"], "use '--timeout TIME'"),
     (&[], &["--insecure-skip-tls-verify"], "raftkv always verifies the server; use --cacert or --secret-file"),

@@ -300,6 +300,7 @@ fn habit_from_etcdctl_gets_a_tip_and_no_guess() {
         ("lock job echo hi", "put '--' before it"),
         ("undo config/db", "'raftkv history KEY'"),
         ("undo 5 config/", "'--prefix PREFIX'"),
+        ("restore a.db --name kv1 --data-dir kv1", "only --data-dir"),
         ("start", "without a command"),
     ] {
         let error = parse(typed).expect_err(typed);

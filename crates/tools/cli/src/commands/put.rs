@@ -1,6 +1,6 @@
 //! `raftkv put`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 use clap::Args;
@@ -8,7 +8,7 @@ use raftkv_client::{Client, Condition};
 use raftkv_config::values::duration;
 use serde_json::json;
 
-use super::{ClientCommand, Printer, Result};
+use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::{TTL_MAX, TTL_MIN, content, lease_id};
 
 /// Write a key
@@ -79,7 +79,7 @@ impl When {
 
 impl ClientCommand for Put {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let value = if self.literal { self.value.into_encoded_bytes() } else { content(&self.value)? };
+        let value = if self.literal { self.value.into_encoded_bytes() } else { read_value(&self.value)? };
         let condition = if self.if_absent { Some(Condition::Absent) } else { self.when.condition() };
         let mut put = client.put(&self.key, value);
         if let Some(condition) = condition {
@@ -93,5 +93,14 @@ impl ClientCommand for Put {
         }
         let revision = put.await?;
         out.result(&json!({ "key": self.key, "mod_revision": revision }), "")
+    }
+}
+
+/// Like [`content`], with a tip for a value such as `@daily` that was not meant as a file.
+fn read_value(argument: &OsStr) -> Result<Vec<u8>> {
+    let tip = "to write the argument itself, put '--' before it";
+    match content(argument) {
+        Err(error) if argument != "-" => Err(CommandError::Usage(format!("{error}\n  tip: {tip}"))),
+        read => read,
     }
 }
