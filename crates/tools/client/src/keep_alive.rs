@@ -40,8 +40,26 @@ impl Client {
     /// ```
     pub async fn keep_alive(&self, lease: u64) -> Result<impl Future<Output = Error>, Error> {
         let keep_alive = KeepAlive::start(self.renew(lease)).await?;
-        let renew = move |timeout| async move { self.clone().timeout(timeout).on_retry(|_| {}).renew(lease).await };
-        Ok(keep_alive.until_lost(renew))
+        Ok(keep_alive.until_lost(move |timeout| self.renew_hedged(lease, timeout)))
+    }
+
+    /// Renews a lease within `timeout`, whether one member is hung or all of them are slow.
+    ///
+    /// An ordinary request leaves each member after its share of the timeout, so it never succeeds
+    /// if all members take longer. A renewal is safe to repeat. So if it is late, a second request
+    /// waits for one member for the rest of the time, or for its share of the longest timeout. This
+    /// is a hedged request, as in Dean and Barroso's "The Tail at Scale".
+    async fn renew_hedged(&self, lease: u64, timeout: Duration) -> Result<Duration, Error> {
+        let ordinary = self.clone().on_retry(|_| {}).timeout(timeout);
+        let hedged = async {
+            sleep(ordinary.time_per_endpoint() / 2).await;
+            ordinary.clone().timeout(timeout * self.endpoints().len() as u32).renew(lease).await
+        };
+        tokio::select! {
+            biased;
+            outcome = ordinary.renew(lease) => outcome,
+            decided @ (Ok(_) | Err(Error::NotFound(_))) = hedged => decided,
+        }
     }
 }
 

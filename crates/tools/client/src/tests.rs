@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Client, Credentials, Error, Range, Watch};
 
@@ -81,6 +81,35 @@ async fn rejected_retry_of_user_change_is_unknown() {
     let (client, requests) = member([String::new(), empty_response("404 Not Found\r\nx-error-code: not_found")]).await;
     assert!(matches!(client.delete_user("ann").await, Err(Error::Unknown(_))));
     assert!(!requests.await.unwrap()[0].contains("idempotency-key"));
+}
+
+/// With a TTL of 8 s, a renewal has 2 s, and each of three members only a third of that. The slow
+/// responses report a TTL of 0, so the client gives up at once, without a failed attempt.
+#[tokio::test]
+async fn renewal_waits_if_all_members_are_slow() {
+    async fn respond(mut connection: TcpStream, delay: Duration, response: String) {
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            let Ok(byte) = connection.read_u8().await else { return };
+            request.push(byte);
+        }
+        sleep(delay).await;
+        // The client may have left.
+        connection.write_all(response.as_bytes()).await.ok();
+    }
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = Client::new(&vec![listener.local_addr().unwrap().to_string(); 3].join(",")).unwrap();
+    assert_eq!(client.endpoints().len(), 3);
+    tokio::spawn(async move {
+        let renewed = |ttl_millis| format!("{OK}connection: close\r\n\r\n{{\"lease\":7,\"ttl_ms\":{ttl_millis}}}");
+        respond(listener.accept().await.unwrap().0, Duration::ZERO, renewed(8000)).await;
+        loop {
+            tokio::spawn(respond(listener.accept().await.unwrap().0, Duration::from_millis(800), renewed(0)));
+        }
+    });
+    let lost = client.keep_alive(7).await.unwrap().await;
+    assert_eq!(lost.to_string(), "the lease could not be renewed in time");
 }
 
 const ALL: Range = Range::Prefix(Vec::new());
