@@ -192,7 +192,18 @@ impl Cluster {
             let expected = if is_waiting { json!(outdated) } else { Value::Null };
             let found = &self.member(id).status()?["upgrade_waits_for"];
             ensure!(*found == expected, "at member {id}, the upgrade waits for {found} instead of {expected}");
+            if is_waiting {
+                self.check_status_names(outdated[0])?;
+            }
         }
+        Ok(())
+    }
+
+    /// Checks that `raftkv status` names an outdated member, although that member responds too.
+    fn check_status_names(&self, outdated: u64) -> anyhow::Result<()> {
+        let status = self.raftkv(Version::New).env("RAFTKV_ENDPOINTS", self.urls()).arg("status").output()?;
+        let notes = String::from_utf8(status.stderr)?;
+        ensure!(notes.contains(&format!("upgrade is waiting for member {outdated}")), "status prints: {notes}");
         Ok(())
     }
 

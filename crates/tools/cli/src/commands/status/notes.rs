@@ -18,8 +18,8 @@ pub fn collect(statuses: &[&Status]) -> Vec<String> {
     if let Some(status) = newest(statuses.iter().copied()) {
         notes.extend(settings(status));
         notes.extend(history(status));
-        notes.extend(upgrade(status));
     }
+    notes.extend(upgrade(statuses));
     notes.extend(statuses.iter().filter_map(|status| memory(status)));
     notes.extend(repaired_findings(statuses));
     notes.extend(statuses.iter().flat_map(|status| set_aside(status)));
@@ -65,10 +65,19 @@ fn history(status: &Status) -> Option<String> {
 }
 
 /// Names the members that keep the cluster from using the newest formats.
-fn upgrade(status: &Status) -> Option<String> {
-    let outdated = Vec::from_iter(status.node.upgrade_waits_for.iter().map(|id| format!("member {id}")));
-    (!outdated.is_empty())
-        .then(|| format!("the upgrade is waiting for {} to run the new version", outdated.join(" and ")))
+fn upgrade(statuses: &[&Status]) -> Option<String> {
+    // A member of the old version does not know that there is a newer one.
+    let status = statuses.iter().max_by_key(|status| (command_format(status), status.applied))?;
+    let outdated = Vec::from_iter(status.node.upgrade_waits_for.iter().map(|id| format!("member {id}"))).join(" and ");
+    (!outdated.is_empty()).then(|| {
+        format!("the upgrade is waiting for {outdated} to run the new version; after that, you cannot roll back")
+    })
+}
+
+/// Returns the newest command format that the member of this status supports.
+fn command_format(status: &Status) -> Option<u32> {
+    let own = status.node.members.iter().find(|member| member.id == status.node.id)?;
+    Some(own.profile.command_format)
 }
 
 /// Returns a breakdown of a member's memory use. Embedded members do not report it.
