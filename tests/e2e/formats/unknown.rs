@@ -7,7 +7,7 @@ use std::fs;
 
 use super::other_versions::take_backup;
 use crate::disk::data_directory::{Content, Directory};
-use crate::harness::{Cluster, free_port, request, wait_for};
+use crate::harness::{Cluster, free_port, request, run, wait_for};
 use crate::shell::Shell;
 
 /// The identity file of a member of version 0.2.
@@ -63,6 +63,18 @@ fn unknown_backup_format_is_rejected() {
     let shell = Shell::new(&cluster);
     fs::write(shell.dir.join("old.backup"), backup).unwrap();
     shell.must_fail("restore old.backup --data-dir new", 1, &["has format 4", REFUSAL]);
+}
+
+#[test]
+fn backup_of_a_later_version_is_not_called_corrupt() {
+    let mut backup = take_backup();
+    snapshot::set_store_format(&mut backup, 99);
+    let cluster = Cluster::new(1);
+    let path = cluster.root.path().join("later.backup");
+    fs::write(&path, backup).unwrap();
+    let (code, report, error) = run(&["inspect", path.to_str().unwrap()]);
+    assert_eq!((code, report.as_str()), (Some(1), ""));
+    assert!(error.contains("the snapshot has format 99") && !error.contains("corrupt"), "{error}");
 }
 
 /// The other two members have a quorum, so a directory that counted as corrupt would be set aside.

@@ -7,7 +7,7 @@ use std::path::Path;
 use raftkv_base::counted;
 use raftkv_log::offline::{self, DirectoryContents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
-use raftkv_store::backup::{State, Store, read_corrupt};
+use raftkv_store::backup::{InvalidSnapshot, State, Store, read_corrupt};
 
 use super::restore::{Error, summarize};
 use crate::error::of_cluster;
@@ -121,6 +121,9 @@ fn file(path: &Path) -> Result<InspectionReport, Error> {
     }
     let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path, crate::ETCDCTL_TRAILER)?;
     let (state, corruption) = read_corrupt(data);
+    if let Some(error @ InvalidSnapshot::OtherFormat(_)) = corruption {
+        return Err(error.into());
+    }
     let mut lines = vec![format!("backup or snapshot{}", of_cluster(cluster_id))];
     if let Some(corruption) = &corruption {
         let keys = counted(state.len(), "key");
