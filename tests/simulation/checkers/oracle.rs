@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
+use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::Commit;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition};
 use raftkv_store::state::{CommandResult, Page, State};
@@ -61,6 +62,8 @@ pub struct Oracle {
     writes: BTreeMap<Bytes, Writes>,
     /// Membership changes that a leader sent, by index and term.
     changes: BTreeMap<LogPosition, ConfChangeV2>,
+    /// The entries that a leader sent with a member's profile, and the ID of that member.
+    profiles: BTreeMap<LogPosition, u64>,
     voters: BTreeSet<u64>,
     /// Index of the entry that set the current voters.
     voters_since: u64,
@@ -291,6 +294,12 @@ impl Oracle {
             self.changes.insert(position(entry), change);
             // A single voter commits the entry before any message about the commit.
             self.change(position(entry));
+        } else if entry.context.is_empty()
+            && let Ok(notice) = serde_json::from_slice::<serde_json::Value>(&entry.data)
+            && let Some(id) = notice["member"]["id"].as_u64()
+        {
+            count_reached("oracle: a leader sends a profile");
+            self.profiles.insert(position(entry), id);
         }
         let first = *self.entries.entry(position(entry)).or_insert(sent);
         if first != sent {
@@ -328,6 +337,12 @@ impl Oracle {
                  {expected} was committed by term {known_in}"
             )
         });
+    }
+
+    /// Whether a profile of this member is known to be committed.
+    pub fn has_profile(&self, member: u64) -> bool {
+        let is_committed = |entry: &LogPosition| self.at(entry.index).is_some_and(|found| found.term == entry.term);
+        self.profiles.iter().any(|(entry, id)| *id == member && is_committed(entry))
     }
 
     fn at(&self, index: u64) -> Option<&Committed> {

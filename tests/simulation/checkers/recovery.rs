@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_cluster::{Member, MemberId, PeerUrl, Profile};
-use raftkv_log::status::{NodeStatus, Queues};
+use raftkv_log::status::{MemberStatus, NodeStatus, Queues};
 use raftkv_store::Consistency;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 
@@ -69,8 +69,8 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
         check_idle(*id, &status.node)?;
         costs::check_compaction(&lock(&world), *id, &status.node.snapshot)?;
 
+        check_profiles(&lock(&world), *id, &status.node)?;
         let listed = listed_members(&status.node);
-        check_profiles(&lock(&world), *id, &listed)?;
         let first = first_list.get_or_insert_with(|| listed.clone());
         if *first != listed {
             return Err(format!("host {id} lists {listed:?}, another one {first:?}"));
@@ -152,26 +152,31 @@ fn check_idle(id: u64, node: &NodeStatus) -> Result<(), String> {
 struct ListedMember {
     member: Member,
     votes: bool,
-    profile: Profile,
 }
 
 fn listed_members(node: &NodeStatus) -> Vec<ListedMember> {
     let mut listed = Vec::new();
     for status in &node.members {
         let member = Member { id: status.id, urls: status.urls.clone() };
-        listed.push(ListedMember { member, votes: status.votes, profile: status.profile.clone() });
+        listed.push(ListedMember { member, votes: status.votes });
     }
     listed
 }
 
-/// Checks that host `id` lists each running member with the profile that the member has announced.
-fn check_profiles(world: &World, id: u64, listed: &[ListedMember]) -> Result<(), String> {
-    for ListedMember { member, profile, .. } in listed {
-        let Some(process) = &world.hosts[&member.id.0].process else { continue };
-        // The list leaves out the settings.
-        let announced = Profile { settings: Default::default(), ..process.process.profile.clone() };
-        if announced != *profile {
-            return Err(format!("host {id} lists member {} with {profile:?}", member.id));
+/// Checks that host `id` lists each running member with the profile that the member has announced,
+/// and each other member with a profile if the log has one.
+///
+/// The hosts may disagree about a member that is down. If it died before its last profile was
+/// committed, only those that have run since its handshake know that profile.
+fn check_profiles(world: &World, id: u64, node: &NodeStatus) -> Result<(), String> {
+    for MemberStatus { id: MemberId(member), profile, .. } in &node.members {
+        let is_right = match &world.hosts[member].process {
+            // The list leaves out the settings.
+            Some(process) => *profile == Profile { settings: Default::default(), ..process.process.profile.clone() },
+            None => !profile.name.is_empty() || !world.oracle.has_profile(*member),
+        };
+        if !is_right {
+            return Err(format!("host {id} lists member {member} with {profile:?}"));
         }
     }
     Ok(())
