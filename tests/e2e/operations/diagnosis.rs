@@ -85,7 +85,9 @@ fn paused_leader_is_named_by_the_follower() {
     cluster.start_all();
     let leader = cluster.leader();
     let [leader, follower] = [leader, 1 - leader].map(|at| &cluster.nodes[at]);
-    follower.must_put("warm", "up");
+    // A pause shows as the gap between two ticks, so the leader must have run for a while.
+    assert_eq!(request("PUT", follower.port, "/v1/kv/warm?ttl=1s", b"up").unwrap().status, 204);
+    wait_for("the key expires", || (follower.get("warm").unwrap().status == 404).then_some(()));
 
     leader.signal(Signal::STOP);
     let mut client = TcpStream::connect(follower.address()).unwrap();
