@@ -14,7 +14,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::Commit;
-use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Process};
 use raftkv_store::state::{CommandResult, Page, State};
 use raftkv_store::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -297,6 +297,9 @@ impl Oracle {
         } else if entry.context.is_empty()
             && let Ok(notice) = serde_json::from_slice::<serde_json::Value>(&entry.data)
             && let Some(id) = notice["member"]["id"].as_u64()
+            && let Ok(process) = serde_json::from_value::<Process>(notice["member"]["process"].clone())
+            // A restarted leader may know only the member's directory ID.
+            && !process.profile.name.is_empty()
         {
             count_reached("oracle: a leader sends a profile");
             self.profiles.insert(position(entry), id);
