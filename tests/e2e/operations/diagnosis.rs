@@ -85,7 +85,7 @@ fn paused_leader_is_named_by_the_follower() {
     cluster.start_all();
     let leader = cluster.leader();
     let [leader, follower] = [leader, 1 - leader].map(|at| &cluster.nodes[at]);
-    // A pause shows as the gap between two ticks, so the leader must have run for a while.
+    // The leader measures a pause between two ticks. An expiry shows that it has begun to tick.
     assert_eq!(request("PUT", follower.port, "/v1/kv/warm?ttl=1s", b"up").unwrap().status, 204);
     wait_for("the key expires", || (follower.get("warm").unwrap().status == 404).then_some(()));
 
