@@ -126,6 +126,11 @@ MAINTENANCE_ROWS = [
     Row("Median regular lease renewal, at 1,000 per second", "renewals", "regular-1000-p50", TIME, "ms"),
     Row("CPU time of a regular lease renewal, at 1,000 per second", "renewals", "regular-1000-cpu", COST, "µs"),
 ]
+SLOW_FAULT_ROWS = [
+    Row("p99 of a write while all disks are slow", "slow-faults", "slow-disk-all-p99-writes", TIME, "ms"),
+    Row("Locks lost while all disks stall", "slow-faults", "stalled-disk-all-locks", COST),
+    Row("p99 of a write over narrow links to both followers", "slow-faults", "narrow-link-followers-p99-writes", TIME, "ms"),
+]
 
 
 def store(name, record):
@@ -144,6 +149,13 @@ def write_maintenance(records):
     commit, etcd = (common(records, field) for field in ("commit", "etcd"))
     head = [f"Commit `{commit}`", "raftkv", etcd, "raftkv vs. etcd"]
     replace(Path("docs/performance.md"), {"maintenance": linked_table(head, MAINTENANCE_ROWS, records)})
+
+
+def write_slow_faults(records):
+    """Replaces the table of slow-faults."""
+    commit, etcd = (common(records, field) for field in ("commit", "etcd"))
+    head = [f"Commit `{commit}`", "raftkv", etcd, "raftkv vs. etcd"]
+    replace(Path("docs/performance.md"), {"slow-faults": linked_table(head, SLOW_FAULT_ROWS, records)})
 
 
 def write_overhead(records):
@@ -190,7 +202,7 @@ def write_speed(records):
 
 def write_readme(records):
     """Replaces the README's table, which ends with the weakest rows for speed, memory and disk use."""
-    rows = [row for rows in (*TABLES.values(), PEAK_MEMORY_ROWS, MAINTENANCE_ROWS) for row in rows]
+    rows = [row for rows in (*TABLES.values(), PEAK_MEMORY_ROWS, MAINTENANCE_ROWS, SLOW_FAULT_ROWS) for row in rows]
     compared = [row for row in rows if None not in row.medians(records)]
     memory = [row for row in compared if row.unit == "MB"]
     disk = [row for row in compared if row.measurement == "space" or row.unit == "kB"]
