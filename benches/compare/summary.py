@@ -64,7 +64,10 @@ class Row(NamedTuple):
         return [title, self.figure(ours), self.figure(theirs), comparison]
 
     def figure(self, value):
-        return "fails" if value is None else f"{pages.number(value)} {self.unit}".strip()
+        if value is None:
+            return "fails"
+        # The figures without a unit are counts.
+        return f"{pages.number(value)} {self.unit}" if self.unit else f"{value:,.0f}"
 
 
 # The speed tables of docs/performance.md, by their markers. Any title can appear alone in the README.
@@ -73,14 +76,12 @@ TABLES = {
         Row("Writes per second, 64 etcd clients", "api", "writes-rate", RATE, is_in_readme=True),
         Row("CPU time for 100,000 writes, 64 etcd clients", "api", "writes-cpu", COST, "s"),
         Row("Linearizable reads per second, 64 etcd clients", "api", "reads-rate", RATE, is_in_readme=True),
-        Row("Ranges of 1,000 keys per second, 64 etcd clients", "api", "range-rate", RATE),
         Row("Writes per second, 64 HTTP clients", "writes", "64-rate", RATE),
         Row("Writes per second, 1,000 HTTP clients", "writes", "1000-rate", RATE),
         Row("p99 of a write, 64 HTTP clients", "writes", "64-p99", TIME, "ms"),
         Row("Linearizable reads per second, 64 HTTP clients", "reads", "linearizable-rate", RATE),
         Row("Writes per second with TLS and authentication, 64 HTTP clients", "secure", "writes-rate", RATE),
         Row("Median write of a single HTTP client", "lone", "writes-p50", TIME, "ms", is_in_readme=True),
-        Row("Writes of 1 KiB per second, 64 etcd clients", "large-values", "1-rate", RATE),
         Row("p99 of a write of 16 KiB, 64 etcd clients", "large-values", "16-p99", TIME, "ms"),
         Row("Writes of 256 KiB per second, 64 etcd clients", "large-values", "256-rate", RATE),
     ],
@@ -95,7 +96,6 @@ TABLES = {
         Row("Page of 500 at a revision 40,000 writes ago", "lists", "old-page-p50", TIME, "ms"),
         Row("Whole list of {keys} objects, beside updates", "lists", "list-seconds", TIME, "s"),
         Row("Watches opened per second", "watches", "0-open-watches-rate", RATE),
-        Row("Watches opened per second, 10 ms between the members", "watches", "10-open-watches-rate", RATE),
         Row("p99 from a write to its event, 1,000 watchers", "api", "watch-p99", TIME, "ms"),
         Row("Read at a follower, 30 ms from the leader", "distance", "30-get at a follower-p50", TIME, "ms"),
         Row("Update at a follower, 30 ms from the leader", "distance", "30-update at a follower-p50", TIME, "ms"),
@@ -109,7 +109,6 @@ TABLES = {
         Row("Restart with {keys} keys", "memory", "restart", TIME, "s"),
         Row("Memory of the leader with {keys} keys", "memory", "resident", COST, "MB"),
         Row("Peak memory with 1,000 writers of 100,000 keys", "writes", "1000-memory", COST, "MB"),
-        Row("Peak memory with 10,000 objects under updates", "objects", "saturated-memory", COST, "MB"),
     ],
 }
 PEAK_MEMORY_ROWS = [
@@ -129,7 +128,8 @@ MAINTENANCE_ROWS = [
 SLOW_FAULT_ROWS = [
     Row("p99 of a write while all disks are slow", "slow-faults", "slow-disk-all-p99-writes", TIME, "ms"),
     Row("Locks lost while all disks stall", "slow-faults", "stalled-disk-all-locks", COST),
-    Row("p99 of a write over narrow links to both followers", "slow-faults", "narrow-link-followers-p99-writes", TIME, "ms"),
+    Row("p99 of writes to all members, one of them on a nearly full link",
+        "slow-faults", "narrow-link-follower-p99-writes", TIME, "ms"),
 ]
 
 
