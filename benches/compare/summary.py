@@ -146,25 +146,19 @@ def load(names, commit):
 
 def write_maintenance(records):
     """Replaces the table of space, rejoin, wear and renewals."""
-    commit, etcd = (common(records, field) for field in ("commit", "etcd"))
-    head = [f"Commit `{commit}`", "raftkv", etcd, "raftkv vs. etcd"]
-    replace(Path("docs/performance.md"), {"maintenance": linked_table(head, MAINTENANCE_ROWS, records)})
+    replace(Path("docs/performance.md"), {"maintenance": commit_table(MAINTENANCE_ROWS, records)})
 
 
 def write_slow_faults(records):
     """Replaces the table of slow-faults."""
-    commit, etcd = (common(records, field) for field in ("commit", "etcd"))
-    head = [f"Commit `{commit}`", "raftkv", etcd, "raftkv vs. etcd"]
-    replace(Path("docs/performance.md"), {"slow-faults": linked_table(head, SLOW_FAULT_ROWS, records)})
+    replace(Path("docs/performance.md"), {"slow-faults": commit_table(SLOW_FAULT_ROWS, records)})
 
 
 def write_overhead(records):
     """Replaces the tables of the floors and of the peak memory."""
-    commit, etcd = (common(records, field) for field in ("commit", "etcd"))
-    head = [f"Commit `{commit}`", "raftkv", etcd]
-    memory = linked_table([*head, "raftkv vs. etcd"], PEAK_MEMORY_ROWS, records)
-    floors = pages.table([*head, "floor", "raftkv ÷ floor", "etcd ÷ floor"], floor_rows(records["floors"]["results"]))
-    replace(Path("docs/performance.md"), {"floors": floors, "peak-memory": memory})
+    head = [*commit_head(records), "floor", "raftkv ÷ floor", "etcd ÷ floor"]
+    floors = pages.table(head, floor_rows(records["floors"]["results"]))
+    replace(Path("docs/performance.md"), {"floors": floors, "peak-memory": commit_table(PEAK_MEMORY_ROWS, records)})
 
 
 def floor_rows(results):
@@ -212,6 +206,15 @@ def write_readme(records):
     shown = [row for row in rows if row.is_in_readme and row not in weakest] + weakest
     head = ["", "raftkv", common(records, "etcd"), "raftkv vs. etcd"]
     replace(Path("README.md"), {"summary": pages.table(head, [row.cells(records) for row in shown])})
+
+
+def commit_table(rows, records):
+    """Returns a table that names its commit, because it can be measured apart from the others."""
+    return linked_table([*commit_head(records), "raftkv vs. etcd"], rows, records)
+
+
+def commit_head(records):
+    return [f"Commit `{common(records, 'commit')}`", "raftkv", common(records, "etcd")]
 
 
 def linked_table(head, rows, records):
