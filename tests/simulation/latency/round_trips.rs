@@ -235,6 +235,8 @@ pub async fn check_cluster(members: u64, check: impl AsyncFnOnce(&Shared) -> Vec
         failures = checked => assert!(failures.is_empty(), "{members} members: {failures:#?}"),
         () = run_until(&world, 3_600_000) => panic!("{:?}", lock(&world).oracle.failure()),
     }
+    // The members would otherwise run on beside the caller's next cluster.
+    (1..=members).for_each(|id| lock(&world).kill(id));
 }
 
 #[tokio::test(start_paused = true)]
