@@ -1,37 +1,39 @@
-//! Checks that a client keeps its lease while disks stall for longer than the TTL.
+//! Checks that the cluster keeps its leader, and a client its lease, while disks stall for longer
+//! than the TTL.
 
 use std::time::Duration;
 
 use fastrand::Rng;
+use futures_util::future::join;
 use raftkv_cluster::MemberId;
 use raftkv_store::testing::caller;
-use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op};
+use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op, Rejection};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::latency::round_trips::{ROUND_TRIP, check_cluster, service};
-use crate::world::{Shared, lock};
+use crate::world::{Millis, Shared, lock};
 
 const TTL: Duration = Duration::from_secs(10);
 const STALL: Duration = Duration::from_secs(14);
 
-fn leader(world: &Shared) -> u64 {
+pub fn leader(world: &Shared) -> u64 {
     let world = lock(world);
     world.running().into_iter().find(|id| world.leads(*id)).expect("a member leads")
 }
 
-fn set_hung(world: &Shared, id: u64, is_hung: bool) {
+pub fn set_hung(world: &Shared, id: u64, is_hung: bool) {
     lock(world).host(id).hung.send_replace(is_hung);
 }
 
 /// Grants a lease, and opens it with its first renewal.
-async fn open_lease(world: &Shared, at: u64) -> u64 {
+pub async fn open_lease(world: &Shared, at: u64) -> u64 {
     let (service, caller) = (service(world, at), caller());
     let lease = service.session(&caller).grant(0, TTL.as_millis() as u64, None).await.unwrap().value;
     service.session(&caller).renew(lease).await.unwrap();
     lease
 }
 
-async fn renew(world: &Shared, at: u64, lease: u64) -> Result<u64, Error> {
+pub async fn renew(world: &Shared, at: u64, lease: u64) -> Result<u64, Error> {
     Ok(service(world, at).session(&caller()).renew(lease).await?.value)
 }
 
@@ -46,7 +48,7 @@ async fn hold(world: &Shared, at: u64, lease: u64) -> String {
     }
 }
 
-async fn put(world: &Shared, at: u64) -> Result<(), Error> {
+pub async fn put(world: &Shared, at: u64) -> Result<(), Error> {
     let put = Op::Put { key: b"k".into(), value: Some(b"v".into()), lease: LeaseOption::None, prev: true };
     service(world, at).session(&caller()).transact(vec![Block { then: vec![put], ..Block::default() }], None).await?;
     Ok(())
@@ -117,6 +119,147 @@ async fn lease_outlasts_a_stall_of_all_disks() {
 async fn long_lease_outlasts_a_stall_of_all_disks() {
     check_stalls_of_all_disks(3, 60).await;
     check_stalls_of_all_disks(5, 30).await;
+}
+
+/// Returns the highest term of any member.
+fn term(world: &Shared) -> u64 {
+    let running = lock(world).running();
+    running.into_iter().map(|id| service(world, id).leadership().term).max().expect("members run")
+}
+
+/// Stalls the disks of a majority in turn, under a writer and a lease holder. Each stall has a
+/// member's distance from the leader, and its time since the previous stall.
+///
+/// Only a leader whose disk has stalled an election timeout before the majority may hand over. If it
+/// does so just before the majority stalls, the holder may lose its lease.
+async fn stall_in_turn(world: &Shared, stalls: &[(u64, Millis)]) -> Result<(), String> {
+    let members = lock(world).running();
+    let (first_leader, first_term) = (leader(world), term(world));
+    let member = |distance| (first_leader - 1 + distance) % members.len() as u64 + 1;
+    let lease = open_lease(world, first_leader).await;
+
+    let mut millis = 1000;
+    let mut times = Vec::new();
+    for &(distance, gap_millis) in stalls {
+        millis += gap_millis;
+        times.push(millis);
+        let id = member(distance);
+        lock(world).after(millis, move |world| drop(world.host(id).hung.send_replace(true)));
+    }
+    let majority_millis = times[members.len() / 2];
+    let leader_millis = stalls.iter().position(|(distance, _)| *distance == 0).map(|position| times[position]);
+    let may_hand_over = leader_millis.is_some_and(|millis| millis + 1000 <= majority_millis);
+
+    let clients = async {
+        for round in 0.. {
+            let (world, at) = (world.clone(), member(round));
+            tokio::spawn(async move { join(put(&world, at), renew(&world, at, lease)).await });
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let check = async {
+        sleep(Duration::from_millis(majority_millis - 400)).await;
+        let term_before = term(world);
+        sleep(Duration::from_millis(600)).await;
+        let stalled_term = term(world);
+        if stalled_term != first_term && !may_hand_over {
+            return Err("the leader has handed over too early".to_owned());
+        }
+        // This outlasts the request timeout, after which the leader's commits are overdue.
+        for _ in 0..8 {
+            sleep(Duration::from_secs(1)).await;
+            if term(world) != stalled_term {
+                return Err("a term has begun while a majority is stalled".to_owned());
+            }
+            if stalled_term == term_before {
+                let holders = if stalled_term == first_term { members.clone() } else { vec![leader(world)] };
+                for at in holders {
+                    renew(world, at, lease).await.map_err(|error| format!("a renewal at {at} gets {error:?}"))?;
+                }
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        outcome = check => outcome,
+        () = clients => unreachable!("the rounds do not end"),
+    }
+}
+
+/// Runs each order of members with each sequence of gaps.
+async fn check_stalls_in_turn(members: u64, orders: &[&[u64]], gaps_millis: &[[Millis; 2]]) {
+    for order in orders {
+        for &[first_gap, second_gap] in gaps_millis {
+            let stalls = Vec::from_iter(order.iter().copied().zip([0, first_gap, second_gap]));
+            check_cluster(members, async |world| {
+                Vec::from_iter(stall_in_turn(world, &stalls).await.err().map(|why| format!("{stalls:?}: {why}")))
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn majority_that_stalls_in_turn_keeps_its_leader() {
+    check_stalls_in_turn(3, &[&[1, 0], &[0, 1], &[0, 2]], &[[300; 2], [2000; 2]]).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "a long run, for scripts/check"]
+async fn long_majority_that_stalls_in_turn_keeps_leader() {
+    let even_gaps = Vec::from_iter((0..=3000).step_by(200).map(|gap| [gap; 2]));
+    check_stalls_in_turn(3, &[&[0, 1], &[0, 2], &[1, 0], &[1, 2], &[2, 0], &[2, 1]], &even_gaps).await;
+
+    const GAPS: [Millis; 4] = [0, 700, 1600, 3000];
+    let gaps = Vec::from_iter(GAPS.into_iter().flat_map(|first| GAPS.map(|second| [first, second])));
+    check_stalls_in_turn(3, &[&[0, 1, 2], &[0, 2, 1], &[1, 0, 2], &[1, 2, 0], &[2, 0, 1], &[2, 1, 0]], &gaps).await;
+    check_stalls_in_turn(5, &[&[0, 1, 2], &[0, 4, 3], &[1, 0, 2], &[1, 2, 0], &[1, 2, 3]], &gaps).await;
+}
+
+/// The stalled follower is needed for the quorum only after the other one has died.
+#[tokio::test(start_paused = true)]
+async fn lease_outlasts_a_death_beside_a_stalled_member() {
+    check_cluster(3, async |world| {
+        let leader = leader(world);
+        let [dead, stalled] = [leader % 3 + 1, (leader + 1) % 3 + 1];
+        let lease = open_lease(world, leader).await;
+        set_hung(world, stalled, true);
+        for _ in 0..10 {
+            put(world, leader).await.unwrap();
+            sleep(Duration::from_millis(200)).await;
+        }
+        lock(world).kill(dead);
+        Vec::from_iter(timeout(STALL, hold(world, leader, lease)).await.ok())
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_waits_for_a_hung_disk_until_its_timeout() {
+    check_cluster(3, async |world| {
+        let leader = leader(world);
+        let hung = leader % 3 + 1;
+        set_hung(world, hung, true);
+        for _ in 0..10 {
+            put(world, leader).await.unwrap();
+            sleep(Duration::from_millis(200)).await;
+        }
+        let revision = service(world, leader).position().revision;
+
+        let request_timeout = lock(world).settings.request_timeout;
+        for waits in [true, false] {
+            let began = Instant::now();
+            assert_eq!(put(world, hung).await, Err(Error::NotApplied(Rejection::DiskHung)));
+            assert_eq!(began.elapsed() >= request_timeout, waits, "{:?}", began.elapsed());
+        }
+        set_hung(world, hung, false);
+        sleep(Duration::from_secs(1)).await;
+        put(world, hung).await.unwrap();
+        assert_eq!(service(world, hung).position().revision, revision + 1, "a rejected write was applied");
+        Vec::new()
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,7 +26,8 @@
 //! | [`script_runner`] | Runs the written scenarios in `scripts/` and `lab/` |
 //! | [`lab`] | Checks `docs/lab.md`, and serves `scripts/lab` |
 //! | [`latency`] | The round trips and fsyncs of each kind of request |
-//! | [`disk_stalls`] | Lease renewals while disks stall |
+//! | [`short_faults`] | Requests during a fault that is shorter than their timeout |
+//! | [`disk_stalls`] | Leaders and lease renewals while disks stall |
 //! | [`store`] | Property tests of the store alone, without a cluster |
 
 #![warn(clippy::disallowed_types)]
@@ -47,6 +48,8 @@ mod quiet;
 mod reached;
 mod run;
 mod script_runner;
+#[cfg(test)]
+mod short_faults;
 mod startup;
 #[cfg(test)]
 mod store;

@@ -1,7 +1,7 @@
-//! What the applier, the node and the handles share about the memory and the disk space in use.
+//! What the applier, the node and the handles share about the memory and the disk.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use raftkv_cluster::health::DiskSpace;
@@ -18,6 +18,8 @@ pub struct Usage {
     pub log_bytes: AtomicU64,
     /// The disk space at the last measurement.
     pub disk: Mutex<DiskSpace>,
+    /// Whether the disk was hung at the last tick.
+    pub is_disk_hung: AtomicBool,
 }
 
 impl Usage {

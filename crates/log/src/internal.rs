@@ -68,6 +68,11 @@ pub fn request_timeout<S: StateMachine>(handle: &Handle<S>) -> Duration {
     handle.request_timeout
 }
 
+/// Returns whether the member's disk is hung. Its writes then wait for the disk.
+pub fn is_disk_hung<S: StateMachine>(handle: &Handle<S>) -> bool {
+    handle.view.usage.is_disk_hung.load(Ordering::Relaxed)
+}
+
 /// Sets whether clients wait for changes of this member's state. If so, the leader sends each
 /// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
 pub fn report_watchers<S: StateMachine>(handle: &Handle<S>, has_watchers: bool) {

@@ -46,7 +46,10 @@ impl<A: Send + 'static> Node<A> {
         // The next steps forward requests to the leader.
         self.note_leadership();
         self.note_full_followers();
-        self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
+        // A write that stays here until its deadline is certainly not applied.
+        if !self.hung_disk.hangs() {
+            self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
+        }
         self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
         self.queries.send(&self.core, &mut self.reads, now);
         // Reads wait for the cluster ID, because a reader may need it.

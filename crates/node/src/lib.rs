@@ -95,6 +95,7 @@ use self::core::Core;
 use self::disk::durable_log::DurableLog;
 use self::disk::fetcher::{FetchOutcome, Fetcher};
 use self::disk::hung_disk::HungDisk;
+use self::formats::forward::Forward;
 use self::formats::notice::Notice;
 use self::integrity::Integrity;
 use self::leadership::election::Election;
@@ -342,11 +343,12 @@ impl<A: Send + 'static> Node<A> {
                 _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.hung_disk.is_late() => {
                     self.election.fast_tick(&mut self.core);
                 }
-                Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
-                Some(event) = self.peer_events.recv() => self.on_peer(event)?,
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
                 Some(outcome) = self.fetcher.done() => self.on_fetched(outcome),
+                // Clients can keep the next branch ready, so the rare events must come before it.
+                Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
+                Some(event) = self.peer_events.recv() => self.on_peer(event)?,
                 () = self.queries.forward_response(self.settings.id) => {}
                 // These timers only wake the loop. The next iteration does the work.
                 () = self.proposals.group_commit.due() => {}
@@ -401,9 +403,8 @@ impl<A: Send + 'static> Node<A> {
         }
         self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.metrics.delays.record_tick(self.settings.tick);
-        self.wal.tick();
         self.backlog.tick(&self.core);
-        self.hung_disk.tick(&self.wal, &mut self.core, self.now);
+        self.observe_disk();
         self.observe_service();
         let voters = &self.core.configuration().voters;
         let connections = self.peers.status();
@@ -412,6 +413,20 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
         self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
+    }
+
+    fn observe_disk(&mut self) {
+        self.wal.tick();
+        self.hung_disk.tick(&self.wal, &mut self.core, self.now);
+        self.usage.is_disk_hung.store(self.hung_disk.hangs(), Ordering::Relaxed);
+        if self.hung_disk.is_late() {
+            let id = self.settings.id;
+            self.peer_table.note_late_disk(id, self.now);
+            // Raft's messages cannot tell the leader, because they may be waiting for this disk.
+            if let Some(leader) = self.election.leader().filter(|leader| *leader != id) {
+                self.send(vec![Forward::LateDisk.into_message(id, leader)]);
+            }
+        }
     }
 
     fn observe_service(&mut self) {
@@ -451,11 +466,12 @@ impl<A: Send + 'static> Node<A> {
 
     /// Fails the writes, reads and queries that have reached their deadline.
     fn expire_requests(&mut self) {
-        if self.core.is_leader() {
-            self.queries.note_leader(self.now);
-        }
         self.queries.tick(self.now);
-        let why = if self.election.leader().is_none() { Rejection::NoLeader } else { Rejection::Busy };
+        let why = match self.election.leader() {
+            _ if self.hung_disk.hangs() => Rejection::DiskHung,
+            None => Rejection::NoLeader,
+            Some(_) => Rejection::Busy,
+        };
         self.proposals.expire(self.now, why);
         let reads = self.reads.expire(self.now);
         if reads > 0 {
@@ -486,17 +502,17 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Tells the WAL handle which followers have a full disk, and how many others are unreachable.
+    /// Tells the WAL handle which followers have a full disk, and how many others store nothing.
     fn note_full_followers(&mut self) {
         // Only the leader hears from all members. What a follower knows about a disk may be stale.
         let is_follower = |id| self.core.is_leader() && id != self.settings.id;
         let is_full = |id| self.peer_table.get(id).health.is_full;
         // A voter that has only just become unreachable may be back before a write times out.
         let is_unreachable = |id| self.peer_table.unreachable_ticks(id, self.now) > self.peer_table.timeout_ticks();
+        let has_failed = |id| is_unreachable(id) || self.peer_table.get(id).health.is_hung;
         let voters = &self.core.configuration().voters;
-        let unreachable =
-            voters.iter().filter(|id| is_follower(**id) && !is_full(**id) && is_unreachable(**id)).count();
-        self.wal.note_full_followers(voters, unreachable, |id| is_follower(id) && is_full(id));
+        let failed = voters.iter().filter(|id| is_follower(**id) && !is_full(**id) && has_failed(**id)).count();
+        self.wal.note_full_followers(voters, failed, |id| is_follower(id) && is_full(id));
     }
 
     /// Tells the parts of the node if the term or the leader has changed.
@@ -607,7 +623,7 @@ impl<A: Send + 'static> Node<A> {
             Some(rejection)
         } else if let Some(member) = self.wal.lacks_space_for(self.settings.id, space) {
             Some(Rejection::DiskFull { member })
-        } else if self.hung_disk.hangs() {
+        } else if self.hung_disk.has_timed_out() {
             Some(Rejection::DiskHung)
         } else if self.backlog.is_overdue(&self.core)
             || self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max()

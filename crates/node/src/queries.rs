@@ -33,10 +33,6 @@ use crate::timer::Tick;
 /// applies to those that it serves: the leader ignores further ones, which are sent again.
 const QUERIES_MAX: usize = 65_536;
 
-/// After this many election timeouts without a leader, queries fail. An ordinary election is
-/// shorter, so this member is probably cut off, and its clients need the time to find another.
-const SILENT_TIMEOUTS_MAX: u64 = 2;
-
 /// The queries of this member's clients, and those that it serves as the leader.
 pub struct Queries {
     /// The minimum election timeout, after which an unanswered query is sent again.
@@ -46,7 +42,6 @@ pub struct Queries {
     last_number: u64,
     /// The numbers of the own queries to send in the next iteration.
     unsent: Vec<u64>,
-    leader_heard_at: Tick,
 
     unconfirmed: Vec<Unconfirmed>,
     pub service: Arc<QueryChannel>,
@@ -87,7 +82,6 @@ impl Queries {
             own: BTreeMap::new(),
             last_number: boot,
             unsent: Vec::new(),
-            leader_heard_at: Tick::START,
             unconfirmed: Vec::new(),
             service,
             reported: 0,
@@ -195,11 +189,6 @@ impl Queries {
         }
     }
 
-    /// Notes that this member leads, or has a message from the leader.
-    pub fn note_leader(&mut self, now: Tick) {
-        self.leader_heard_at = now;
-    }
-
     /// Drops what this member has served as the leader, and sends its own queries again.
     pub fn leader_changed(&mut self) {
         self.unconfirmed.clear();
@@ -208,10 +197,9 @@ impl Queries {
         self.unsent = self.own.keys().copied().collect();
     }
 
-    /// Fails the queries that cannot be served in time, and repeats those that may be lost.
+    /// Fails the queries that have reached their deadline, and repeats those that may be lost.
     pub fn tick(&mut self, now: Tick) {
-        let is_cut_off = now - self.leader_heard_at > SILENT_TIMEOUTS_MAX * self.timeout_ticks;
-        for (_, query) in self.own.extract_if(.., |_, query| is_cut_off || query.deadline <= now) {
+        for (_, query) in self.own.extract_if(.., |_, query| query.deadline <= now) {
             let was_sent = query.sent_at.is_some();
             let failure = if was_sent { Failure::Unknown } else { Failure::Rejected(Rejection::NoLeader) };
             channel::respond(query.reply, Err(failure));

@@ -14,6 +14,10 @@ use raftkv_wal::Append;
 use super::disk_writes::DiskWrites;
 use super::{Configuration, Core, Restoring, Vote, WaitingMessages};
 
+/// The most batches of messages that wait for the disk. Beyond it, the oldest one is dropped, as if
+/// the network had lost it. Only a hung disk gets there: its member keeps responding to the leader.
+pub(super) const WAITING_BATCHES_MAX: usize = 1024;
+
 /// What the caller must do after an iteration.
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -178,6 +182,9 @@ impl Core {
         if self.disk_writes.is_durable(disk_write) {
             extend(&mut effects.messages, messages);
         } else {
+            if self.waiting_messages.len() == WAITING_BATCHES_MAX {
+                self.waiting_messages.pop_front();
+            }
             self.waiting_messages.push_back(WaitingMessages { disk_write, messages });
         }
     }

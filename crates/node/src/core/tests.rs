@@ -497,6 +497,21 @@ fn follower_acks_heartbeats_while_it_writes() {
     assert_eq!(responses(MessageType::MsgHeartbeat, Vec::new()), [MessageType::MsgHeartbeatResponse]);
 }
 
+/// The leader keeps sending to a follower with a hung disk, for days if need be.
+#[test]
+fn hung_follower_keeps_only_its_newest_responses() {
+    let mut core = Disk::default().start(1, &[1, 2, 3]);
+    let mut disk_writes = Vec::new();
+    for number in 0..=ready::WAITING_BATCHES_MAX {
+        let heartbeat = raft_rs::forge_heartbeat(MemberId(2), MemberId(1), 2);
+        core.step(Message { context: number.to_string().into(), ..heartbeat });
+        disk_writes.extend(core.handle_ready().disk_writes);
+    }
+    core.persisted(disk_writes[0].number);
+    let responses = core.handle_ready().messages;
+    assert_eq!((responses.len(), &responses[0].context[..]), (ready::WAITING_BATCHES_MAX, &b"1"[..]));
+}
+
 /// A commit causes no message of its own. It goes out with the next entries, or when the caller
 /// asks for it.
 #[test]

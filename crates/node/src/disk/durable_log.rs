@@ -200,11 +200,11 @@ impl DurableLog {
     pub fn note_full_followers(
         &mut self,
         voters: &[MemberId],
-        unreachable: usize,
+        failed: usize,
         is_full_follower: impl Fn(MemberId) -> bool,
     ) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
-        let healthy = voters.len() - members.len() - unreachable;
+        let healthy = voters.len() - members.len() - failed;
         let needs_full_followers = !members.is_empty() && healthy < quorum(voters.len());
         if needs_full_followers && self.needed_full_follower.is_none() {
             error!(

@@ -51,7 +51,7 @@ struct Write {
     others_took: Option<u64>,
     is_late: bool,
     others_are_faster: bool,
-    hangs: bool,
+    has_timed_out: bool,
 }
 
 impl HungDisk {
@@ -71,19 +71,19 @@ impl HungDisk {
         self.write.is_late
     }
 
-    /// Whether other members commit entries without this one.
-    pub fn others_are_faster(&self) -> bool {
-        self.write.others_are_faster
+    /// Whether the disk is hung, so this member proposes no writes: it could not apply them.
+    pub fn hangs(&self) -> bool {
+        self.write.others_are_faster || self.has_timed_out()
     }
 
-    /// Whether the disk is hung, so this member must reject writes.
-    pub fn hangs(&self) -> bool {
-        self.write.hangs || self.lacks_segment()
+    /// Whether the fault has lasted for a request timeout, so new writes need not wait for its end.
+    pub fn has_timed_out(&self) -> bool {
+        self.write.has_timed_out || self.lacks_segment()
     }
 
     /// Whether the disk is hung, and not just as slow as the others, so another member should lead.
     pub fn should_not_lead(&self) -> bool {
-        self.others_are_faster() || self.lacks_segment()
+        self.write.others_are_faster || self.lacks_segment()
     }
 
     /// Checks the write in progress.
@@ -117,14 +117,14 @@ impl HungDisk {
             }
             write.is_late = true;
             write.others_are_faster = write.others_took.is_some_and(|took| ticks >= took + self.timeout);
-            write.hangs = write.others_are_faster || ticks >= self.request_timeout;
+            write.has_timed_out = ticks >= self.request_timeout;
         }
         self.metrics.wal_disk_hung.set(self.hangs().into());
 
         // Without another write, only a no-op entry can show whether the other disks still work. An
         // uncommitted entry already serves that purpose.
         let needs_evidence =
-            self.write.others_took.is_none() && (self.write.hangs || (self.write.is_late && is_behind));
+            self.write.others_took.is_none() && (self.write.has_timed_out || (self.write.is_late && is_behind));
         if needs_evidence && core.is_leader() && core.commit_index() == core.last_index() {
             // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
@@ -231,7 +231,7 @@ mod tests {
             (None, 51, true, false, true),
         ] {
             let (disk, ..) = stall(committed, ticks).await;
-            let found = (disk.is_late(), disk.others_are_faster(), disk.hangs());
+            let found = (disk.is_late(), disk.should_not_lead(), disk.hangs());
             assert_eq!(found, (late, others_are_faster, hangs), "{committed:?}, {ticks} ticks");
         }
     }
@@ -243,7 +243,7 @@ mod tests {
         probe.iter().filter_map(agree).for_each(|response| core.step(response));
         hung_disk.tick(&wal, &mut core, Tick(12));
         hung_disk.tick(&wal, &mut core, Tick(13));
-        assert!(hung_disk.others_are_faster() && hung_disk.hangs());
+        assert!(hung_disk.should_not_lead() && hung_disk.hangs());
     }
 
     /// The disk hangs in a compaction, so no entry shows whether the other disks work.

@@ -1,4 +1,5 @@
-//! The messages with which a follower forwards writes and queries, and the leader responds.
+//! The messages with which a follower forwards writes and queries, and the leader responds. Unlike
+//! raft's messages, they never wait for a disk, so a follower also reports a late disk this way.
 //!
 //! They share the stream of raft's messages. So a link that stalls the writes of a follower also
 //! stalls its heartbeat responses, and a leader that loses a quorum this way steps down.
@@ -11,10 +12,11 @@
 //! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection
 //! 1  query            `context` is the body
 //! 2  query response   `term` is the leader's; `context` is the body, unless `reject` is set
+//! 3  late disk        no other fields
 //! ```
 //!
 //! Version 0.4 does not know queries. The store sends them only about open leases, which exist only
-//! after the last member of that version is gone.
+//! after the last member of that version is gone. Versions before 0.6 ignore a late disk.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -26,8 +28,9 @@ use super::call::to_json;
 const WRITES: u64 = 0;
 const QUERY: u64 = 1;
 const QUERY_RESPONSE: u64 = 2;
+const LATE_DISK: u64 = 3;
 
-/// A message about a batch of forwarded writes, or about a query.
+/// A message about a batch of forwarded writes, a query, or the sender's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
@@ -38,6 +41,8 @@ pub enum Forward {
     Query { number: u64, body: Bytes },
     /// Has the response of the service, if it gave one, and the term in which the sender led.
     QueryResponse { number: u64, term: u64, body: Option<Bytes> },
+    /// Says that the sender's current write has exceeded an election timeout. Each tick repeats it.
+    LateDisk,
 }
 
 impl Forward {
@@ -58,6 +63,7 @@ impl Forward {
                 let context = body.unwrap_or_default();
                 Message { log_term: QUERY_RESPONSE, index: number, term, reject, context, ..message }
             }
+            Forward::LateDisk => Message { log_term: LATE_DISK, ..message },
         }
     }
 
@@ -74,6 +80,7 @@ impl Forward {
             QUERY_RESPONSE => {
                 Some(Forward::QueryResponse { number, term: message.term, body: (!message.reject).then(body) })
             }
+            LATE_DISK => Some(Forward::LateDisk),
             _ => None,
         }
     }

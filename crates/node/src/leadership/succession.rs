@@ -19,6 +19,9 @@
 //! A leader whose commits are overdue also transfers leadership if another voter reaches more
 //! members. For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to
 //! its heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
+//!
+//! Neither rule applies while the disks of a majority stall. No successor could collect votes, so
+//! the transfer would cost the cluster its leader, and with it the reads and the lease renewals.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -103,7 +106,7 @@ impl Succession {
     /// That may not help, because the additional voters may be unable to store entries, too. So
     /// each member tries it at most once per `BACKOFF_TIMEOUTS_MIN`.
     pub fn transfer_to_better_connected(&mut self, core: &mut Core, table: &PeerTable, now: Tick) {
-        if now < self.better_connected_retry_at || core.is_transferring() {
+        if now < self.better_connected_retry_at || core.is_transferring() || table.is_majority_stalled(core, now) {
             return;
         }
         let CoreStatus { id, commit, .. } = core.status();
@@ -126,7 +129,7 @@ impl Succession {
     fn transfer_if_outranked(&mut self, core: &mut Core, table: &PeerTable, now: Tick) {
         let id = core.status().id;
         let candidates = self.preferred_voters(id, core, table, now);
-        if candidates.is_empty() {
+        if candidates.is_empty() || table.is_majority_stalled(core, now) {
             self.outranked_since = None;
             return;
         }
@@ -483,6 +486,16 @@ mod tests {
                 transfers.extend(cluster.targets().into_iter().map(|to| (now.0, to)));
             }
             assert_eq!(transfers, expected);
+        }
+    }
+
+    /// The members report their late disks for the last time at tick 0.
+    #[test]
+    fn no_transfer_begins_while_a_majority_stalls() {
+        for (late, expected) in [(&[1][..], 0), (&[3], 0), (&[1, 3], 11), (&[2, 3], 11)] {
+            let mut cluster = Cluster::new([HUNG, NORMAL, FULL], &ALL);
+            late.iter().for_each(|id| cluster.table.note_late_disk(MemberId(*id), Tick(0)));
+            assert_eq!(cluster.transfers(0..20)[0], (expected, 2), "{late:?}");
         }
     }
 

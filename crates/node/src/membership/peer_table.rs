@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
-use raftkv_cluster::MemberId;
 use raftkv_cluster::status::MemberHealth;
+use raftkv_cluster::{MemberId, quorum};
 use raftkv_transport::ReportedHealth;
 
 use super::members::Members;
@@ -55,6 +55,8 @@ pub struct Peer {
     idle_since: Option<Tick>,
     /// The last tick at which it was reachable, or else its first tick under the current leader.
     last_reachable_at: Option<Tick>,
+    /// When it last reported that a write to its disk is late.
+    late_disk_at: Option<Tick>,
     last_advance: Option<Advance>,
     /// The last index that it has stored. Only the leader knows it.
     matched: Option<u64>,
@@ -119,6 +121,15 @@ impl PeerTable {
     /// Returns the reachable voters.
     pub fn reachable_voters(&self, core: &Core, now: Tick) -> Vec<MemberId> {
         core.configuration().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
+    }
+
+    /// Whether so many voters have late disks that no candidate could collect their votes.
+    ///
+    /// A report counts for an election timeout, so an unreachable voter is presumed able to write.
+    pub fn is_majority_stalled(&self, core: &Core, now: Tick) -> bool {
+        let is_late = |id| self.get(id).late_disk_at.is_some_and(|tick| now - tick <= self.timeout_ticks);
+        let voters = &core.configuration().voters;
+        voters.iter().filter(|id| !is_late(**id)).count() < quorum(voters.len())
     }
 
     /// Whether a reachable follower has watchers.
@@ -200,6 +211,10 @@ impl PeerTable {
 
     pub fn note_health(&mut self, id: MemberId, health: ReportedHealth) {
         self.row(id).health = health;
+    }
+
+    pub fn note_late_disk(&mut self, id: MemberId, now: Tick) {
+        self.row(id).late_disk_at = Some(now);
     }
 
     pub fn note_applied(&mut self, id: MemberId, index: u64) {

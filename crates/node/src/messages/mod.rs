@@ -240,7 +240,7 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Handles forwarded writes or a query, or the leader's response to them.
+    /// Handles a message between a follower and the leader that is not for raft.
     fn on_forward(&mut self, message: &Message) {
         let from = MemberId(message.from);
         match Forward::read(message) {
@@ -260,6 +260,7 @@ impl<A: Send + 'static> Node<A> {
             Some(Forward::QueryResponse { number, term, body }) => {
                 self.queries.on_response(from, number, term, body, &self.core);
             }
+            Some(Forward::LateDisk) => self.peer_table.note_late_disk(from, self.now),
             None => self.count_rejected("forwarded command"),
         }
     }
@@ -301,11 +302,11 @@ impl<A: Send + 'static> Node<A> {
 
         self.peer_table.note_message(from, self.now);
         self.election.heard(from);
-        if is_from_leader(&message) && message.term >= self.core.status().term {
-            self.queries.note_leader(self.now);
-            if let Some(time) = time {
-                self.clock.follow(message.term, time);
-            }
+        if is_from_leader(&message)
+            && message.term >= self.core.status().term
+            && let Some(time) = time
+        {
+            self.clock.follow(message.term, time);
         }
 
         self.step_if_able(message);
@@ -328,8 +329,6 @@ impl<A: Send + 'static> Node<A> {
                 self.election.note_transfer(message.term);
                 self.core.step(message);
             }
-            // The leader must not count on this member, and the responses would block on the disk.
-            MessageType::MsgHeartbeat if self.hung_disk.others_are_faster() => self.count_rejected("disk hung"),
             MessageType::MsgAppend => {
                 let has_space = self.reserve_space(&message);
                 if has_space {
@@ -494,6 +493,10 @@ impl<A: Send + 'static> Node<A> {
     fn append_commands(&mut self, commands: &[(RequestId, Bytes)]) -> Result<(), Rejection> {
         // If this member has just become the first leader, it must propose the cluster ID first.
         self.note_leadership();
+        // The sender keeps the writes for the next leader.
+        if self.hung_disk.hangs() {
+            return Err(Rejection::DiskHung);
+        }
         // `Space::Frees` skips the check for a full disk, which each command has already passed.
         if let Some(rejection) = self.write_rejection(|| Space::Frees) {
             return Err(rejection);

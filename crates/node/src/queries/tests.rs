@@ -140,7 +140,6 @@ async fn lost_query_is_repeated_until_its_deadline() {
     let mut follower = Member::follower();
     let mut response = follower.ask();
     for now in (0..50).map(Tick) {
-        follower.queries.note_leader(now);
         follower.queries.tick(now);
         assert_eq!(follower.sent_to(now).len(), usize::from(now.0 % 10 == 0), "tick {now}");
     }
@@ -150,12 +149,12 @@ async fn lost_query_is_repeated_until_its_deadline() {
 }
 
 #[tokio::test]
-async fn query_fails_after_two_timeouts_without_leader() {
+async fn query_waits_for_a_leader_until_its_deadline() {
     let mut alone = Member::new(new_core(&[1, 2, 3], &[]));
     let mut response = alone.ask();
-    alone.queries.tick(Tick(20));
-    alone.iterate(Tick(20));
+    alone.queries.tick(Tick(49));
+    alone.iterate(Tick(49));
     assert_eq!(response.try_recv(), Err(TryRecvError::Empty));
-    alone.queries.tick(Tick(21));
+    alone.queries.tick(Tick(50));
     assert_eq!(response.try_recv(), Ok(Err(Failure::Rejected(Rejection::NoLeader))));
 }

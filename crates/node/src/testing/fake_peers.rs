@@ -148,6 +148,7 @@ impl FakePeers {
             }
             Forward::Response { rejected, .. } => self.state().rejected = Some(rejected),
             Forward::Query { .. } | Forward::QueryResponse { .. } => panic!("these tests send no queries"),
+            Forward::LateDisk => {}
         }
     }
 }

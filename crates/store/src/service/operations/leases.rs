@@ -6,7 +6,7 @@
 //! A lease's first renewal goes through the log and *opens* it. The leader serves further ones from
 //! its memory: see `renewals`.
 
-use raftkv_log::internal::command_format;
+use raftkv_log::internal::{command_format, is_disk_hung};
 use raftkv_log::{Failure, Rejection};
 
 use super::writes::unexpected;
@@ -92,7 +92,13 @@ impl Session<'_> {
 
     /// Restarts the TTLs of several leases in one log entry. Returns each TTL, or `None` for a
     /// lease that does not exist.
+    ///
+    /// Unlike other writes, this does not wait for a hung disk. The client needs the rest of the
+    /// TTL to try another member.
     pub async fn renew_in_log(&self, leases: Vec<u64>) -> Result<Vec<Option<u64>>> {
+        if is_disk_hung(&self.service.log) {
+            return Err(self.reject(Error::NotApplied(Rejection::DiskHung)));
+        }
         let may_open = command_format(&self.service.log) >= OPEN_LEASES_FORMAT.into();
         let command = if may_open { Command::OpenLeases { leases } } else { Command::Renew { leases } };
         let done = self.write(command, None).await?;
