@@ -205,24 +205,22 @@ impl Service {
 
     /// Wakes watchers, monitors the quota, and renews tokens. While this member leads, it also
     /// writes ticks and renews leases.
+    ///
+    /// These jobs share a task, and so tokio's budget of operations per turn, which one busy job can
+    /// use up. Unless it is `biased`, `join!` lets each job go first in turn.
     pub async fn run(&self) {
-        tokio::select! {
-            biased;
-            () = watch::dispatch(&self.log, &self.watchers) => {}
-            () = watch::release_backlog(&self.log, &self.watchers) => {}
-            () = async {
-                let lead = |term| async move {
-                    tokio::join!(biased; ticks::run(&self.log, term), renewals::run(&self.log, term));
-                };
-                self.log.while_leading(lead).await;
-                // Watchers still read the last changes after the node has stopped.
-                std::future::pending().await
-            } => {}
-            () = self.quota.monitor(&self.log) => {}
-            () = self.logins.renew_tokens(&self.log) => {}
-            () = self.logins.notify_revocations(&self.log, &self.watchers) => {}
-            () = self.audit.write_summaries() => {}
-        }
+        let lead = |term| async move {
+            tokio::join!(ticks::run(&self.log, term), renewals::run(&self.log, term));
+        };
+        tokio::join!(
+            self.log.while_leading(lead),
+            watch::dispatch(&self.log, &self.watchers),
+            watch::release_backlog(&self.log, &self.watchers),
+            self.quota.monitor(&self.log),
+            self.logins.renew_tokens(&self.log),
+            self.logins.notify_revocations(&self.log, &self.watchers),
+            self.audit.write_summaries(),
+        );
     }
 
     /// Returns the store's time. See [`Handle::now`] for its precision.

@@ -60,7 +60,7 @@ impl LeaseQuery<'_> {
 /// Runs while this member is the leader of `term`.
 pub async fn run(log: &Handle<Store>, term: u64) {
     let leader = Leader { log, term, open: Mutex::default() };
-    tokio::join!(biased; leader.serve(internal::leader_queries(log, term)), leader.close_leases());
+    tokio::join!(leader.serve(internal::leader_queries(log, term)), leader.close_leases());
 }
 
 struct Leader<'a> {

@@ -1,4 +1,6 @@
 use std::borrow::Cow;
+use std::pin::pin;
+use std::task::{Wake, Waker};
 
 use raftkv_channels::{Commit, Leadership, Payload, RequestId};
 use raftkv_interleavings::{block_on, explore, spawn};
@@ -389,4 +391,34 @@ async fn log_knows_whether_any_watcher_is_left() {
         drop(watcher);
     }
     assert!(!fixture.log.has_watchers());
+}
+
+/// Applies a write whenever it is woken, like a client that is faster than the dispatcher.
+struct FastWriter(Arc<Fixture>);
+
+impl Wake for FastWriter {
+    fn wake(self: Arc<Self>) {
+        let revision = self.0.log.read_stale(|store| store.summary().revision);
+        self.0.append(Command::Put { key: &revision.to_be_bytes(), value: b"" });
+    }
+}
+
+/// The leader's renewals run in the same task.
+#[tokio::test]
+async fn dispatcher_yields_while_writers_keep_it_busy() {
+    let store = Arc::new(Fixture::new());
+    let writer = Waker::from(Arc::new(FastWriter(store.clone())));
+    let mut watchers =
+        Vec::from_iter((1..20u64).map(|key| store.watch(KeyRange::One(key.to_be_bytes().to_vec().into()))));
+    for watcher in &mut watchers {
+        assert!(watcher.poll_changed(&mut Context::from_waker(&writer)).is_pending());
+    }
+    let mut dispatcher = pin!(dispatch(&store.log, &store.watchers));
+    let mut run_turn = || {
+        assert!(dispatcher.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        store.log.read_stale(|store| store.summary().revision)
+    };
+    assert_eq!(run_turn(), 1);
+    writer.wake_by_ref();
+    assert_eq!([(); 3].map(|()| run_turn()), [3, 4, 5]);
 }
