@@ -15,6 +15,7 @@ use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_front_end::http::body::BufferedBody;
 use raftkv_front_end::http::json;
 use raftkv_front_end::metrics::{Operation, RequestLabel};
+use raftkv_front_end::until_leaderless;
 use raftkv_memory_budget::{Account, Charge};
 use raftkv_store::ListParts;
 use tonic::Status;
@@ -35,6 +36,8 @@ pub struct GrpcCall<'a> {
     pub is_txn: bool,
     /// Whether the client wants to fail fast without a leader, to try another member.
     pub needs_leader: bool,
+    /// Whether the call renews leases, which a member can do even if it lags behind its leader.
+    pub is_keep_alive: bool,
 }
 
 pub enum CallInput<'a> {
@@ -155,14 +158,18 @@ impl GrpcCall<'_> {
 
     /// Encodes responses until they end, the server stops, or a required leader is missing.
     fn stream<Resp: Message>(self, mut responses: Messages<Resp>, request_charge: Charge) -> CallResponse {
-        let GrpcCall { etcd, encoding, needs_leader, .. } = self;
+        let GrpcCall { etcd, encoding, needs_leader, is_keep_alive, .. } = self;
         let period = etcd.api.availability.period();
         CallResponse::Stream(Box::pin(stream! {
             // The request's memory stays charged until the stream ends.
             let _request_charge = request_charge;
             let mut closing = pin!(etcd.client.closing.cancelled());
             let mut leaderless = pin!(async {
-                if needs_leader { period.until_unavailable().await } else { pending().await }
+                match (needs_leader, is_keep_alive) {
+                    (true, true) => until_leaderless(&etcd.api.service).await,
+                    (true, false) => period.until_unavailable().await,
+                    (false, _) => pending().await,
+                }
             });
             loop {
                 let next = tokio::select! {

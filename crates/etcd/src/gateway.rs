@@ -92,8 +92,15 @@ pub async fn respond(
     };
     let input = counter.receive(input);
 
-    let call =
-        GrpcCall { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
+    let call = GrpcCall {
+        etcd,
+        encoding: Encoding::Json,
+        input,
+        request_bytes_max,
+        is_txn: method.is_txn(),
+        is_keep_alive: method.is_keep_alive(),
+        needs_leader,
+    };
     let reply = match counter.reply(method.start(call, measurement).await) {
         Ok(CallResponse::Stream(lines)) if method.is_client_streaming => wait_for_first_line(lines).await,
         reply => reply,

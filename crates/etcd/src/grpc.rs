@@ -74,8 +74,15 @@ pub async fn respond(
     };
     let input = counter.receive(input);
 
-    let call =
-        GrpcCall { etcd, encoding: Encoding::Grpc, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
+    let call = GrpcCall {
+        etcd,
+        encoding: Encoding::Grpc,
+        input,
+        request_bytes_max,
+        is_txn: method.is_txn(),
+        is_keep_alive: method.is_keep_alive(),
+        needs_leader,
+    };
     let body = match counter.reply(method.start(call, measurement).await) {
         Ok(CallResponse::Response(first)) => {
             ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) }

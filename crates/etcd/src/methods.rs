@@ -178,6 +178,10 @@ impl Method {
         self.grpc_path == "/etcdserverpb.KV/Txn"
     }
 
+    pub(crate) fn is_keep_alive(&self) -> bool {
+        self.grpc_path == "/etcdserverpb.Lease/LeaseKeepAlive"
+    }
+
     /// Returns whether a client may leave the responses unread without being disconnected.
     ///
     /// That holds for streams, because a disconnect would also end the other calls on the

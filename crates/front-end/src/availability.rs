@@ -10,7 +10,8 @@
 //! | `/v1` watches, requests that require a leader | They end, and new ones are rejected. |
 //! | gRPC | The HTTP/2 handshake waits, from the start until the member has first caught up. |
 //!
-//! Other requests are always served. They wait for a leader if they need one.
+//! Other requests are always served. They wait for a leader if they need one. A keep-alive stream
+//! that requires a leader ends only without one, because a member that lags can still renew leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +88,6 @@ impl Availability {
 
     /// Starts a new period whenever the availability changes. Returns when the log stops.
     async fn run(&self, service: &Service) {
-        let mut leadership = service.watch_leadership();
         let mut is_available = timeout(GRACE, until_caught_up(service)).await.is_ok();
         loop {
             if !is_available {
@@ -102,19 +102,15 @@ impl Availability {
             }
             self.caught_up_once.cancel();
 
-            let has_lost_leader = tokio::select! {
+            tokio::select! {
                 biased;
-                lost = leadership.wait_for(|now| now.leader.is_none()) => match lost {
-                    Ok(_) => true,
-                    Err(_log_stopped) => return,
-                },
-                () = until_behind(service) => false,
-            };
-            is_available = if has_lost_leader {
-                timeout(GRACE, leadership.wait_for(|now| now.leader.is_some())).await.is_ok()
-            } else {
-                timeout(GRACE, until_caught_up(service)).await.is_ok()
-            };
+                () = until_leaderless(service) => {}
+                () = until_behind(service) => {}
+            }
+            if service.watch_leadership().has_changed().is_err() {
+                return;
+            }
+            is_available = false;
         }
     }
 
@@ -132,12 +128,23 @@ async fn until_caught_up(service: &Service) {
     }
 }
 
-/// Waits until a read barrier fails. Watching the leader is not enough, because a member with a
-/// full or hung disk still gets heartbeats.
+/// Waits until the member has had no leader for [`GRACE`], or its log has stopped.
+pub async fn until_leaderless(service: &Service) {
+    let mut leadership = service.watch_leadership();
+    while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
+        let elected = timeout(GRACE, leadership.wait_for(|now| now.leader.is_some()));
+        if !matches!(elected.await, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+/// Waits until a read barrier fails, and none succeeds within [`GRACE`]. Watching the leader is not
+/// enough, because a member with a full or hung disk still gets heartbeats.
 async fn until_behind(service: &Service) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        if service.caught_up().await.is_err() {
+        if service.caught_up().await.is_err() && timeout(GRACE, until_caught_up(service)).await.is_err() {
             return;
         }
     }

@@ -26,7 +26,7 @@ use raftkv_memory_budget::{Account, Budget};
 use raftkv_net::{Connection, PortLimits};
 use raftkv_store::{BackupEncoder, Caller, Login, Service, Session};
 
-pub use self::availability::{Availability, Period};
+pub use self::availability::{Availability, Period, until_leaderless};
 pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};
 use self::metrics::{Metrics, ProtocolLabel, RequestLabel, RequestMeasurement};
 
@@ -79,6 +79,16 @@ impl Api {
             biased;
             elected = leadership.wait_for(|now| now.leader.is_some()) => elected.is_ok(),
             () = period.until_unavailable() => false,
+        }
+    }
+
+    /// Waits until this member is unavailable, and then fails to catch up within a request timeout.
+    pub async fn until_cut_off(&self) {
+        loop {
+            self.availability.period().until_unavailable().await;
+            if self.service.caught_up().await.is_err() {
+                return;
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raftkv_etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use raftkv_etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest};
 use raftkv_test_support::grpc;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -57,6 +57,7 @@ fn leader_with_hung_disk_transfers_leadership() {
             (leader != 0 && leader != hung_id).then_some(())
         },
     );
+    // The write waits for the disk until its timeout.
     let rejected = hung.put("rejected", "x").unwrap();
     let reason = "not applied: the disk does not respond; try another member\n";
     assert_eq!((rejected.status, &rejected.text()[..]), (503, reason));
@@ -77,6 +78,35 @@ fn leader_with_hung_disk_transfers_leadership() {
     cluster.nodes[leader].wait_ready();
     cluster.must_agree();
     assert_eq!(cluster.nodes[leader].get("rejected").unwrap().status, 404);
+}
+
+/// Go's client requires a leader on each keep-alive stream.
+#[test]
+fn lagging_member_keeps_its_keep_alive_streams() {
+    let root = tempfile::tempdir().unwrap();
+    let Some(disk) = mount_freezable(&root.path().join("disk")) else { return };
+    let mut cluster = Cluster::with_flags(3, &["--request-timeout=2s"]);
+    cluster.nodes[0].dir = disk.mounted.join("data");
+    cluster.start_all();
+    let (lagging, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    for (path, status) in [("/v1/leases?ttl=1m&id=7", 201), ("/v1/leases/7", 200)] {
+        assert_eq!(request("POST", lagging.port, path, b"").unwrap().status, status);
+    }
+
+    let reports = lagging.log().matches("has lagged behind").count();
+    let _frozen = disk.freeze().expect("it was frozen before");
+    other.must_put("missed", "x");
+    lagging.wait_logged("has lagged behind", reports + 1);
+    // If the lagging member was the leader, this is the lease's first renewal after the handover.
+    assert_eq!(request("POST", other.port, "/v1/leases/7", b"").unwrap().status, 200);
+    let renewed: LeaseKeepAliveResponse = block_on(async {
+        let client = grpc::Client::connect(lagging.port).await.unwrap().with_header("hasleader", "true");
+        let watch = client.open("/etcdserverpb.Watch/Watch", &[WatchRequest::default()]).await.unwrap();
+        assert_eq!(watch.end().await, Err(grpc::Error::Status(14, "etcdserver: no leader".to_owned())));
+        let renewal = [LeaseKeepAliveRequest { id: 7 }];
+        client.open("/etcdserverpb.Lease/LeaseKeepAlive", &renewal).await.unwrap().must_next().await
+    });
+    assert_eq!(renewed.ttl, 60);
 }
 
 /// The holder is `etcdctl lock`, and so the Go client. It exits when a TTL passes without a

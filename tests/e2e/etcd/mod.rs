@@ -10,7 +10,9 @@ use std::net::TcpStream;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use raftkv_etcd_proto::etcdserverpb::range_request::SortTarget;
-use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest, RangeStreamResponse};
+use raftkv_etcd_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest, RangeStreamResponse,
+};
 use raftkv_test_support::gateway::{call, must_call};
 use raftkv_test_support::grpc;
 use serde_json::{Value, json};
@@ -360,6 +362,21 @@ fn json_watch_with_hasleader_ends_without_leader() {
     cluster.nodes[1].kill();
     assert_eq!(lines.next().unwrap()["error"]["message"], "etcdserver: no leader");
     assert_eq!(lines.next(), None);
+}
+
+/// Go's client then opens a stream at another member, in time to keep its lease.
+#[test]
+fn keep_alive_with_hasleader_ends_without_leader() {
+    let mut cluster = Cluster::start(2);
+    must_call(&cluster.nodes[0], "lease/grant", &json!({ "ID": 7, "TTL": 100 }));
+    let end = block_on(async {
+        let client = grpc::Client::connect(cluster.nodes[0].port).await?.with_header("hasleader", "true");
+        let mut stream = client.open("/etcdserverpb.Lease/LeaseKeepAlive", &[LeaseKeepAliveRequest { id: 7 }]).await?;
+        assert_eq!(stream.must_next::<LeaseKeepAliveResponse>().await.ttl, 100);
+        cluster.nodes[1].kill();
+        stream.end().await
+    });
+    assert_eq!(end, Err(grpc::Error::Status(14, "etcdserver: no leader".to_owned())));
 }
 
 /// Runs a script with the members' URLs in `ETCDCTL_ENDPOINTS`, and returns its output.

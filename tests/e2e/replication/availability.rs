@@ -3,6 +3,7 @@
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::harness::*;
@@ -28,6 +29,46 @@ fn member_without_a_leader_ends_its_watches() {
     assert!(event_source(node).any(|line| line.starts_with("retry: ")), "it retries after a 200");
     cluster.nodes[1].start();
     wait_for("a new watch", || event_source(&cluster.nodes[0]).find(|line| line == "event: progress"));
+}
+
+/// Sends a POST in the background. The thread returns its status.
+fn post_later(node: &Node, path: &'static str) -> JoinHandle<u16> {
+    let port = node.port;
+    thread::spawn(move || request("POST", port, path, b"").unwrap().status)
+}
+
+/// Starts two members. At the first one, lease 1 holds the lock `job`, and lease 2 waits for it.
+fn start_with_lock_waiter(request_timeout: &str) -> (Cluster, JoinHandle<u16>) {
+    let mut cluster = Cluster::with_flags(2, &["--request-timeout", request_timeout]);
+    cluster.start_all();
+    let node = &cluster.nodes[0];
+    for path in ["/v1/leases?ttl=5m&id=1", "/v1/leases?ttl=5m&id=2", "/v1/locks/job?lease=1"] {
+        assert!(request("POST", node.port, path, b"").unwrap().status < 300);
+    }
+    let waiter = post_later(node, "/v1/locks/job?lease=2&wait=1m");
+    wait_for("the waiter", || node.get("v1/kv/job/2").ok().filter(|queued| queued.status == 200));
+    (cluster, waiter)
+}
+
+#[test]
+fn lock_requests_outlast_a_short_outage() {
+    let (mut cluster, waiter) = start_with_lock_waiter("30s");
+    let reports = cluster.nodes[0].log().matches("no leader or has lagged behind").count();
+    cluster.nodes[1].kill();
+    cluster.nodes[0].wait_logged("no leader or has lagged behind", reports + 1);
+    let latecomer = post_later(&cluster.nodes[0], "/v1/locks/other?lease=1");
+
+    cluster.nodes[1].start();
+    assert_eq!(request("DELETE", cluster.nodes[0].port, "/v1/locks/job?lease=1", b"").unwrap().status, 204);
+    assert_eq!([waiter, latecomer].map(|client| client.join().unwrap()), [200, 200]);
+}
+
+/// The waiter would not see the release, and would hold the lock without knowing.
+#[test]
+fn cut_off_member_ends_the_wait_for_a_lock() {
+    let (mut cluster, waiter) = start_with_lock_waiter("3s");
+    cluster.nodes[1].kill();
+    assert_eq!(waiter.join().unwrap(), 504);
 }
 
 /// A gRPC balancer uses a connection only after the server's first HTTP/2 frame.

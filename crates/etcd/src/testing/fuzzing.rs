@@ -55,8 +55,15 @@ impl Connection {
         let method = Method::of_gateway(path).expect("the path exists");
         let run = async |input: CallInput<'_>, count: usize| {
             let (etcd, encoding, request_bytes_max) = (self.0.clone(), Encoding::Json, method.request_bytes_max());
-            let call =
-                GrpcCall { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: true };
+            let call = GrpcCall {
+                etcd,
+                encoding,
+                input,
+                request_bytes_max,
+                is_txn: method.is_txn(),
+                is_keep_alive: method.is_keep_alive(),
+                needs_leader: true,
+            };
             match (method.run)(call, &mut method.operation.into()).await.expect(path) {
                 CallResponse::Response(response) => vec![response],
                 CallResponse::Stream(responses) => {
@@ -105,8 +112,15 @@ pub fn call(bytes: &[u8]) {
         let Connection(etcd) = Connection::new(member.service.clone(), caller);
         let served = async {
             let request_bytes_max = method.request_bytes_max();
-            let call =
-                GrpcCall { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: false };
+            let call = GrpcCall {
+                etcd,
+                encoding,
+                input,
+                request_bytes_max,
+                is_txn: method.is_txn(),
+                is_keep_alive: method.is_keep_alive(),
+                needs_leader: false,
+            };
             if let Ok(CallResponse::Stream(responses)) = (method.run)(call, &mut method.operation.into()).await {
                 responses.count().await;
             }

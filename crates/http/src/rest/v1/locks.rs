@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::{Method, StatusCode};
 use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::{Borrowed, Lock};
-use raftkv_store::{LockKey, Rejection, Revisioned};
+use raftkv_store::{LockKey, Revisioned};
 
 use super::fields::borrow;
 use super::{ApiRequest, HandlerResult, Success};
@@ -38,14 +38,15 @@ async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     let description = request.parameters.bytes("value").unwrap_or_default().into_owned();
     let lease = lease(&mut request)?;
 
-    // A period lasts until the member's availability changes.
-    let period = request.api.availability.period();
-    if !period.is_available {
-        return Err(ApiError::write_failed(raftkv_store::Error::NotApplied(Rejection::NoLeader)));
-    }
-    // The wait ends if this member becomes unavailable, because it would not see the release. The
-    // outcome is then unknown: the lease may already be in the queue.
-    let acquire = period.ended.run_until_cancelled(request.kv.try_lock(name, lease, description.clone().into(), wait));
+    // The wait ends if this member is cut off, because it would not see the release. The outcome is
+    // then unknown: the lease may already be in the queue.
+    let acquire = async {
+        tokio::select! {
+            biased;
+            acquired = request.kv.try_lock(name, lease, description.clone().into(), wait) => Some(acquired),
+            () = request.api.until_cut_off() => None,
+        }
+    };
     let acquired = request.client.wait(acquire).await.flatten();
     let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_store::Error::Unknown))?;
     let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
