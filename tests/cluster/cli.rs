@@ -6,7 +6,7 @@ use std::process::Stdio;
 use raftkv_client::{Op, Txn};
 use serde_json::json;
 
-use crate::harness::{Cluster, KillOnDrop, block_on, must_run, raftkv, wait_for};
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, must_run, raftkv, wait_for};
 use crate::shell::Shell;
 
 #[test]
@@ -99,6 +99,16 @@ fn lease_is_listed_until_it_is_revoked() {
     shell.must_fail(&format!("lease get {id}"), 1, &["there is no lease"]);
 }
 
+/// Waits until a member has served this many lease requests since its start.
+fn wait_for_lease_requests(node: &Node, count_min: u64) {
+    let requests = r#"raftkv_requests_total{protocol="http",operation="lease",outcome="ok"}"#;
+    wait_for("the renewals", || {
+        let metrics = node.get("metrics").ok()?.text();
+        let count: u64 = metrics.lines().find_map(|line| line.strip_prefix(requests))?.trim().parse().unwrap();
+        (count >= count_min).then_some(())
+    });
+}
+
 #[test]
 fn keep_alive_renews_until_the_lease_is_revoked() {
     let cluster = Cluster::start(1);
@@ -107,17 +117,31 @@ fn keep_alive_renews_until_the_lease_is_revoked() {
     let id = granted.trim();
     let mut renew = raftkv(&["lease", "renew", id, "--keep-alive", "--endpoints", &node.endpoint()]);
     let mut renew = KillOnDrop(renew.stderr(Stdio::piped()).spawn().unwrap());
-    let requests = r#"raftkv_requests_total{protocol="http",operation="lease",outcome="ok"}"#;
-    wait_for("the grant and two renewals", || {
-        let metrics = node.get("metrics").unwrap().text();
-        let count: u64 = metrics.lines().find_map(|line| line.strip_prefix(requests))?.trim().parse().unwrap();
-        (count >= 3).then_some(())
-    });
+    // The grant and two renewals.
+    wait_for_lease_requests(node, 3);
 
     shell.must_run(&format!("lease revoke {id}"));
     assert_eq!(wait_for("the exit", || renew.0.try_wait().unwrap()).code(), Some(1));
     let error = std::io::read_to_string(renew.0.stderr.take().unwrap()).unwrap();
     assert!(error.contains("there is no lease"), "{error}");
+}
+
+/// The lease's countdown pauses during the outage, which lasts longer than its TTL.
+#[test]
+fn keep_alive_outlasts_an_outage() {
+    let mut cluster = Cluster::start(1);
+    let granted = Shell::new(&cluster).must_run("lease grant 4s");
+    let node = &mut cluster.nodes[0];
+    let mut renew = raftkv(&["lease", "renew", granted.trim(), "--keep-alive", "--endpoints", &node.endpoint()]);
+    let mut renew = KillOnDrop(renew.stderr(Stdio::piped()).spawn().unwrap());
+    wait_for_lease_requests(node, 2);
+
+    node.kill();
+    let warning = BufReader::new(renew.0.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
+    assert!(warning.ends_with("; retrying"), "{warning}");
+    node.start();
+    wait_for_lease_requests(node, 2);
+    assert_eq!(renew.0.try_wait().unwrap(), None);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raftkv_client::Client;
+use raftkv_client::{Client, Error};
 use raftkv_config::values::duration;
 use serde_json::json;
 
@@ -25,7 +25,7 @@ pub enum LeaseCommand {
         #[command(flatten)]
         id: LeaseIdArg,
 
-        /// Keep renewing it until this command is stopped, or the lease is lost
+        /// Keep renewing it until this command is stopped, or the lease has ended
         #[arg(long)]
         keep_alive: bool,
     },
@@ -53,8 +53,7 @@ impl ClientCommand for CommandGroup<LeaseCommand> {
             }
             LeaseCommand::Renew { id: LeaseIdArg { id }, keep_alive } => {
                 if keep_alive {
-                    let lost = client.keep_alive(id).await?;
-                    return Err(lost.await.into());
+                    return Err(renew_until_ended(client, id).await.into());
                 }
                 client.renew(id).await?;
                 out.result(&json!({ "lease": id }), "")
@@ -69,6 +68,23 @@ impl ClientCommand for CommandGroup<LeaseCommand> {
                 let plain: Vec<String> = ids.iter().map(u64::to_string).collect();
                 out.result(&json!({ "leases": ids }), &plain.join("\n"))
             }
+        }
+    }
+}
+
+/// Renews a lease until the cluster reports its end or rejects this client, and returns that error.
+///
+/// A lease can outlast any outage, because its countdown pauses without a leader. But if no endpoint
+/// has ever responded, the endpoints are probably wrong.
+async fn renew_until_ended(client: &Client, id: u64) -> Error {
+    loop {
+        // Each `keep_alive` begins with an ordinary request, which warns of the outage.
+        let error = match client.keep_alive(id).await {
+            Ok(lost) => lost.await,
+            Err(error) => error,
+        };
+        if !matches!(error, Error::NotApplied(_) | Error::Unknown(_)) || client.is_unreachable() {
+            return error;
         }
     }
 }
