@@ -14,8 +14,11 @@ from . import pages
 from .go import build_go, warm_up
 from .servers import HOME
 
-# A fault outlasts the locks' TTL of 10 s. The load then continues while the cluster recovers.
+# Most faults outlast the locks' TTL of 10 s. The load then continues while the cluster recovers.
 FAULT_SECONDS = 15
+# A short stall ends before the request timeout. A long one outlasts several of them.
+SHORT_SECONDS = 3
+LONG_SECONDS = 30
 RECOVERY_SECONDS = 5
 # Writes per second, and reads per second.
 RATE = 20
@@ -25,7 +28,7 @@ PAUSE_SECONDS = 0.18
 
 # The keys are those of `fault` in clients/faults.go.
 SLOW_DISK = {"sync_millis": 200}
-STALLED_DISK = {"sync_millis": 1000 * FAULT_SECONDS}
+STALLED_DISK = {"sync_millis": 1000 * LONG_SECONDS}
 DELAYED_LINK = {"round_trip_millis": 200}
 # The writes need 160 kbit/s for each follower. So the link suffices for a follower, but not for the leader.
 NARROW_LINK = {"kilobits_per_second": 256}
@@ -41,6 +44,9 @@ class Row(NamedTuple):
     fault: dict
     positions: tuple
     is_follower_down: bool = False
+    seconds: int = FAULT_SECONDS
+    # The fault reaches the members in the order of `positions`, at this interval.
+    gap_seconds: float = 0
 
 
 ROWS = {
@@ -51,6 +57,14 @@ ROWS = {
     "stalled-disk-follower": Row("Stalled disk, one follower", STALLED_DISK, FOLLOWER),
     "stalled-disk-all": Row("Stalled disk, all members", STALLED_DISK, ALL),
     "stalled-disk-one-down": Row("Stalled disk, one follower; the other is down", STALLED_DISK, FOLLOWER, True),
+    "two-stalls-follower-first": Row("Stalled disks in turn: follower, leader", STALLED_DISK, (1, 0), gap_seconds=0.3),
+    "two-stalls-leader-first": Row("Stalled disks in turn: leader, follower", STALLED_DISK, (0, 1), gap_seconds=0.3),
+    "short-stall-leader": Row("Disk stalled for 3 s, leader", STALLED_DISK, LEADER, seconds=SHORT_SECONDS),
+    "short-stall-follower": Row("Disk stalled for 3 s, one follower", STALLED_DISK, FOLLOWER, seconds=SHORT_SECONDS),
+    "short-stall-all": Row("Disk stalled for 3 s, all members", STALLED_DISK, ALL, seconds=SHORT_SECONDS),
+    "long-stall-leader": Row("Disk stalled for 30 s, leader", STALLED_DISK, LEADER, seconds=LONG_SECONDS),
+    "long-stall-follower": Row("Disk stalled for 30 s, one follower", STALLED_DISK, FOLLOWER, seconds=LONG_SECONDS),
+    "long-stall-all": Row("Disk stalled for 30 s, all members", STALLED_DISK, ALL, seconds=LONG_SECONDS),
     "delayed-link-leader": Row("Delayed link, leader", DELAYED_LINK, LEADER),
     "delayed-link-follower": Row("Delayed link, one follower", DELAYED_LINK, FOLLOWER),
     "delayed-link-followers": Row("Delayed link, both followers", DELAYED_LINK, FOLLOWERS),
@@ -98,15 +112,15 @@ def measure(bench, system, row, name):
 def load_and_inject(cluster, row, fault_file):
     if row.is_follower_down:
         leader_first(cluster)[-1].stop()
-    with warm_up(cluster, f"-duration={FAULT_SECONDS + RECOVERY_SECONDS}s", f"-rate={RATE}", "application") as load:
+    with warm_up(cluster, f"-duration={row.seconds + RECOVERY_SECONDS}s", f"-rate={RATE}", "application") as load:
         nodes = leader_first(cluster)
         first_term = cluster.term(nodes[0])
         slow_nodes = [nodes[position] for position in row.positions]
         load.start()
         if row.fault is SHORT_OF_CPU:
-            throttle(slow_nodes)
+            throttle(row, slow_nodes)
         else:
-            inject(row.fault, slow_nodes, fault_file)
+            inject(row, slow_nodes, fault_file)
         values = load.results()
     for node in nodes:
         if node.has_exited():
@@ -119,21 +133,24 @@ def leader_first(cluster):
     return sorted((node for node in cluster.nodes if node.is_running()), key=lambda node: node is not leader)
 
 
-def inject(fault, nodes, fault_file):
+def inject(row, nodes, fault_file):
     """Returns at the end of the fault. Fails unless it has delayed a sync or a packet of each node."""
     members = [{"pid": node.process.pid, "address": node.proxied_address()} for node in nodes]
     draft = fault_file.with_suffix(".draft")
-    draft.write_text(json.dumps(fault | {"members": members, "end_millis": int(1000 * (time.time() + FAULT_SECONDS))}))
-    draft.rename(fault_file)
-    time.sleep(FAULT_SECONDS)
+    end = time.time() + row.seconds
+    for count in range(1 if row.gap_seconds else len(members), len(members) + 1):
+        draft.write_text(json.dumps(row.fault | {"members": members[:count], "end_millis": int(1000 * end)}))
+        draft.rename(fault_file)
+        time.sleep(row.gap_seconds)
+    time.sleep(end - time.time())
     for node in nodes:
         if not fault_file.with_suffix(f".fault.{node.process.pid}").exists():
             raise Failed(f"the fault has not reached {node.name}")
 
 
-def throttle(nodes):
+def throttle(row, nodes):
     """Returns at the end of the fault."""
-    end = time.monotonic() + FAULT_SECONDS
+    end = time.monotonic() + row.seconds
     while time.monotonic() < end:
         for signal_number, seconds in ((signal.SIGSTOP, PAUSE_SECONDS), (signal.SIGCONT, RUN_SECONDS)):
             for node in nodes:
@@ -153,9 +170,9 @@ def describe(names, results):
         for position, (system, values) in enumerate(results.items()):
             cells = [cell(values.get(f"{name}-{metric}")) for metric in COLUMNS]
             lines.append(["" if position else ROWS[name].title, system, *cells])
-    seconds = FAULT_SECONDS + RECOVERY_SECONDS
-    text = f"A run has {RATE * seconds} writes and as many reads in {seconds} s, and the fault lasts for the first "
-    text += f"{FAULT_SECONDS} s. Each running member has a watcher and a lock holder.\n\n"
+    text = f"A fault lasts {FAULT_SECONDS} s, unless its row says otherwise. A run has {RATE} writes and as many reads "
+    text += f"per second, until {RECOVERY_SECONDS} s after the fault. Each running member has a watcher and a lock "
+    text += "holder.\n\n"
     return text + pages.table(["", "system", *COLUMNS.values()], lines)
 
 
