@@ -7,10 +7,11 @@ use fastrand::Rng;
 use futures_util::future::join;
 use raftkv_cluster::MemberId;
 use raftkv_store::testing::caller;
-use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op, Rejection};
+use raftkv_store::{ApplyError, Block, ChangeFailure, ClusterChange, Error, LeaseOption, Op, Rejection};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::latency::round_trips::{ROUND_TRIP, check_cluster, service};
+use crate::world::host::member;
 use crate::world::{Millis, Shared, lock};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -135,7 +136,7 @@ fn term(world: &Shared) -> u64 {
 async fn stall_in_turn(world: &Shared, stalls: &[(u64, Millis)]) -> Result<(), String> {
     let members = lock(world).running();
     let (first_leader, first_term) = (leader(world), term(world));
-    let member = |distance| (first_leader - 1 + distance) % members.len() as u64 + 1;
+    let member_at = |distance| (first_leader - 1 + distance) % members.len() as u64 + 1;
     let lease = open_lease(world, first_leader).await;
 
     let mut millis = 1000;
@@ -143,8 +144,8 @@ async fn stall_in_turn(world: &Shared, stalls: &[(u64, Millis)]) -> Result<(), S
     for &(distance, gap_millis) in stalls {
         millis += gap_millis;
         times.push(millis);
-        let id = member(distance);
-        lock(world).after(millis, move |world| drop(world.host(id).hung.send_replace(true)));
+        let id = member_at(distance);
+        lock(world).after(millis, move |world| world.host(id).hung.send_modify(|is_hung| *is_hung = true));
     }
     let majority_millis = times[members.len() / 2];
     let leader_millis = stalls.iter().position(|(distance, _)| *distance == 0).map(|position| times[position]);
@@ -152,7 +153,7 @@ async fn stall_in_turn(world: &Shared, stalls: &[(u64, Millis)]) -> Result<(), S
 
     let clients = async {
         for round in 0.. {
-            let (world, at) = (world.clone(), member(round));
+            let (world, at) = (world.clone(), member_at(round));
             tokio::spawn(async move { join(put(&world, at), renew(&world, at, lease)).await });
             sleep(Duration::from_millis(100)).await;
         }
@@ -248,11 +249,14 @@ async fn write_waits_for_a_hung_disk_until_its_timeout() {
         let revision = service(world, leader).position().revision;
 
         let request_timeout = lock(world).settings.request_timeout;
+        let log = lock(world).process_mut(hung).handle.clone();
+        let change = tokio::spawn(async move { log.reconfigure(ClusterChange::Add(member(4))).await });
         for waits in [true, false] {
             let began = Instant::now();
             assert_eq!(put(world, hung).await, Err(Error::NotApplied(Rejection::DiskHung)));
             assert_eq!(began.elapsed() >= request_timeout, waits, "{:?}", began.elapsed());
         }
+        assert_eq!(change.await.unwrap(), Err(ChangeFailure::Rejected(Rejection::DiskHung)));
         set_hung(world, hung, false);
         sleep(Duration::from_secs(1)).await;
         put(world, hung).await.unwrap();

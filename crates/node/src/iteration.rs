@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::{ClusterChange, Failure, JoinRequest, Rejection};
-use raftkv_cluster::ClusterId;
+use raftkv_cluster::{ClusterId, MemberId};
 use raftkv_wal::Append;
 use tracing::{debug, info, warn};
 
@@ -46,11 +46,11 @@ impl<A: Send + 'static> Node<A> {
         // The next steps forward requests to the leader.
         self.note_leadership();
         self.note_full_followers();
-        // A write that stays here until its deadline is certainly not applied.
+        // A request that stays here until its deadline is certainly not applied.
         if !self.hung_disk.hangs() {
             self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
+            self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
         }
-        self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
         self.queries.send(&self.core, &mut self.reads, now);
         // Reads wait for the cluster ID, because a reader may need it.
         if self.members.cluster_id().is_some() {
@@ -216,7 +216,13 @@ impl<A: Send + 'static> Node<A> {
         let now = self.now;
         self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.wal, now);
         for message in snapshot_messages {
-            self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
+            let to = MemberId(message.to);
+            if self.peer_table.get(to).health.is_hung {
+                // The transfer would stall, so it fails without a copy of the state.
+                self.snapshotter.sender.on_sent(to, false, &mut self.core, now);
+            } else {
+                self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
+            }
         }
         let published = self.commits.published();
         // The entries found at startup may have listed other members. Update the connections once

@@ -346,7 +346,7 @@ impl<A: Send + 'static> Node<A> {
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
                 Some(outcome) = self.fetcher.done() => self.on_fetched(outcome),
-                // Clients can keep the next branch ready, so the rare events must come before it.
+                // Clients can keep the next two branches ready, so the rare events come before them.
                 Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
                 Some(event) = self.peer_events.recv() => self.on_peer(event)?,
                 () = self.queries.forward_response(self.settings.id) => {}
@@ -464,15 +464,13 @@ impl<A: Send + 'static> Node<A> {
         self.metrics.raft_is_learner.set(is_learner.into());
     }
 
-    /// Fails the writes, reads and queries that have reached their deadline.
+    /// Fails the requests that have reached their deadline.
     fn expire_requests(&mut self) {
         self.queries.tick(self.now);
-        let why = match self.election.leader() {
-            _ if self.hung_disk.hangs() => Rejection::DiskHung,
-            None => Rejection::NoLeader,
-            Some(_) => Rejection::Busy,
-        };
-        self.proposals.expire(self.now, why);
+        let hung_disk = self.hung_disk.hangs().then_some(Rejection::DiskHung);
+        let why = if self.election.leader().is_none() { Rejection::NoLeader } else { Rejection::Busy };
+        self.proposals.expire(self.now, hung_disk.unwrap_or(why));
+        self.changes.expire(self.now, hung_disk.unwrap_or(Rejection::NoLeader));
         let reads = self.reads.expire(self.now);
         if reads > 0 {
             self.metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason: "read" }).inc_by(reads);

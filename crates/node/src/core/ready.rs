@@ -14,8 +14,9 @@ use raftkv_wal::Append;
 use super::disk_writes::DiskWrites;
 use super::{Configuration, Core, Restoring, Vote, WaitingMessages};
 
-/// The most batches of messages that wait for the disk. Beyond it, the oldest one is dropped, as if
-/// the network had lost it. Only a hung disk gets there: its member keeps responding to the leader.
+/// The most batches of messages that wait for the disk. A member with a hung disk would otherwise
+/// queue responses for ever. At the limit, a new batch replaces the last one, as if the network had
+/// lost that. The older ones stay, because a slow disk releases them first.
 pub(super) const WAITING_BATCHES_MAX: usize = 1024;
 
 /// What the caller must do after an iteration.
@@ -183,7 +184,7 @@ impl Core {
             extend(&mut effects.messages, messages);
         } else {
             if self.waiting_messages.len() == WAITING_BATCHES_MAX {
-                self.waiting_messages.pop_front();
+                self.waiting_messages.pop_back();
             }
             self.waiting_messages.push_back(WaitingMessages { disk_write, messages });
         }

@@ -499,7 +499,7 @@ fn follower_acks_heartbeats_while_it_writes() {
 
 /// The leader keeps sending to a follower with a hung disk, for days if need be.
 #[test]
-fn hung_follower_keeps_only_its_newest_responses() {
+fn hung_follower_keeps_its_first_and_last_responses() {
     let mut core = Disk::default().start(1, &[1, 2, 3]);
     let mut disk_writes = Vec::new();
     for number in 0..=ready::WAITING_BATCHES_MAX {
@@ -509,7 +509,8 @@ fn hung_follower_keeps_only_its_newest_responses() {
     }
     core.persisted(disk_writes[0].number);
     let responses = core.handle_ready().messages;
-    assert_eq!((responses.len(), &responses[0].context[..]), (ready::WAITING_BATCHES_MAX, &b"1"[..]));
+    let contexts = Vec::from_iter(responses.iter().map(|response| &response.context[..]));
+    assert!(matches!(contexts[..], [b"0", .., b"1022", b"1024"]), "{} responses", contexts.len());
 }
 
 /// A commit causes no message of its own. It goes out with the next entries, or when the caller

@@ -193,7 +193,7 @@ impl DurableLog {
     }
 
     /// Records which of the `voters` follow this member and have a full disk, and how many others
-    /// are unreachable.
+    /// have `failed`: they are unreachable, or have a hung disk.
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
     /// store. Such writes could not commit, and would block a later deletion behind them.

@@ -413,17 +413,17 @@ impl Changes {
         }
     }
 
-    /// Fails changes that have timed out. The leader also proposes its own address and profiles.
+    /// Proposes the leader's own address, and the members' profiles.
     pub fn tick(&mut self, core: &mut Core, members: &Members, now: Tick) {
-        self.expire(now);
         self.request_own_move(core, members, now);
         self.propose_profile(core, members);
     }
 
-    fn expire(&mut self, now: Tick) {
+    /// Fails the changes that have timed out. `why` is the reason for those never proposed.
+    pub fn expire(&mut self, now: Tick, why: Rejection) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
-            let failure = match waiting.attempts.failure(Rejection::NoLeader) {
+            let failure = match waiting.attempts.failure(why) {
                 Failure::Rejected(rejection) => ChangeFailure::Rejected(rejection),
                 Failure::Unknown => ChangeFailure::Unknown,
             };

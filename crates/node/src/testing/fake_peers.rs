@@ -12,7 +12,9 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl};
-use raftkv_transport::{ForwardError, ForwardFuture, MessageHeader, OutgoingSnapshot, Packet, PeerEvent, Peers};
+use raftkv_transport::{
+    ForwardError, ForwardFuture, MessageHeader, OutgoingSnapshot, Packet, PeerEvent, Peers, ReportedHealth,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -33,6 +35,8 @@ pub struct FakePeersState {
     pub up: BTreeSet<u64>,
     /// Members without a log, which need a snapshot, and how many transfers to them fail.
     pub without_log: BTreeMap<u64, u32>,
+    /// Members that report a hung disk.
+    pub hung: BTreeSet<u64>,
     /// Members that report watchers.
     pub watched: BTreeSet<u64>,
     /// Members that always lack the newest entries.
@@ -116,7 +120,11 @@ impl FakePeers {
 
     /// Sends a message from a healthy member.
     pub fn deliver(&self, message: Message) {
-        let header = MessageHeader { term: message.term, ..MessageHeader::default() };
+        self.deliver_with(ReportedHealth::default(), message);
+    }
+
+    fn deliver_with(&self, health: ReportedHealth, message: Message) {
+        let header = MessageHeader { term: message.term, health, ..MessageHeader::default() };
         self.emit(PeerEvent::Message(Packet { header, message }));
     }
 
@@ -200,7 +208,8 @@ impl Peers for FakePeers {
             {
                 tag_watchers(response);
             }
-            response.into_iter().for_each(|response| self.deliver(response));
+            let health = ReportedHealth { is_hung: self.state().hung.contains(&message.to), ..Default::default() };
+            response.into_iter().for_each(|response| self.deliver_with(health, response));
         }
     }
 

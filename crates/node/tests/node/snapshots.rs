@@ -190,6 +190,23 @@ async fn failed_snapshot_is_sent_again_later() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hung_member_gets_its_snapshot_once_it_recovers() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy { log_bytes: 800, ..policy(10) });
+    node.lead().await;
+    node.write_up_to(31).await;
+    node.others.state().without_log.insert(4, 0);
+    node.others.state().hung.insert(4);
+    node.handle.reconfigure(ClusterChange::Add(member(4))).await.unwrap();
+    node.write_up_to(node.status().await.commit + 1).await;
+    sleep(200 * TICK).await;
+    assert_eq!(node.others.state().snapshots, []);
+
+    node.others.state().hung.clear();
+    sleep(60 * TICK).await;
+    assert_eq!(node.others.state().snapshots.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_snapshot_is_taken_again_after_10_s() {
     let node = TestNode::start(&MemoryDisk::new(), 1, policy(10));
     node.lead().await;

@@ -143,7 +143,7 @@ impl<'a> Evidence<'a> {
     fn health(&self, id: MemberId) -> MemberHealth {
         let self_reported = self.reports.get(&id).map(|report| report.health);
         match (self_reported, self.lag(id)) {
-            // A member with a hung disk ignores heartbeats, so only its own report has the cause.
+            // A member whose new term waits for a hung disk looks unreachable to the leader.
             (Some(own), _) if own != MemberHealth::Healthy => own,
             (_, Some(lag)) => lag.health,
             (Some(own), None) => own,

@@ -151,7 +151,7 @@ impl Metrics {
             wal_segments: add(to, "wal_segments", "WAL segments on disk"),
             wal_disk_full: add(to, "wal_disk_full", "1 while there is no disk space to preallocate a WAL segment"),
             disk_free_bytes: add(to, "disk_free_bytes", "Free space on the disk of the data directory"),
-            wal_disk_hung: add(to, "wal_disk_hung", "1 while the disk hangs and writes are rejected"),
+            wal_disk_hung: add(to, "wal_disk_hung", "1 while the disk hangs"),
             peer_up: add(to, "peer_up", "1 while this member is connected to a peer"),
             peer_sent_bytes: add(to, "peer_sent_bytes", "Bytes sent to a peer"),
             peer_received_bytes: add(to, "peer_received_bytes", "Bytes received from a peer"),

@@ -348,7 +348,7 @@ pub struct WalStatus {
     pub queued_bytes: u64,
     /// Whether the disk lacks space for a spare segment.
     pub full: bool,
-    /// Whether the disk hangs, so that the member rejects writes.
+    /// Whether the disk hangs, so that writes at the member wait or fail.
     pub hung: bool,
     /// Number of frames that were synced since the start.
     pub syncs: u64,
