@@ -152,6 +152,7 @@ impl Setup {
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
+        tokio::spawn(service.clone().lead());
         if self.tls.secures(Port::Client) || self.tls.secures(Port::Peer) {
             tokio::spawn(self.certificates.clone().report_to(service.clone()));
         }

@@ -115,6 +115,7 @@ impl Server {
         let service = other_member.clone().quota(quota_bytes);
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
+        tokio::spawn(service.clone().lead());
         let (commits, committed) = channel::commit_channel();
         tokio::spawn(applier.run(committed));
         let (mode, mode_set) = watch::channel(Mode::Apply);

@@ -149,8 +149,8 @@ impl fmt::Debug for Service {
 }
 
 impl Service {
-    /// Returns the service of member `id`. The caller must also spawn [`Service::run`]. Otherwise
-    /// watches do not wake and leases do not expire.
+    /// Returns the service of member `id`. The caller must also spawn [`Service::run`] and
+    /// [`Service::lead`]. Otherwise watches do not wake and leases do not expire.
     pub fn new(id: MemberId, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
         let large_writes = Arc::new(LargeWrites::new(log.clone()));
@@ -203,17 +203,12 @@ impl Service {
         Service { lacks_users: Arc::new(Preemptible::new(lacks_users.into())), ..self }
     }
 
-    /// Wakes watchers, monitors the quota, and renews tokens. While this member leads, it also
-    /// writes ticks and renews leases.
+    /// Wakes watchers, monitors the quota, and renews tokens.
     ///
     /// These jobs share a task, and so tokio's budget of operations per turn, which one busy job can
     /// use up. Unless it is `biased`, `join!` lets each job go first in turn.
     pub async fn run(&self) {
-        let lead = |term| async move {
-            tokio::join!(ticks::run(&self.log, term), renewals::run(&self.log, term));
-        };
         tokio::join!(
-            self.log.while_leading(lead),
             watch::dispatch(&self.log, &self.watchers),
             watch::release_backlog(&self.log, &self.watchers),
             self.quota.monitor(&self.log),
@@ -221,6 +216,17 @@ impl Service {
             self.logins.notify_revocations(&self.log, &self.watchers),
             self.audit.write_summaries(),
         );
+    }
+
+    /// Renews and expires leases whenever this member leads. Returns when the member stops.
+    ///
+    /// It needs a task of its own, so that no renewal waits while thousands of watchers are woken.
+    pub async fn lead(self) {
+        let log = &self.log;
+        log.while_leading(|term| async move {
+            tokio::join!(ticks::run(log, term), renewals::run(log, term));
+        })
+        .await;
     }
 
     /// Returns the store's time. See [`Handle::now`] for its precision.

@@ -80,7 +80,7 @@ mod tests {
         let mut cluster = TestCluster::start_comparing(3, |store: &Store| store.expect_loaded().clone());
         let leader = cluster.leader().await;
         let service = Service::new(leader, cluster.handle(leader), 1024);
-        let mut background = pin!(service.run());
+        let mut background = pin!(async { tokio::join!(service.run(), service.clone().lead()) });
         let mut wake_ups = 0;
         let counted = poll_fn(|context| {
             wake_ups += 1;

@@ -38,8 +38,7 @@ impl Cluster {
     }
 
     fn start_service(&mut self, id: MemberId) {
-        let service = self.service(id);
-        self.services.spawn(async move { service.run().await });
+        self.services.spawn(self.service(id).lead());
     }
 
     async fn leader(&mut self) -> MemberId {

@@ -310,7 +310,7 @@ pub async fn dispatch(log: &Handle<Store>, watchers: &Watchers) {
         if changes.changed().await.is_err() {
             return;
         }
-        // Writers can keep this loop busy, and the leader's renewals run in the same task.
+        // Writers can keep this loop busy, and other jobs run in the same task.
         while dispatch_some(log, watchers) || changes.has_changed().unwrap_or(false) {
             tokio::task::yield_now().await;
             changes.mark_unchanged();

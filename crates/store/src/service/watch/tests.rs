@@ -403,7 +403,7 @@ impl Wake for FastWriter {
     }
 }
 
-/// The leader's renewals run in the same task.
+/// The quota's monitor and the renewal of tokens run in the same task.
 #[tokio::test]
 async fn dispatcher_yields_while_writers_keep_it_busy() {
     let store = Arc::new(Fixture::new());
