@@ -262,7 +262,7 @@ impl<A: Send + 'static> Node<A> {
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
             backlog: UncommittedBacklog::new(request_ticks),
-            reads: Reads::new(id, boot),
+            reads: Reads::new(id, boot, election_ticks as u64),
             queries: Queries::new(boot, election_ticks as u64, io.query_channel),
             commits: Commits::new(io.commit_channel, applied),
             hung_service: HungService::new(election_ticks as u64, request_ticks, settings.tick),

@@ -6,7 +6,12 @@
 //!
 //! Reads that arrive while a request is open share the next one. It is sent when the response
 //! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
-//! not wait for the round trip of another.
+//! not wait for the round trip of another. Once the oldest open request is older than 16 ms, the
+//! wait is an eighth of its age. That leaves about eight requests in flight, however long the delay.
+//!
+//! An open stream loses no message, so a repeat would only add to the congestion that delays the
+//! response. The node repeats a request if the leader changes, if a stream to or from the leader
+//! breaks or opens, and otherwise after an election timeout.
 //!
 //! While responses arrive within those 2 ms, a leader is *thrifty*: it asks only a quorum to
 //! confirm its leadership. It asks all followers again if that takes 2 ms, and on each tick.
@@ -27,17 +32,22 @@ use crate::timer::{Tick, Timer};
 /// Maximum number of reads waiting for the leader. Further reads are rejected as busy.
 const READS_MAX: usize = 65_536;
 
-/// How long new reads wait for the response to an open request.
+/// How long new reads wait for the response to an open request, unless responses are slow.
 ///
 /// The simulation's `tiny` value is longer. Its round trips take at least 2 ms, so it would
 /// otherwise never make a thrifty request.
 const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
+
+/// If responses are slow, new reads wait for the age of the oldest open request, divided by this.
+const REQUESTS_PER_ROUND_TRIP: u32 = 8;
 
 /// The pending reads, in arrival order. Deadlines and `now` are in ticks.
 #[derive(Default)]
 pub struct Reads {
     node: MemberId,
     boot: u64,
+    /// The minimum election timeout, after which an unanswered request is repeated.
+    timeout_ticks: u64,
     /// Reads that have no read index yet.
     waiting: VecDeque<PendingRead>,
     /// The number of the last read-index request.
@@ -48,6 +58,9 @@ pub struct Reads {
     awaited: u64,
     /// The last request, unless the leader has changed since.
     sent: Option<SentRequest>,
+    /// When the open requests were sent, oldest first. Their intervals grow with the age of the
+    /// first one until a repeat clears them, so there are rarely more than 100.
+    open: VecDeque<Instant>,
     timer: Timer,
     confirmed: VecDeque<Confirmed>,
 }
@@ -60,13 +73,14 @@ struct Confirmed {
 
 struct SentRequest {
     tick: Tick,
-    /// When the next request may be sent, even if this one has no response yet.
+    /// When this request counts as lost. A late response still serves its reads.
+    lost_at: Tick,
+    /// When a request for new reads may be sent, even if this one has no response yet.
     due: Instant,
-    /// Whether the next request waits for this one, at most until the next tick. A late response
-    /// still serves its reads.
+    /// Whether the next request waits for this one, at most until `lost_at`.
     blocks_next: bool,
     is_thrifty: bool,
-    /// Whether the response has arrived before `due`.
+    /// Whether the response has arrived within [`WAIT_MILLIS_MAX`].
     was_quick: bool,
 }
 
@@ -78,8 +92,8 @@ struct PendingRead {
 }
 
 impl Reads {
-    pub fn new(node: MemberId, boot: u64) -> Self {
-        Reads { node, boot, ..Reads::default() }
+    pub fn new(node: MemberId, boot: u64, timeout_ticks: u64) -> Self {
+        Reads { node, boot, timeout_ticks, ..Reads::default() }
     }
 
     pub fn len(&self) -> usize {
@@ -161,10 +175,8 @@ impl Reads {
     }
 
     /// Returns the context of the read-index request to send now, if one is needed.
-    ///
-    /// A request may get lost, so the node retries on the next tick.
     fn next_request(&self, now: Tick) -> Option<RequestId> {
-        let is_blocked = self.sent.as_ref().is_some_and(|sent| sent.blocks_next && sent.tick == now);
+        let is_blocked = self.sent.as_ref().is_some_and(|sent| sent.blocks_next && now < sent.lost_at);
         if self.newest_awaited().is_none() || is_blocked {
             return None;
         }
@@ -174,8 +186,15 @@ impl Reads {
     /// Records that the next request was sent.
     fn requested(&mut self, now: Tick, is_thrifty: bool) {
         self.last_request += 1;
-        let due = Instant::now() + Duration::from_millis(WAIT_MILLIS_MAX.get());
-        self.sent = Some(SentRequest { tick: now, due, blocks_next: true, is_thrifty, was_quick: false });
+        if self.sent.as_ref().is_none_or(|sent| sent.lost_at <= now) {
+            self.open.clear();
+        }
+        let sent_at = Instant::now();
+        self.open.push_back(sent_at);
+        let delay = sent_at - self.open[0];
+        let due = sent_at + Duration::from_millis(WAIT_MILLIS_MAX.get()).max(delay / REQUESTS_PER_ROUND_TRIP);
+        let lost_at = now + self.timeout_ticks;
+        self.sent = Some(SentRequest { tick: now, lost_at, due, blocks_next: true, is_thrifty, was_quick: false });
         if is_thrifty {
             self.timer.set(due);
         }
@@ -193,10 +212,14 @@ impl Reads {
 
         if counter == self.last_request
             && let Some(sent) = &mut self.sent
+            && let Some(sent_at) = self.open.back()
         {
             sent.blocks_next = false;
-            sent.was_quick = Instant::now() < sent.due;
+            sent.was_quick = sent_at.elapsed() < Duration::from_millis(WAIT_MILLIS_MAX.get());
         }
+        // The response also stands for all earlier requests.
+        let later_requests = (self.last_request - counter) as usize;
+        self.open.drain(..self.open.len().saturating_sub(later_requests));
         self.last_answered = self.last_answered.max(counter);
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
@@ -212,6 +235,14 @@ impl Reads {
     pub fn leader_changed(&mut self) {
         self.sent = None;
         self.awaited = 0;
+    }
+
+    /// Repeats the open request on the next tick, because it or its response may be lost. An
+    /// immediate repeat could be lost and reported again, in a busy loop.
+    pub fn messages_lost(&mut self, now: Tick) {
+        if let Some(sent) = &mut self.sent {
+            sent.lost_at = sent.lost_at.min(now + 1);
+        }
     }
 
     /// Removes and returns the reads whose index is at most `published`.
@@ -248,12 +279,14 @@ impl Reads {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use proptest::prelude::*;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
     use tokio::time::{advance, timeout};
 
     use super::*;
+    use crate::core::raft_rs::forge_heartbeat;
     use crate::fixtures::{new_core, settle};
 
     type ReadReceiver = oneshot::Receiver<Result<(), Rejection>>;
@@ -274,7 +307,7 @@ mod tests {
     /// response.
     #[test]
     fn response_serves_only_reads_before_its_request() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let _before = (read(&mut reads, Tick(9)), read(&mut reads, Tick(9)));
         let first = request(&mut reads, Tick(0));
         let _after = read(&mut reads, Tick(9));
@@ -290,10 +323,11 @@ mod tests {
 
     #[test]
     fn late_response_counts_after_retry() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let _read = read(&mut reads, Tick(9));
         let first = request(&mut reads, Tick(0));
-        let second = request(&mut reads, Tick(1));
+        assert_eq!(reads.next_request(Tick(9)), None, "the response may only be late");
+        let second = request(&mut reads, Tick(10));
         assert_ne!(first, second, "each request has a context of its own");
         reads.on_response(&first, 5);
         assert_eq!(reads.ready(5).len(), 1);
@@ -304,7 +338,7 @@ mod tests {
 
     #[test]
     fn response_to_unknown_request_is_ignored() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let _read = read(&mut reads, Tick(9));
         let sent = RequestId::from_bytes(&request(&mut reads, Tick(0))).unwrap();
         reads.on_response(&RequestId { boot: 6, ..sent }.to_bytes(), 5);
@@ -315,7 +349,7 @@ mod tests {
 
     #[test]
     fn expired_read_is_rejected_with_reason() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let mut confirmed = read(&mut reads, Tick(3));
         let context = request(&mut reads, Tick(0));
         reads.on_response(&context, 5);
@@ -330,7 +364,7 @@ mod tests {
 
     #[test]
     fn new_leader_is_asked_immediately() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let _read = read(&mut reads, Tick(9));
         request(&mut reads, Tick(0));
         assert_eq!(reads.next_request(Tick(0)), None);
@@ -342,11 +376,11 @@ mod tests {
 
     #[test]
     fn each_open_request_serves_its_reads() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let _first = read(&mut reads, Tick(9));
         let first = request(&mut reads, Tick(0));
         let _second = read(&mut reads, Tick(9));
-        let second = request(&mut reads, Tick(1));
+        let second = request(&mut reads, Tick(10));
         reads.on_response(&first, 5);
         assert_eq!(reads.ready(5).len(), 1);
         reads.on_response(&second, 5);
@@ -355,7 +389,7 @@ mod tests {
 
     #[test]
     fn reads_beyond_limit_are_rejected() {
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, Tick(3))).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
         assert_eq!((reads.len(), reads.expire(Tick(3)), reads.len()), (READS_MAX, READS_MAX as u64, 0));
@@ -364,7 +398,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_read_waits_2_ms_for_open_request() {
         let mut core = new_core(&[1, 2, 3], &[]);
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let _first = read(&mut reads, Tick(9));
         reads.request_index(&mut core, Tick(0));
         assert!(reads.need_request(Tick(0)), "no leader is known");
@@ -385,12 +419,40 @@ mod tests {
         assert_eq!(reads.last_request, 2, "no read has arrived since");
     }
 
+    /// A read arrives in each millisecond, for five round trips.
+    #[tokio::test(start_paused = true)]
+    async fn few_requests_are_open_at_any_round_trip() {
+        for round_trip in [40, 400, 4000] {
+            let mut core = new_core(&[1, 2, 3], &[]);
+            core.step(forge_heartbeat(MemberId(2), MemberId(1), 2));
+            let mut reads = Reads::new(MemberId(1), 7, 10);
+            let mut requests: VecDeque<(u64, Bytes)> = VecDeque::new();
+            let mut served = 0;
+            for millis in 0..5 * round_trip {
+                while let Some((_, context)) = requests.pop_front_if(|(sent, _)| *sent + round_trip <= millis) {
+                    reads.on_response(&context, 1);
+                }
+                served += reads.ready(1).len() as u64;
+                assert!(millis - served <= round_trip + round_trip / 8 + 1, "a read waits too long at {millis} ms");
+
+                drop(read(&mut reads, Tick::NEVER));
+                reads.request_index(&mut core, Tick(millis / 100));
+                let sent = core.handle_ready();
+                sent.disk_writes.iter().for_each(|write| core.persisted(write.number));
+                let messages = sent.messages.into_iter().chain(core.handle_ready().messages);
+                requests.extend(messages.flat_map(|message| message.entries).map(|entry| (millis, entry.data)));
+                advance(Duration::from_millis(1)).await;
+            }
+            assert!(requests.len() <= 10, "{} requests are open at {round_trip} ms", requests.len());
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn sparse_reads_are_thrifty_after_quick_response() {
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
         settle(&mut core, &[2]);
-        let mut reads = Reads::new(MemberId(1), 7);
+        let mut reads = Reads::new(MemberId(1), 7, 10);
         let slow = WAIT_MILLIS_MAX.get();
         let requests = [(0, 1, false), (0, 1, true), (0, slow, true), (0, 1, false), (0, 1, true), (1, 1, false)];
         for (tick, round_trip_millis, is_thrifty) in requests {
@@ -408,8 +470,8 @@ mod tests {
         /// A read is served only when this node has published all that was committed before the
         /// read arrived. Each read gets one response.
         #[test]
-        fn read_sees_every_commit_before_it(steps in prop::collection::vec((0..9u8, any::<usize>()), 1..100)) {
-            let mut reads = Reads::new(MemberId(1), 7);
+        fn read_sees_every_commit_before_it(steps in prop::collection::vec((0..10u8, any::<usize>()), 1..100)) {
+            let mut reads = Reads::new(MemberId(1), 7, 10);
             let mut committed = 1;
             let mut published = 1;
             let mut now = Tick::START;
@@ -434,6 +496,7 @@ mod tests {
                         now += 1;
                         reads.expire(now);
                     }
+                    9 => reads.messages_lost(now),
                     _ => {}
                 }
                 reads.ready(published).into_iter().for_each(|(reply, _)| reply.send(Ok(())).unwrap());

@@ -50,7 +50,8 @@ impl Core {
         }
         let follower = MemberId(request.from);
         if !self.raft.has_committed_in_term() {
-            // Raft would drop the request, and the follower would retry only on its next tick.
+            // Raft would drop the request, and the follower would repeat it only after an election
+            // timeout. The response to a follower's last request also serves its earlier reads.
             self.early_reads.insert(follower, request);
         } else if self.is_confirmed_by(follower) {
             self.raft.respond_to_read_index(request);

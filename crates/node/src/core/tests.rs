@@ -612,7 +612,7 @@ fn new_leader_reads_after_commit_in_its_term() {
 /// Member 2 confirms two reads, and then freezes.
 #[tokio::test(start_paused = true)]
 async fn frequent_reads_ask_a_quorum_while_it_responds() {
-    let (mut core, mut reads) = (new_core(&[1, 2, 3], &[]), crate::reads::Reads::new(MemberId(1), 1));
+    let (mut core, mut reads) = (new_core(&[1, 2, 3], &[]), crate::reads::Reads::new(MemberId(1), 1, 10));
     core.campaign();
     settle(&mut core, &[2, 3]);
     let mut is_waiting = false;

@@ -154,6 +154,7 @@ impl<A: Send + 'static> Node<A> {
     fn on_messages_lost(&mut self, peer: MemberId) {
         if Some(peer) == self.election.leader() {
             self.proposals.retry_forwards(self.now);
+            self.reads.messages_lost(self.now);
         }
     }
 

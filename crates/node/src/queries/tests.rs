@@ -18,7 +18,7 @@ struct Member {
 
 impl Member {
     fn new(core: Core) -> Self {
-        Member { core, reads: Reads::new(MemberId(1), 7), queries: Queries::new(100, 10, Arc::default()) }
+        Member { core, reads: Reads::new(MemberId(1), 7, 10), queries: Queries::new(100, 10, Arc::default()) }
     }
 
     /// Returns a leader, and the queries that its service gets.

@@ -100,3 +100,45 @@ async fn overloaded_leader_accepts_a_transfer() {
     // The transfer begins, but a fake peer never campaigns.
     assert_eq!(node.handle.reconfigure(ClusterChange::Lead(MemberId(2))).await, Err(ChangeFailure::Unknown));
 }
+
+/// Lets ticks with heartbeats pass, and returns how many it takes until the node asks for a read
+/// index.
+async fn ticks_until_read_index(node: &TestNode, leader: &Leader) -> Option<u32> {
+    for ticks in 0..20 {
+        sleep(if ticks == 0 { TICK / 100 } else { TICK }).await;
+        let sent = node.others.state().last_sent.take();
+        if sent.is_some_and(|sent| sent.msg_type == MessageType::MsgReadIndex) {
+            return Some(ticks);
+        }
+        leader.send_heartbeat();
+    }
+    None
+}
+
+/// The leader never responds to the request.
+#[tokio::test(start_paused = true)]
+async fn read_index_is_repeated_only_if_it_may_be_lost() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
+    let mut leader = Leader::of(&node);
+    leader.commit();
+    sleep(TICK / 2).await;
+    let peer = node.status().await.leader.unwrap();
+    let handle = node.handle.clone();
+    tokio::spawn(async move { handle.read(|state| state.count).await });
+    assert_eq!(ticks_until_read_index(&node, &leader).await, Some(0));
+    assert_eq!(ticks_until_read_index(&node, &leader).await, Some(10), "an election timeout");
+
+    let other = MemberId(if peer == MemberId(2) { 3 } else { 2 });
+    for (event, ticks) in [
+        (PeerEvent::Unreachable { peer }, 1),
+        (PeerEvent::StreamOpened { peer }, 1),
+        (PeerEvent::Accepted { peer, leader: Some(peer) }, 1),
+        (PeerEvent::Unreachable { peer: other }, 10),
+    ] {
+        node.others.emit(event);
+        assert_eq!(ticks_until_read_index(&node, &leader).await, Some(ticks));
+    }
+
+    leader.replace(true);
+    assert_eq!(ticks_until_read_index(&node, &leader).await, Some(0), "the leader has changed");
+}

@@ -4,6 +4,7 @@
 use MessageType::*;
 
 use super::*;
+use crate::fixtures::agree;
 
 pub fn message(kind: MessageType, from: u64, term: u64) -> Message {
     let mut message = Message { from, to: 1, term, ..Message::default() };
@@ -51,6 +52,38 @@ fn new_leader_serves_no_read_before_first_commit() {
 
     let acknowledgement = Message { index: core.last_index(), ..message(MsgAppendResponse, 2, 2) };
     assert!(responses(&mut core, acknowledgement).contains(&MsgReadIndexResp), "the request was held");
+}
+
+/// The follower does not repeat its last request, whose response serves all its reads.
+#[test]
+fn new_leader_holds_last_request_of_each_follower() {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    core.campaign();
+    responses(&mut core, message(MsgRequestPreVoteResponse, 2, 2));
+    responses(&mut core, message(MsgRequestVoteResponse, 2, 2));
+    for (follower, counter) in [(2, 1), (3, 2), (2, 3)] {
+        let context = Entry { data: request(counter).to_bytes().to_vec().into(), ..Entry::default() };
+        responses(&mut core, Message { entries: vec![context].into(), ..message(MsgReadIndex, follower, 0) });
+    }
+
+    core.step(Message { index: core.last_index(), ..message(MsgAppendResponse, 2, 2) });
+    let sent = core.handle_ready().messages.into_iter().filter(|sent| sent.msg_type == MsgReadIndexResp);
+    let answered = Vec::from_iter(sent.map(|sent| (sent.to, RequestId::from_bytes(&sent.entries[0].data))));
+    assert_eq!(answered, [(2, Some(request(3))), (3, Some(request(2)))]);
+}
+
+/// With five voters, a request needs heartbeats. Its sender does not learn that they were lost.
+#[test]
+fn next_tick_repeats_lost_heartbeats_of_a_read() {
+    let mut core = new_core(&[1, 2, 3, 4, 5], &[]);
+    core.campaign();
+    settle(&mut core, &[2, 3, 4, 5]);
+    assert_eq!(responses(&mut core, read(MsgReadIndex, 2, 0)), [MsgHeartbeat; 4]);
+
+    core.tick();
+    let heartbeats = core.handle_ready().messages;
+    heartbeats.iter().filter_map(agree).for_each(|response| core.step(response));
+    assert!(core.handle_ready().messages.iter().any(|sent| sent.msg_type == MsgReadIndexResp));
 }
 
 #[test]
