@@ -25,6 +25,9 @@ const WINDOW_MESSAGES: u64 = 16;
 /// Maximum number of in-flight appends per follower, regardless of their size.
 pub const APPENDS_MAX: usize = 256;
 
+/// The ticks between two checks for lost entries: a second by default.
+const EMPTY_APPEND_TICKS: u32 = 10;
+
 impl Core {
     /// Sends entries to lagging followers, as far as the window allows.
     pub(super) fn send_entries(&mut self) {
@@ -108,15 +111,26 @@ impl Core {
         progress.next_idx <= self.last_index()
     }
 
-    /// Sends an append without entries to a follower whose window is full.
+    /// Checks at most once a second whether a follower's unacknowledged entries were lost.
     ///
-    /// It arrives after everything in flight. If anything was lost, the follower rejects the
-    /// append, and raft retransmits the entries.
-    pub(super) fn probe_for_losses(&mut self, id: MemberId) {
+    /// The check is an empty append, which arrives after everything in flight. If anything was
+    /// lost, the follower rejects it, and raft retransmits the entries. It replaces raft's own
+    /// empty append, at `position` in the outbox. Raft sends one after each heartbeat response,
+    /// which fills a congested link further, but none to a paused follower.
+    pub(super) fn on_heartbeat_response(&mut self, id: MemberId, position: usize) {
         let Some(progress) = self.raft.progress(id) else { return };
-        if progress.state == ProgressState::Replicate && is_paused(progress) {
-            let last_sent = progress.next_idx - 1;
+        if progress.state != ProgressState::Replicate {
+            return;
+        }
+        let last_sent = progress.next_idx - 1;
+        let has_unacked_entries = progress.matched < last_sent;
+        // Writes wait during a leadership transfer.
+        let is_due = !self.empty_append_waits.contains_key(&id) || self.raft.transferee() == Some(id);
+
+        self.raft.drop_empty_append(position);
+        if has_unacked_entries && is_due {
             self.raft.send_empty_append(id, last_sent);
+            self.empty_append_waits.insert(id, EMPTY_APPEND_TICKS);
         }
     }
 

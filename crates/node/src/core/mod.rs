@@ -83,6 +83,9 @@ pub struct Core {
     /// unacknowledged append. A leader *probes* a follower to find out where their logs match
     /// (Raft paper, section 5.3).
     unacked_probes: BTreeMap<MemberId, u64>,
+    /// The followers that have recently got an empty append from [`Core::on_heartbeat_response`],
+    /// each with the ticks until it may get the next one.
+    empty_append_waits: BTreeMap<MemberId, u32>,
     /// The last read-index request of each follower, until this leader has committed in its term.
     early_reads: BTreeMap<MemberId, Message>,
     /// The last *notice* that this node has proposed: an entry that no client has requested.
@@ -191,6 +194,7 @@ impl Core {
             own_removal: None,
             sent_commit: 0,
             unacked_probes: BTreeMap::new(),
+            empty_append_waits: BTreeMap::new(),
             early_reads: BTreeMap::new(),
             last_notice: LogPosition::default(),
             read_quorum: BTreeSet::new(),
@@ -306,6 +310,11 @@ impl Core {
 
     /// Advances the clock for elections and heartbeats.
     pub fn tick(&mut self) {
+        self.empty_append_waits.retain(|_, ticks| {
+            *ticks -= 1;
+            *ticks > 0
+        });
+
         // A removed follower stays only to vote. At its timeout, raft would refuse to campaign, and
         // would renew the lease of the old leader, during which it ignores candidates.
         let may_time_out = !self.is_leader() && self.raft.election_elapsed() + 1 >= self.election_ticks;
@@ -407,6 +416,7 @@ impl Core {
 
         let is_empty = message.entries.is_empty();
         let committed = self.raft.commit_index();
+        let outbox_len = self.raft.outbox_len();
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%error, "raft ignored a message");
         }
@@ -421,7 +431,7 @@ impl Core {
             MessageType::MsgAppendResponse => {
                 self.unacked_probes.remove(&from);
             }
-            MessageType::MsgHeartbeatResponse if self.is_leader() => self.probe_for_losses(from),
+            MessageType::MsgHeartbeatResponse if self.is_leader() => self.on_heartbeat_response(from, outbox_len),
             _ => {}
         }
     }
@@ -504,6 +514,7 @@ impl Core {
     /// Sends heartbeats ahead of the next tick, if this node is the leader. A follower's response
     /// resumes its replication.
     pub fn send_heartbeats(&mut self) {
+        self.empty_append_waits.clear();
         self.raft.ping();
     }
 

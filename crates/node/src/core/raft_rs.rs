@@ -179,6 +179,11 @@ impl RaftRs {
         &self.raw.raft.raft_log.unstable
     }
 
+    /// Returns the number of messages in the outbox.
+    pub fn outbox_len(&self) -> usize {
+        self.raw.raft.msgs.len()
+    }
+
     /// Whether an entry of the current term is committed.
     pub fn has_committed_in_term(&self) -> bool {
         self.raw.raft.commit_to_current_term()
@@ -319,6 +324,15 @@ impl RaftRs {
         let response = self.raw.raft.msgs.pop().expect("raft responds to each append");
         assert_eq!(response.get_msg_type(), MessageType::MsgAppendResponse);
         assert!(!response.reject, "raft accepted the append");
+    }
+
+    /// Removes the message at `position`, if there is one and it is an append without entries.
+    pub fn drop_empty_append(&mut self, position: usize) {
+        let is_empty_append =
+            |message: &Message| message.msg_type == MessageType::MsgAppend && message.entries.is_empty();
+        if self.raw.raft.msgs.get(position).is_some_and(is_empty_append) {
+            self.raw.raft.msgs.remove(position);
+        }
     }
 
     /// Removes the heartbeats for the read with this context, except those to `receivers`.

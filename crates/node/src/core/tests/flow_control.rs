@@ -55,15 +55,27 @@ impl SlowFollower {
         }
     }
 
+    /// Writes a value, and lets a tick pass.
+    fn write(&mut self, value: Bytes) {
+        self.cluster.proposed += 1;
+        let write = Payload::one(request(self.cluster.proposed), value);
+        self.cluster.node(1).core.propose(vec![write]).unwrap();
+        self.tick();
+    }
+
     /// Writes 60 MiB.
     fn burst(&mut self) {
         let value = Bytes::from(vec![7; 1 << 20]);
-        for _ in 0..60 {
-            self.cluster.proposed += 1;
-            let write = Payload::one(request(self.cluster.proposed), value.clone());
-            self.cluster.node(1).core.propose(vec![write]).unwrap();
+        (0..60).for_each(|_| self.write(value.clone()));
+    }
+
+    /// Loses what waits for the link, and returns the ticks until the next append.
+    fn ticks_until_append(&mut self) -> Option<u32> {
+        self.link.clear();
+        (1..100).find(|_| {
             self.tick();
-        }
+            !self.link.is_empty()
+        })
     }
 
     /// Returns the bytes of the entries that wait for the link.
@@ -107,9 +119,46 @@ fn slow_follower_receives_each_entry_once() {
 fn entries_lost_on_slow_link_are_sent_again() {
     let mut slow = SlowFollower::new();
     slow.burst();
-    slow.link.clear();
-    slow.tick();
+    slow.ticks_until_append();
     slow.catch_up();
+}
+
+/// On a congested link, an empty append for each heartbeat would delay the entries further.
+#[test]
+fn late_follower_gets_one_empty_append_per_second() {
+    for is_window_full in [false, true] {
+        let mut slow = SlowFollower::new();
+        if is_window_full {
+            slow.burst();
+        } else {
+            slow.write(Bytes::from_static(b"x"));
+        }
+        slow.ticks_until_append();
+        for _ in 0..3 {
+            assert_eq!(slow.ticks_until_append(), Some(10));
+            assert!(slow.link.len() == 1 && slow.link[0].entries.is_empty(), "{} appends", slow.link.len());
+        }
+        slow.catch_up();
+        assert_eq!(slow.ticks_until_append(), None, "the follower has acknowledged everything");
+    }
+}
+
+#[test]
+fn reopened_stream_or_transfer_waits_no_second() {
+    let events: [fn(&mut Core); 3] = [
+        |leader| leader.report_unreachable(MemberId(3)),
+        |leader| leader.send_heartbeats(),
+        |leader| assert!(leader.transfer_leadership(|id| id == MemberId(3)).is_some()),
+    ];
+    for event in events {
+        let mut slow = SlowFollower::new();
+        slow.write(Bytes::from_static(b"x"));
+        slow.ticks_until_append();
+        event(&mut slow.cluster.node(1).core);
+        // A transfer begins with an append of its own, which is lost, too.
+        slow.cluster.node(1).core.handle_ready();
+        assert_eq!(slow.ticks_until_append(), Some(1));
+    }
 }
 
 /// After a broken connection, raft probes the follower again with each heartbeat.
