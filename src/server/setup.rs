@@ -157,7 +157,8 @@ impl Setup {
             tokio::spawn(self.certificates.clone().report_to(service.clone()));
         }
         let metrics = self.metrics.clone();
-        tokio::spawn(service.clone().follow_verdict(move |verdict| *metrics.verdict.lock() = verdict));
+        let judge = service.clone();
+        tokio::spawn(async move { metrics.verdict.refresh(|| judge.verdict()).await });
         service
     }
 

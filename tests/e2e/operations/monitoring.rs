@@ -41,7 +41,7 @@ fn documentation_lists_exactly_the_exported_metrics() {
 fn check_documented(flags: &[&str], heads: &[&str]) {
     let mut cluster = Cluster::with_flags(1, flags);
     cluster.start_all();
-    let (metrics, page) = (metrics(&cluster.nodes[0]), read("docs/monitoring.md"));
+    let (metrics, page) = (metrics_with_verdict(&cluster.nodes[0]), read("docs/monitoring.md"));
     let exported = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let rows = heads.iter().flat_map(|head| {
         page.lines().skip_while(move |line| !line.starts_with(head)).take_while(|line| !line.is_empty())
@@ -49,6 +49,28 @@ fn check_documented(flags: &[&str], heads: &[&str]) {
     let (exported, listed) = (BTreeSet::from_iter(exported), rows.filter_map(|row| row.split('`').nth(1)).collect());
     let differences = Vec::from_iter(exported.symmetric_difference(&listed));
     assert!(differences.is_empty(), "only in /metrics or only in docs/monitoring.md: {differences:?}");
+}
+
+/// Returns the first scrape that has a verdict. On a busy machine, a scrape may give up on it.
+fn metrics_with_verdict(node: &Node) -> String {
+    wait_for("a verdict in the metrics", || {
+        Some(metrics(node)).filter(|text| text.contains("\nraftkv_accepts_writes "))
+    })
+}
+
+#[test]
+fn first_scrape_shows_the_current_verdict() {
+    let mut cluster = Cluster::with_flags(3, &[]);
+    cluster.start_all();
+    cluster.nodes[2].kill();
+    let node = &cluster.nodes[0];
+    wait_for("a verdict without member 3", || {
+        let verdict: Value = serde_json::from_str(&request("GET", node.port, "/v1/verdict", b"").ok()?.text()).ok()?;
+        (verdict["accepts_writes"] == true && verdict["problems"][0]["name"] == "MemberUnreachable").then_some(())
+    });
+    let metrics = metrics_with_verdict(node);
+    assert!(metrics.contains("\nraftkv_problem{name=\"MemberUnreachable\",member=\"3\"} 1\n"), "{metrics}");
+    assert!(metrics.contains("\nraftkv_tolerated_failures 0\n"), "{metrics}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The metrics behind `/metrics`: client APIs, the store and the replicated log.
 //!
-//! Reading them never waits for the node or the disk. `docs/monitoring.md` describes each one.
+//! A scrape waits only for the verdict, for at most 500 ms. `docs/monitoring.md` describes each
+//! metric.
 
 mod etcd;
 mod grpc;
@@ -14,7 +15,6 @@ mod verdict;
 use std::sync::Arc;
 use std::time::Instant;
 
-use parking_lot::Mutex;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -22,12 +22,12 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raftkv_log::metrics::{self as log, add};
 use raftkv_net::PlainConnections;
-use raftkv_store::verdict::Verdict;
 use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
 pub use self::grpc::{GrpcMethod, GrpcMetrics};
 pub use self::requests::{Operation, OutcomeLabel, ProtocolLabel, RequestLabel, RequestMeasurement, Requests};
 pub use self::subject::Subject;
+pub use self::verdict::VerdictCache;
 use crate::Api;
 
 /// A gauge with one label.
@@ -48,8 +48,7 @@ pub struct Metrics {
     pub plain_connections: PlainConnections,
     certificate_expiry: Labeled,
     pub redis_connections: Gauge,
-    /// The last verdict, which is a few seconds old.
-    pub verdict: Mutex<Option<Verdict>>,
+    pub verdict: VerdictCache,
 }
 
 impl Metrics {
@@ -81,7 +80,7 @@ impl Metrics {
                 "Unix time at which a certificate in use expires",
             ),
             redis_connections: add(to, "redis_connections", "Open Redis connections"),
-            verdict: Mutex::default(),
+            verdict: VerdictCache::default(),
             registry,
         }
     }
@@ -105,7 +104,8 @@ impl Metrics {
 }
 
 /// Returns the body of `/metrics`. Values that other parts of the server keep are sampled now.
-pub fn scrape(api: &Api) -> String {
+pub async fn scrape(api: &Api) -> String {
+    let verdict = api.metrics.verdict.get().await;
     let mut sampled = Registry::default();
     // etcd tools expect this metric, so it is exported even without `--etcd-metrics`.
     let has_leader = api.metrics.log.raft_leader.get() != 0;
@@ -125,7 +125,9 @@ pub fn scrape(api: &Api) -> String {
     counter(to, "client_connections_rejected", "Connections rejected or closed at the connection limit", rejections);
     sample_service(to, &api.service);
     sample_audit_events(to, api);
-    verdict::sample(to, api.metrics.verdict.lock().as_ref());
+    if let Some(cached) = verdict {
+        verdict::sample(to, cached.verdict.as_ref());
+    }
     api.metrics.encode() + &to_text_format(&sampled)
 }
 

@@ -83,7 +83,7 @@ async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: OpsEndpoin
 
 async fn public_content(api: &Api, uri: &Uri, service: OpsEndpoint) -> Result<OpsContent, ApiError> {
     let (media_type, body) = match service {
-        OpsEndpoint::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api)),
+        OpsEndpoint::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api).await),
         OpsEndpoint::Health => {
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

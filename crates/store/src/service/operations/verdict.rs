@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use raftkv_base::counted;
 use raftkv_log::health::HealthReports;
 use raftkv_log::{Handle, MemberId, internal};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::service::limits::quota::{self, AlarmCause};
 use crate::service::{Error, Hasher, Result, Service, Session};
@@ -27,12 +27,6 @@ const NAMED_USERS_MAX: usize = 20;
 /// attempt that began before a reboot can take 1 s to fail.
 const CONNECT_GRACE: Duration = Duration::from_millis(1500);
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(300);
-
-/// The pause between two verdicts for the metrics.
-const METRICS_INTERVAL: Duration = Duration::from_secs(2);
-
-/// If the node takes longer than this, the metrics drop the last verdict.
-const METRICS_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The problems found outside the node, keyed by the server component that reported them.
 #[derive(Default)]
@@ -103,15 +97,6 @@ impl Service {
     /// Replaces the problems that `part` of the server contributes to the verdict.
     pub fn report_problems(&self, part: &'static str, problems: Vec<ClusterProblem>) {
         self.server_problems.0.lock().insert(part, problems);
-    }
-
-    /// Passes a new verdict to `show` every few seconds, or `None` if the node does not respond.
-    pub async fn follow_verdict(self, show: impl Fn(Option<Verdict>)) {
-        loop {
-            sleep(METRICS_INTERVAL).await;
-            let verdict = timeout(METRICS_AGE_MAX, self.verdict()).await;
-            show(verdict.ok().and_then(|verdict| verdict.ok()));
-        }
     }
 
     /// Reports the users whose passwords an etcd-format snapshot would omit. This applies only to a
