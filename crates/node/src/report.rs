@@ -79,7 +79,9 @@ impl<A: Send + 'static> Node<A> {
     pub(crate) fn view(&self) -> ClusterView {
         let index = self.core.last_index();
         let last = LogPosition { term: self.core.term_at(index).unwrap_or(0), index };
-        self.members.view(self.election.leader(), self.core.status().commit, last, self.settings.is_temporary)
+        let view =
+            self.members.view(self.election.leader(), self.core.status().commit, last, self.settings.is_temporary);
+        ClusterView { is_fully_connected: self.peers.status().iter().all(|peer| peer.stream_in), ..view }
     }
 
     /// Returns the first retained entry of each recent term, newest first.

@@ -26,6 +26,8 @@ use super::survey::{Survey, awaits, has_run_at};
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
 /// still alone, has new inbound peers, or knows of another cluster.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between surveys while they could find nothing new. See [`LastSurvey::interval`].
+const SETTLED_INTERVAL: Duration = Duration::from_secs(300);
 /// The interval between surveys at all other times.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -67,7 +69,7 @@ impl Monitor {
 
     /// Takes surveys and acts on them. Returns `None` when the node has stopped.
     async fn watch(self, environment: impl Environment, node: &mpsc::Sender<PeerEvent>) -> Option<()> {
-        let mut due = Instant::now();
+        let mut last_survey: Option<LastSurvey> = None;
         let mut located = BTreeMap::new();
         let mut other_versions = BTreeSet::new();
         let mut foreign = BTreeSet::new();
@@ -92,17 +94,18 @@ impl Monitor {
             urls.extend(foreign.iter().cloned());
             let is_restored_alone = matches!(self.origin, DirectoryOrigin::Restored { .. }) && own.members.len() == 1;
             let is_idle = own.leader.is_some() && !own.is_moving && !is_restored_alone && urls.is_empty();
-            if is_idle && Instant::now() < due {
+            if is_idle && last_survey.as_ref().is_some_and(|last| last.started.elapsed() < last.interval(&own)) {
                 self.trust_members(&environment, &own, &mut ahead);
                 continue;
             }
-            due = Instant::now() + IDLE_INTERVAL;
+            let started = Instant::now();
 
             let logged = own.members.iter().flat_map(|member| &member.urls);
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
             // Skip this member's own IP addresses, but not its names: stale DNS may lead to a peer.
             let skipped = Vec::from_iter(own.urls.iter().filter(|url| !url.has_name()).cloned());
             let survey = Survey::take(urls, &skipped, |url| environment.clone().discover(url)).await;
+            last_survey = Some(LastSurvey::new(started, &own, &survey));
             ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| own.is_same_cluster(view)).collect();
             self.trust_members(&environment, &own, &mut ahead);
 
@@ -203,6 +206,31 @@ impl Monitor {
             }
             DirectoryOrigin::Restored { .. } => None,
         }
+    }
+}
+
+/// What the monitor remembers of a survey, to schedule the next one.
+struct LastSurvey {
+    started: Instant,
+    /// The members at that time, if a member of this cluster has responded at every URL.
+    confirmed_members: Option<Vec<Member>>,
+}
+
+impl LastSurvey {
+    fn new(started: Instant, own: &ClusterView, survey: &Survey) -> Self {
+        let confirmed_urls = survey.views().filter(|(_, view)| own.is_same_cluster(view)).count();
+        let is_complete = confirmed_urls == survey.responses.len();
+        LastSurvey { started, confirmed_members: is_complete.then(|| own.members.clone()) }
+    }
+
+    /// Returns the time from this survey to the next one.
+    ///
+    /// While the confirmed members stay connected, none has moved, and no other cluster has taken
+    /// one of their addresses. A sole voter needs no peer to keep leading, so it always checks
+    /// whether its data directory was rolled back.
+    fn interval(&self, own: &ClusterView) -> Duration {
+        let is_unchanged = self.confirmed_members.as_ref() == Some(&own.members) && own.is_fully_connected;
+        if is_unchanged && own.voters.len() > 1 { SETTLED_INTERVAL } else { IDLE_INTERVAL }
     }
 }
 
@@ -329,4 +357,39 @@ fn preempts(view: &ClusterView, own: &ClusterView) -> bool {
 /// Whether `view` shows another cluster that has a leader, and a member at this member's address.
 fn displaces(view: &ClusterView, own: &ClusterView) -> bool {
     !own.is_same_cluster(view) && view.leader.is_some() && has_run_at(view, &own.urls)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_cluster::discovery::Report;
+    use raftkv_node::testing::fake_peers::member;
+
+    use super::*;
+
+    #[test]
+    fn surveys_are_rare_only_in_a_settled_cluster() {
+        let own = ClusterView {
+            cluster_id: ClusterId::new(7),
+            members: vec![member(1), member(2)],
+            voters: vec![MemberId(1), MemberId(2)],
+            is_fully_connected: true,
+            ..ClusterView::default()
+        };
+        let interval = |response: Report, now: &ClusterView| {
+            let survey = Survey { responses: [(member(2).urls.remove(0), Ok(response))].into(), ..Survey::default() };
+            LastSurvey::new(Instant::now(), &own, &survey).interval(now)
+        };
+        let report = |view: &ClusterView| Report::Member(view.clone());
+        assert_eq!(interval(report(&own), &own), SETTLED_INTERVAL);
+
+        let foreign = ClusterView { cluster_id: ClusterId::new(8), ..own.clone() };
+        assert_eq!(interval(report(&foreign), &own), IDLE_INTERVAL);
+        for changed in [
+            ClusterView { is_fully_connected: false, ..own.clone() },
+            ClusterView { members: vec![member(1), member(2), member(3)], ..own.clone() },
+            ClusterView { voters: vec![MemberId(1)], ..own.clone() },
+        ] {
+            assert_eq!(interval(report(&own), &changed), IDLE_INTERVAL, "{changed:?}");
+        }
+    }
 }

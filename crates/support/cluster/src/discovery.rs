@@ -85,6 +85,9 @@ pub struct ClusterView {
     /// Whether the reporting member loses its data when it stops.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
+    /// Whether the member has a stream from each other member. Peers are not told.
+    #[serde(skip)]
+    pub is_fully_connected: bool,
     /// What the cluster needs from a new member's memory.
     pub requirements: Requirements,
 }

@@ -274,6 +274,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         replaced: Vec::new(),
         former_members: Vec::new(),
         is_temporary: false,
+        is_fully_connected: false,
         last: Default::default(),
         requirements: Default::default(),
     }

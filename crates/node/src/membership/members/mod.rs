@@ -286,6 +286,8 @@ impl Members {
             replaced: self.replaced.clone(),
             former_members: self.former_members.clone(),
             is_temporary,
+            // Only the node knows the connections.
+            is_fully_connected: false,
             requirements: self.requirements(),
         }
     }
