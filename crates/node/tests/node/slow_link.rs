@@ -84,8 +84,9 @@ async fn leader_rejects_writes_behind_an_overdue_entry() {
     assert_eq!(write().await, Err(Failure::Rejected(Rejection::Busy)));
     assert!(is_reported().await);
 
+    // The followers acknowledge the entries with the next empty append, which takes up to a second.
     node.others.state().slow.clear();
-    sleep(5 * TICK).await;
+    sleep(11 * TICK).await;
     assert!(!is_reported().await && write().await.is_ok());
 }
 
