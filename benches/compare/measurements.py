@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from support.members import CONNECTION_ERRORS, Failed, wait_for
 
-from . import catch_up, pages, redis, slow_faults
+from . import catch_up, pages, peer_bytes, redis, slow_faults
 from .go import build_go, run_go, warm_up
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
@@ -930,6 +930,22 @@ def cpu_cost_since(cluster, before, count):
     }
 
 
+def bytes_between_members(bench):
+    """The IP bytes that three members exchange, when idle and per request, without and with TLS."""
+    secure_systems = [SecureRaftkv, *([SecureEtcd] if Etcd in bench.systems else [])]
+    setups = {"without TLS": bench.systems, "with TLS and authentication": secure_systems}
+    results = {setup: {} for setup in setups}
+    for pair, (setup, systems) in itertools.product(range(bench.long_pairs), setups.items()):
+        for system in systems:
+            print(f"pair {pair + 1}: {system.name}, {setup}", flush=True)
+            collect(results[setup], system.name, peer_bytes.measure(bench.start(system, 3), bench.seconds))
+            bench.stop()
+    text = f"\nThree members; runs of each system: {bench.long_pairs}. A request excludes the idle traffic.\n"
+    for setup in setups:
+        text += f"\nIP bytes on all links, {setup}:\n\n" + pages.compare(peer_bytes.METRICS, results[setup])
+    return text, results
+
+
 def capacity(bench):
     """The values that a member accepts with its default quota. etcd's does not depend on the memory."""
     systems = [system for system in bench.grpc_systems if system is not Etcd]
@@ -1102,6 +1118,7 @@ ON_REQUEST = {
     "growth": growth,
     "light": light,
     "overload": overload,
+    "peer-bytes": bytes_between_members,
     "scripts": scripts,
     "snapshot": snapshot,
     "undo": undo,
