@@ -1,5 +1,5 @@
 """The rows of `peer-bytes`: the IP bytes that members exchange, when idle and per request. A packet
-socket counts the traffic of the peer ports, including the TCP/IP headers and the acknowledgements."""
+socket counts the traffic of the peer ports, including TCP/IP headers and acknowledgements."""
 
 import base64
 import contextlib
@@ -86,7 +86,10 @@ class Client:
 
     def __init__(self, node):
         self.node = node
-        self.connection = HTTPSConnection(HOST, node.port, context=node.tls) if node.tls else HTTPConnection(HOST, node.port)
+        if node.tls:
+            self.connection = HTTPSConnection(HOST, node.port, context=node.tls)
+        else:
+            self.connection = HTTPConnection(HOST, node.port)
 
     def call(self, path, fields):
         headers = {"Authorization": self.node.token} if self.node.token else {}

@@ -7,7 +7,7 @@
 //! Reads that arrive while a request is open share the next one. It is sent when the response
 //! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
 //! not wait for the round trip of another. Once the oldest open request is older than 16 ms, the
-//! wait is an eighth of its age. That leaves about eight requests in flight, however long the delay.
+//! wait is an eighth of its age. That leaves about eight requests in flight at any round trip.
 //!
 //! An open stream loses no message, so a repeat would only add to the congestion that delays the
 //! response. The node repeats a request if the leader changes, if a stream to or from the leader

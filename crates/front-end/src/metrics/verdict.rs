@@ -1,8 +1,8 @@
 //! Exports the *verdict*, the health assessment that `raftkv status` shows, as metrics. The alerts
 //! in `deploy/prometheus/` are built on them.
 //!
-//! A verdict takes a call to each peer, so a member computes it only for a scrape. If that takes too
-//! long, as with a frozen peer, the scrape gets the previous verdict. The member then keeps
+//! A verdict takes a call to each peer, so a member computes it only for a scrape. If that takes
+//! too long, as with a frozen peer, the scrape gets the previous verdict. The member then keeps
 //! computing verdicts in the background, so that the next scrapes find a recent one without a wait.
 
 use std::time::Duration;
