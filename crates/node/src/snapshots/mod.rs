@@ -203,7 +203,7 @@ impl Snapshotter {
         let freed_bytes = self.local.release_segments(core, wal);
         if is_short {
             // Otherwise the health report would miss this space until the next measurement.
-            disk.free_bytes += freed_bytes;
+            disk.free_bytes = disk.free_bytes.saturating_add(freed_bytes);
         }
     }
 
