@@ -76,7 +76,9 @@ impl Reloader {
         let reloader = Reloader(Arc::new(Mutex::new(publisher)));
         let verifies_peer_address = drop_in.is_some_and(|drop_in| drop_in.verifies_peer_address);
         let peer_source = drop_in.and_then(|drop_in| drop_in.peer_source);
-        Ok((reloader, Tls { credentials, allows_plain, peer_names, verifies_peer_address, peer_source, plain }))
+        let tls =
+            Tls { credentials, allows_plain, peer_names, verifies_peer_address, peer_source, plain, ..Tls::default() };
+        Ok((reloader, tls))
     }
 
     /// Adds hosts to the derived certificate. A member knows its own URLs only after startup.

@@ -63,6 +63,8 @@ impl<S: StateMachine> Prepared<S> {
         replay_hook: Option<ReplayHook>,
     ) -> Result<Self, StartError> {
         options.validate()?;
+        let election_ticks = u32::try_from(options.election_ticks).unwrap_or(u32::MAX);
+        options.tls.timeout_scale = raftkv_net::TimeoutScale::new(options.tick.saturating_mul(election_ticks));
         wal::reject_other_format(&RealDisk, &options.data_dir)?;
         let lock = lock(&options).await?;
         let data_dir = DataDir {

@@ -77,6 +77,8 @@ use self::state::shared::Shared;
 use self::supervisor::PeerSupervisor;
 
 /// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
+///
+/// Like all waits for a peer, it grows with the election timeout. See [`raftkv_net::TimeoutScale`].
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections to and from all peers.

@@ -21,6 +21,7 @@ mod socket;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
+mod timeout_scale;
 mod tls;
 
 pub use raftkv_tls::{
@@ -35,4 +36,5 @@ pub use self::protocol::{ConnectionRejection, Protocol};
 pub use self::resolve::resolve;
 pub use self::route::source_address;
 pub use self::serve::serve;
+pub use self::timeout_scale::TimeoutScale;
 pub use self::tls::{DialError, PlainConnections, TLS_FIRST_BYTE, Tls};

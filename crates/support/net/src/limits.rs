@@ -6,6 +6,8 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use raftkv_memory_budget::Budget;
 
+use super::timeout_scale::TimeoutScale;
+
 /// Limits on the clients of one port.
 #[derive(Debug, Clone)]
 pub struct PortLimits {
@@ -24,6 +26,16 @@ pub struct PortLimits {
     /// How long a client may keep sending after the server has closed its side. Closing earlier
     /// would reset the connection, and the reset can overtake the response.
     pub linger_timeout: Duration,
+}
+
+impl PortLimits {
+    /// Returns the limits of a peer port.
+    pub fn for_peers(connections_max: usize, scale: TimeoutScale) -> Self {
+        let defaults = PortLimits::default();
+        let handshake_timeout = scale.apply(defaults.handshake_timeout);
+        let write_timeout = scale.apply(defaults.write_timeout);
+        PortLimits { connections_max, handshake_timeout, write_timeout, ..defaults }
+    }
 }
 
 impl Default for PortLimits {

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use super::connection::{Connection, Plain, Secured, dial};
 use super::encrypted::Encrypted;
 use super::socket::Socket;
+use super::timeout_scale::TimeoutScale;
 
 /// The first byte of a TLS connection: the record type of a handshake message.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
@@ -39,6 +40,8 @@ pub struct Tls {
     pub verifies_peer_address: bool,
     /// The address from which this member connects to its peers. `None` leaves it to the system.
     pub peer_source: Option<IpAddr>,
+    /// Lengthens the waits for a peer. The log sets it from its election timeout.
+    pub timeout_scale: TimeoutScale,
     pub plain: PlainConnections,
 }
 
@@ -58,6 +61,7 @@ impl Default for Tls {
             peer_names: Arc::default(),
             verifies_peer_address: false,
             peer_source: None,
+            timeout_scale: TimeoutScale::default(),
             plain: PlainConnections::default(),
         }
     }
@@ -103,7 +107,7 @@ impl Tls {
         let config = credentials.borrow_and_update().dial();
         if let Some(config) = config {
             let handshake = Encrypted::connect(connect().await?, address.ip().into(), config);
-            match within(MEMBER_HANDSHAKE_TIMEOUT, handshake).await {
+            match within(self.timeout_scale.apply(MEMBER_HANDSHAKE_TIMEOUT), handshake).await {
                 Ok(mut encrypted) => {
                     encrypted.watch_trust(credentials, Remote::Member);
                     return Ok(Connection::dialed(Secured(encrypted)));

@@ -20,7 +20,7 @@ use crate::state::peer::{Peer, PeerRoute};
 
 /// The timeout for each connection attempt, and for a DNS lookup. A slower lookup continues, and its
 /// answer serves the next attempt.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no connection to a URL.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +33,11 @@ pub struct ConnectError {
 /// An HTTP/1 connection: the end that sends requests, and the future that drives the socket.
 pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, B>);
 
+/// Returns [`CONNECT_TIMEOUT`], lengthened for this member's election timeout.
+pub fn connect_timeout(tls: &Tls) -> Duration {
+    tls.timeout_scale.apply(CONNECT_TIMEOUT)
+}
+
 /// Opens a connection for a request to the peer.
 ///
 /// While the peer's stream is open, the connection takes the same route. So a member that receives
@@ -40,12 +45,12 @@ pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, 
 pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     match peer.route() {
         None => dial(tls, peer).await,
-        Some(PeerRoute::Direct(address)) => match tls.connect_member(address, CONNECT_TIMEOUT).await {
+        Some(PeerRoute::Direct(address)) => match tls.connect_member(address, connect_timeout(tls)).await {
             Ok(connection) => Ok(connection),
             Err(error) => peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)),
         },
         Some(PeerRoute::Reverse) => {
-            let connection = timeout(CONNECT_TIMEOUT, peer.reverse_slot.next()).await;
+            let connection = timeout(connect_timeout(tls), peer.reverse_slot.next()).await;
             connection.map_err(|_| {
                 io::Error::other("no connection to or from the peer; check that it is running, and check the firewall")
             })
@@ -96,14 +101,14 @@ where
 
 /// Connects to the first reachable address of the URL's host.
 async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
-    let addresses = match timeout(CONNECT_TIMEOUT, resolve(&url.authority())).await {
+    let addresses = match timeout(connect_timeout(tls), resolve(&url.authority())).await {
         Ok(resolved) => resolved.map_err(DialError::Connect)?,
         Err(_) => return Err(DialError::Connect(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out"))),
     };
 
     let mut failure = None;
     for address in addresses {
-        match tls.connect_member(address, CONNECT_TIMEOUT).await {
+        match tls.connect_member(address, connect_timeout(tls)).await {
             Ok(connection) => return Ok(connection),
             Err(error) => {
                 if failure.as_ref().is_none_or(|earlier| is_more_telling(&error, earlier)) {

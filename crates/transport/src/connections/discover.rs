@@ -29,7 +29,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 ///
-/// Fails if the connection fails, or if no valid report arrives within 2 s.
+/// Fails if the connection fails, or if no valid report arrives in time, by default 2 s.
 pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
     let body = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
     parse_report(url, body)
@@ -152,7 +152,8 @@ async fn exchange<T: DeserializeOwned>(
         })?;
         read_response(response, REPORT_BYTES_MAX).await.map_err(unusable)
     });
-    let response = timeout(limit, exchanged).await.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))?;
+    let response = timeout(tls.timeout_scale.apply(limit), exchanged).await;
+    let response = response.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))?;
 
     if response.status() == StatusCode::OK
         && let Ok(body) = serde_json::from_slice(response.body())

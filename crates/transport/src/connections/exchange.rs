@@ -13,7 +13,6 @@ use hyper::{HeaderMap, Request, Response};
 use tokio::time::timeout;
 
 use super::dial::{connect, handshake};
-use crate::IO_TIMEOUT;
 use crate::protocol::handshake::Responder;
 use crate::protocol::rejection::{PeerRejection, RequestError};
 use crate::state::peer::Peer;
@@ -64,7 +63,7 @@ pub async fn exchange(
         };
 
         let start = Instant::now();
-        let Ok(attempt) = timeout(IO_TIMEOUT, peer.unless_restarted(send(&mut sender, request))).await else {
+        let Ok(attempt) = timeout(shared.io_timeout(), peer.unless_restarted(send(&mut sender, request))).await else {
             return Err(ForwardError::Unknown("timed out".to_owned()));
         };
         match attempt.flatten().map_err(ForwardError::Unknown)? {

@@ -22,8 +22,7 @@ use hyper_util::rt::TokioIo;
 use raftkv_net::Connection;
 use tokio::time::{sleep, timeout};
 
-use super::dial::{CONNECT_TIMEOUT, drive, handshake};
-use crate::IO_TIMEOUT;
+use super::dial::{connect_timeout, drive, handshake};
 use crate::protocol::handshake::REVERSE;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -46,7 +45,7 @@ pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infall
 
 /// Opens a reverse connection, and passes it to the listener when the peer sends a request.
 async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result<(), Error> {
-    let dialed = shared.tls.connect_member(address, CONNECT_TIMEOUT).await?;
+    let dialed = shared.tls.connect_member(address, connect_timeout(&shared.tls)).await?;
     let (mut sender, connection) = handshake(dialed).await?;
     let mut request = shared.identity.request(Method::GET, REVERSE, peer.id, Bytes::new());
     insert_upgrade_headers(request.headers_mut());
@@ -57,7 +56,7 @@ async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result
             status => Err(format!("the peer returned {status}").into()),
         }
     });
-    let (mut connection, buffered) = timeout(IO_TIMEOUT, upgrading).await??;
+    let (mut connection, buffered) = timeout(shared.io_timeout(), upgrading).await??;
 
     // Wait for the peer's first request, unless it has arrived together with the response.
     if buffered.is_empty() {

@@ -8,7 +8,6 @@ use hyper::{Method, StatusCode};
 use raftkv_cluster::MemberId;
 use tokio::time::timeout;
 
-use crate::IO_TIMEOUT;
 use crate::connections::exchange::{ForwardError, describe_failure, exchange};
 use crate::protocol::handshake::CALL;
 use crate::supervisor::PeerSupervisor;
@@ -26,7 +25,7 @@ pub async fn call(supervisor: &PeerSupervisor, to: MemberId, body: Bytes) -> Res
     let Some(peer) = supervisor.peer(to) else {
         return Err(ForwardError::NotSent(format!("member {to} has no known address")));
     };
-    let Ok(Ok(_permit)) = timeout(IO_TIMEOUT, peer.calling.acquire()).await else {
+    let Ok(Ok(_permit)) = timeout(shared.io_timeout(), peer.calling.acquire()).await else {
         return Err(ForwardError::NotSent("too many requests are waiting for the peer".to_owned()));
     };
 

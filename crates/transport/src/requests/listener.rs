@@ -18,14 +18,13 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raftkv_cluster::discovery::{ClusterView, Report};
-use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol};
+use raftkv_net::{Connection, ConnectionRejection, Listener, PortLimits, Protocol};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::call::CALL_BYTES_MAX;
 use super::join::reconfigure;
 use super::receive_snapshot::receive_snapshot;
-use crate::IO_TIMEOUT;
 use crate::connections::discover::{discover, verify_joiner};
 use crate::connections::probe::Probe;
 use crate::connections::reverse;
@@ -53,7 +52,7 @@ const CONNECTIONS_MAX: usize = 256;
 
 /// Serves peers until the transport closes.
 pub async fn serve(supervisor: Arc<PeerSupervisor>, listeners: Vec<Listener>) {
-    let limits = raftkv_net::PortLimits { connections_max: CONNECTIONS_MAX, ..raftkv_net::PortLimits::default() };
+    let limits = PortLimits::for_peers(CONNECTIONS_MAX, supervisor.shared.tls.timeout_scale);
     let open = supervisor.shared.connections.clone();
     let stop = supervisor.shared.tasks.stop.clone();
     supervisor.shared.tasks.spawn(serve_reversed(supervisor.clone()));
@@ -117,7 +116,7 @@ async fn reject_non_member(shared: &Shared, connection: Connection) {
         .keep_alive(false)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(connection), service);
-    if let Ok(Err(error)) = timeout(IO_TIMEOUT, served).await {
+    if let Ok(Err(error)) = timeout(shared.io_timeout(), served).await {
         tracing::debug!(%error, "a rejected connection ended");
     }
 }
@@ -140,7 +139,7 @@ async fn serve_connection(supervisor: &Arc<PeerSupervisor>, connection: Connecti
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
+        .header_read_timeout(supervisor.shared.tls.timeout_scale.apply(HEADER_TIMEOUT))
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(connection), service)
         .with_upgrades();
@@ -149,7 +148,7 @@ async fn serve_connection(supervisor: &Arc<PeerSupervisor>, connection: Connecti
     let result = tokio::select! {
         biased;
         result = &mut served => result,
-        () = sleep(FIRST_HEADER_TIMEOUT) => {
+        () = sleep(supervisor.shared.tls.timeout_scale.apply(FIRST_HEADER_TIMEOUT)) => {
             if !has_request.load(Ordering::Relaxed) {
                 tracing::debug!("closed a peer connection that sent no request");
                 return;
@@ -282,7 +281,7 @@ async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<
         return Err(RequestError::TooLarge);
     }
     let _permits = shared.body_bytes.try_acquire_many(length as u32).map_err(|_| RequestError::Busy)?;
-    let body = timeout(IO_TIMEOUT, Limited::new(body, bytes_max).collect()).await;
+    let body = timeout(shared.io_timeout(), Limited::new(body, bytes_max).collect()).await;
     match body {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(RequestError::TooLarge),

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt;
@@ -56,9 +57,10 @@ pub async fn receive_snapshot(
 
 async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incoming>) -> Result<(), RequestError> {
     let estimated_bytes = request.headers().get(ESTIMATED_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+    let stall_timeout = shared.tls.timeout_scale.apply(STALL_TIMEOUT);
     let mut body = request.into_body();
     let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
-    let (frame, rest) = read_frame(&mut body).await?;
+    let (frame, rest) = read_frame(&mut body, stall_timeout).await?;
     let message = check_message(shared, peer, frame)?;
 
     let meter = peer.snapshots.start_receiving(estimated_bytes.unwrap_or(0));
@@ -66,7 +68,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
     let files = shared.snapshot_files.clone();
     let writing = shared.tasks.spawn_blocking(move || write_file(files.as_ref(), blocks));
     // If the writing thread fails, `read_file` returns `Ok` early, and `writing` has the error.
-    read_file(rest, body, blocks_in, &meter).await?;
+    read_file(rest, body, blocks_in, &meter, stall_timeout).await?;
     let sink = writing.await.map_err(io::Error::other).flatten().map_err(|error| store_error(&error))?;
 
     // From here on the file may become durable. The node must then receive the message even if the
@@ -96,11 +98,11 @@ fn check_message(shared: &Shared, peer: &Peer, frame: PeerFrame) -> Result<Messa
 }
 
 /// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
-async fn read_frame(body: &mut Incoming) -> Result<(PeerFrame, Bytes), RequestError> {
+async fn read_frame(body: &mut Incoming, stall_timeout: Duration) -> Result<(PeerFrame, Bytes), RequestError> {
     let mut decoder = FrameDecoder::default();
     let mut read_bytes = 0;
     while read_bytes <= MESSAGE_FRAME_BYTES_MAX {
-        let chunk = read_chunk(body).await?.ok_or(RequestError::Malformed("the body is incomplete"))?;
+        let chunk = read_chunk(body, stall_timeout).await?.ok_or(RequestError::Malformed("the body is incomplete"))?;
         read_bytes += chunk.len();
         decoder.push(chunk);
         if let Some(frame) = decoder.next()? {
@@ -120,6 +122,7 @@ async fn read_file(
     mut body: Incoming,
     blocks: mpsc::Sender<Bytes>,
     meter: &TransferMeter,
+    stall_timeout: Duration,
 ) -> Result<(), RequestError> {
     let mut block = BytesMut::with_capacity(BLOCK_BYTES);
     let mut chunk = rest;
@@ -139,7 +142,7 @@ async fn read_file(
                 return Ok(());
             }
         }
-        let Some(next) = read_chunk(&mut body).await? else { break };
+        let Some(next) = read_chunk(&mut body, stall_timeout).await? else { break };
         chunk = next;
     }
     send_block(&blocks, block).await?;
@@ -157,8 +160,8 @@ async fn send_block(blocks: &mpsc::Sender<Bytes>, block: BytesMut) -> Result<boo
 }
 
 /// Returns the next bytes of a body, or `None` at its end.
-async fn read_chunk(body: &mut Incoming) -> Result<Option<Bytes>, RequestError> {
-    let chunk = timeout(STALL_TIMEOUT, body.into_data_stream().try_next()).await;
+async fn read_chunk(body: &mut Incoming, stall_timeout: Duration) -> Result<Option<Bytes>, RequestError> {
+    let chunk = timeout(stall_timeout, body.into_data_stream().try_next()).await;
     let chunk = chunk.map_err(|_| RequestError::Malformed("timed out reading the body"))?;
     chunk.map_err(|_| RequestError::Malformed("the body is incomplete"))
 }

@@ -129,7 +129,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let response = tokio::select! {
         biased;
         exchanged = peer.unless_restarted(exchanged) => exchanged??,
-        () = meter.stalled() => return Err("the transfer stalled".to_owned()),
+        () = meter.stalled(shared.tls.timeout_scale) => return Err("the transfer stalled".to_owned()),
     };
 
     let verified = verify_response(shared, peer, &response).await;

@@ -6,6 +6,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -43,8 +44,9 @@ impl StartupPort {
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let report = watch::Sender::new(report);
         let stop = CancellationToken::new();
-        let reporter = Reporter { report: report.subscribe(), inbound_peers };
-        let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
+        let reporter =
+            Reporter { report: report.subscribe(), inbound_peers, timeout: tls.timeout_scale.apply(IO_TIMEOUT) };
+        let limits = PortLimits::for_peers(CONNECTIONS_MAX, tls.timeout_scale);
         tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, limits, Default::default(), stop.clone()));
         Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
     }
@@ -63,13 +65,14 @@ impl StartupPort {
 pub async fn record_inbound_peer(connection: Connection, inbound_peers: InboundPeers) {
     // No data directory is open. The ID 0 matches none.
     let (_, report) = watch::channel(Report::Loading { directory_id: 0, boot: 0 });
-    Reporter { report, inbound_peers }.serve(connection, CancellationToken::new()).await;
+    Reporter { report, inbound_peers, timeout: IO_TIMEOUT }.serve(connection, CancellationToken::new()).await;
 }
 
 #[derive(Clone)]
 struct Reporter {
     report: watch::Receiver<Report>,
     inbound_peers: InboundPeers,
+    timeout: Duration,
 }
 
 impl Reporter {
@@ -91,7 +94,7 @@ impl Protocol for Reporter {
     async fn serve(self, connection: Connection, _: CancellationToken) {
         let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(self.respond(&request))));
         let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(connection), service);
-        if let Ok(Err(error)) = timeout(IO_TIMEOUT, served).await {
+        if let Ok(Err(error)) = timeout(self.timeout, served).await {
             tracing::debug!(%error, "a connection from a peer ended");
         }
     }

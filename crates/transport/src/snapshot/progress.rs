@@ -8,6 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::SnapshotProgress;
 use raftkv_cluster::{MemberId, metrics};
+use raftkv_net::TimeoutScale;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
@@ -121,10 +122,10 @@ impl TransferMeter {
     /// Returns when the transfer has made no progress for [`STALL_TIMEOUT`].
     ///
     /// After the last byte, the timeout is [`RESPONSE_TIMEOUT`].
-    pub async fn stalled(&self) {
+    pub async fn stalled(&self, scale: TimeoutScale) {
         loop {
             let MeterState { last_progress, is_complete, .. } = *self.state.lock();
-            let timeout = if is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT };
+            let timeout = scale.apply(if is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT });
             if last_progress.elapsed() >= timeout {
                 return;
             }
@@ -141,14 +142,14 @@ mod tests {
     async fn timeout_is_longer_after_the_last_byte() {
         let meter = TransferMeter::start(MemberId(2), "sending a snapshot", 100, Counter::default());
         let start = Instant::now();
-        meter.stalled().await;
+        meter.stalled(TimeoutScale::default()).await;
         assert_eq!(start.elapsed().as_secs(), STALL_TIMEOUT.as_secs());
         meter.add(50);
-        meter.stalled().await;
+        meter.stalled(TimeoutScale::default()).await;
         assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs());
         meter.add(50);
         meter.complete();
-        meter.stalled().await;
+        meter.stalled(TimeoutScale::default()).await;
         assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs() + RESPONSE_TIMEOUT.as_secs());
         assert_eq!(meter.counter.get(), 100);
     }

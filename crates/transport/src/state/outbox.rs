@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::task::Waker;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
@@ -16,7 +17,6 @@ use raftkv_base::Preemptible;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::IO_TIMEOUT;
 use crate::protocol::header::Packet;
 
 /// The queue length limit.
@@ -56,6 +56,8 @@ struct AttachedStream {
     connection: CancellationToken,
     /// When the stream last took messages, or found none.
     last_progress: Instant,
+    /// The stream is closed if messages wait this long without progress.
+    stall_timeout: Duration,
 }
 
 /// The result of [`Outbox::take`].
@@ -93,7 +95,7 @@ impl Outbox {
         // An idle stream is not stalled, so the timeout starts with the first queued message.
         if was_empty {
             stream.last_progress = Instant::now();
-        } else if stream.last_progress.elapsed() > IO_TIMEOUT {
+        } else if stream.last_progress.elapsed() > stream.stall_timeout {
             // The peer has stopped reading, or its host is gone without closing the connection. TCP
             // would wait much longer.
             stream.connection.cancel();
@@ -108,10 +110,10 @@ impl Outbox {
     }
 
     /// Adds a new stream and closes the peer's earlier one. Returns the generation of the new one.
-    pub fn attach(&self, connection: CancellationToken) -> u64 {
+    pub fn attach(&self, connection: CancellationToken, stall_timeout: Duration) -> u64 {
         let mut queues = self.queues.lock();
         queues.generation += 1;
-        let stream = AttachedStream { waker: None, connection, last_progress: Instant::now() };
+        let stream = AttachedStream { waker: None, connection, last_progress: Instant::now(), stall_timeout };
         if queues.is_closed {
             stream.connection.cancel();
         } else if let Some(old) = queues.stream.replace(stream) {
@@ -265,6 +267,7 @@ mod tests {
     use raftkv_interleavings::{block_on, explore, spawn};
 
     use super::*;
+    use crate::IO_TIMEOUT;
 
     fn message(msg_type: MessageType, bytes: usize) -> Packet {
         let mut message = Message { msg_type, ..Message::default() };
@@ -287,7 +290,7 @@ mod tests {
     #[test]
     fn heartbeat_overtakes_waiting_appends() {
         let outbox = Outbox::default();
-        let stream = outbox.attach(CancellationToken::new());
+        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
         outbox.push((0..3).map(|_| append(BATCH_BYTES)));
         assert_eq!(types(outbox.take(stream, Waker::noop())), [MessageType::MsgAppend], "an append fills a batch");
         outbox.push([message(MessageType::MsgHeartbeat, 0)].into_iter());
@@ -302,7 +305,7 @@ mod tests {
     fn forwarded_writes_wait_and_have_a_limit() {
         let outbox = Outbox::default();
         assert!(!outbox.has_room(), "there is no stream");
-        let stream = outbox.attach(CancellationToken::new());
+        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
         for _ in 0..4 {
             assert!(outbox.has_room());
             outbox.push([message(MessageType::MsgPropose, BACKLOG_BYTES / 4)].into_iter());
@@ -317,7 +320,7 @@ mod tests {
     #[test]
     fn empty_append_waits_for_earlier_ones() {
         let outbox = Outbox::default();
-        let stream = outbox.attach(CancellationToken::new());
+        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
         let empty = Message { msg_type: MessageType::MsgAppend, ..Message::default() };
         outbox.push([append(1), empty.into()].into_iter());
         let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
@@ -328,10 +331,10 @@ mod tests {
     fn full_outbox_drops_new_messages() {
         let outbox = Outbox::default();
         assert_eq!(outbox.push((0..70).map(|_| append(1))), 70, "there is no stream");
-        let stream = outbox.attach(CancellationToken::new());
+        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
         assert_eq!(outbox.push((0..5000).map(|_| append(1))), 5000 - QUEUED_MESSAGES_MAX);
         assert_eq!(outbox.detach(stream), Some(QUEUED_MESSAGES_MAX));
-        outbox.attach(CancellationToken::new());
+        outbox.attach(CancellationToken::new(), IO_TIMEOUT);
         assert_eq!(
             outbox.push((0..33).map(|_| append(1 << 20))),
             2,
@@ -344,7 +347,7 @@ mod tests {
     async fn stream_closes_only_when_stalled() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
-        let generation = outbox.attach(connection.clone());
+        let generation = outbox.attach(connection.clone(), IO_TIMEOUT);
         outbox.push((0..9).map(|_| append(BATCH_BYTES)));
         for _ in 0..4 {
             tokio::time::advance(IO_TIMEOUT * 2 / 3).await;
@@ -361,9 +364,9 @@ mod tests {
     fn newer_stream_takes_over_waiting_messages() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
-        let old = outbox.attach(connection.clone());
+        let old = outbox.attach(connection.clone(), IO_TIMEOUT);
         outbox.push([append(1)].into_iter());
-        let new = outbox.attach(CancellationToken::new());
+        let new = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
         assert!(connection.is_cancelled());
         assert!(matches!(outbox.take(old, Waker::noop()), TakenMessages::Detached));
         assert!(!outbox.record_progress(old));
@@ -377,7 +380,7 @@ mod tests {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
         outbox.close();
-        outbox.attach(connection.clone());
+        outbox.attach(connection.clone(), IO_TIMEOUT);
         assert!(connection.is_cancelled());
         assert!(!outbox.is_attached());
     }
@@ -386,7 +389,7 @@ mod tests {
     fn race_with_waiting_stream_loses_no_wake_up() {
         explore(|| {
             let outbox = Arc::<Outbox>::default();
-            let stream = outbox.attach(CancellationToken::new());
+            let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
             let of_node = outbox.clone();
             spawn(move || of_node.push([append(0)].into_iter()));
             block_on(poll_fn(|cx| {

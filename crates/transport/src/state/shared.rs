@@ -4,6 +4,7 @@
 //! the node, and the limits that apply across peers. The state of a single peer is in [`Peer`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_base::LogThrottle;
@@ -17,12 +18,12 @@ use super::inbound_peers::InboundPeers;
 use super::known_peers::KnownPeers;
 use super::peer::Peer;
 use super::tasks::Tasks;
-use crate::Settings;
 use crate::events::{EventSender, PeerEvent};
 use crate::protocol::frame::{FrameError, PeerFrame};
 use crate::protocol::handshake::LocalIdentity;
 use crate::protocol::header::Packet;
 use crate::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
+use crate::{IO_TIMEOUT, Settings};
 
 /// The memory limit of all request bodies. The listener rejects further requests with 503.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
@@ -87,6 +88,11 @@ impl Shared {
             inbound_peers: settings.inbound_peers,
             tls: settings.tls,
         })
+    }
+
+    /// Returns [`IO_TIMEOUT`], lengthened for this member's election timeout.
+    pub fn io_timeout(&self) -> Duration {
+        self.tls.timeout_scale.apply(IO_TIMEOUT)
     }
 
     /// Returns the leader that this member reports to its peers.

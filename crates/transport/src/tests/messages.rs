@@ -241,3 +241,17 @@ async fn stream_without_messages_stays_open() {
     let reading = stream::receive::read_frames(&reader, &one, stream_of(1, &two), connection);
     assert!(timeout(Duration::from_secs(3600), reading).await.is_err(), "the reader closed the stream");
 }
+
+#[tokio::test(start_paused = true)]
+async fn silence_timeout_grows_with_election_timeout() {
+    for (election_millis, seconds) in [(200, 5), (1000, 5), (10_000, 50)] {
+        let mut settings = settings(2, 1, &dead_url(), Arc::new(NoSnapshots));
+        settings.tls.timeout_scale = raftkv_net::TimeoutScale::new(Duration::from_millis(election_millis));
+        let reader = Shared::new(settings, mpsc::channel(1).0, CancellationToken::new());
+        let (_link, body) = http_body_util::Channel::<Bytes>::new(1);
+        let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
+        let start = tokio::time::Instant::now();
+        stream::receive::read_frames(&reader, &quiet_peer(1), body, connection).await;
+        assert_eq!(start.elapsed().as_secs(), seconds);
+    }
+}

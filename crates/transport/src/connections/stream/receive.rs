@@ -19,7 +19,6 @@ use raftkv_net::{Connection, Port};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::reconnect::Reconnect;
-use crate::IO_TIMEOUT;
 use crate::connections::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
 use crate::connections::exchange::{trusted_rejection, verify_response};
 use crate::connections::reverse;
@@ -131,7 +130,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     let mut connection = pin!(connection.fuse());
     let request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
     let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
-    let response = match timeout(IO_TIMEOUT, peer.unless_restarted(opening)).await.map(Result::flatten) {
+    let response = match timeout(shared.io_timeout(), peer.unless_restarted(opening)).await.map(Result::flatten) {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Ended::NotOpened(format!("cannot open the raft stream: {error}")),
         Err(_) => return Ended::NotOpened("cannot open the raft stream: timed out".to_owned()),
@@ -211,9 +210,10 @@ pub async fn read_frames(
 ) -> String {
     let mut chunks = body.into_data_stream();
     let mut decoder = FrameDecoder::default();
+    let io_timeout = shared.io_timeout();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
-    let mut deadline = pin!(sleep_until(last_read + IO_TIMEOUT));
+    let mut deadline = pin!(sleep_until(last_read + io_timeout));
     loop {
         let part = tokio::select! {
             biased;
@@ -222,10 +222,10 @@ pub async fn read_frames(
             _ = &mut connection => continue,
             () = &mut deadline => {
                 // Reads do not reset the timer, so it also fires on a busy stream.
-                if last_read.elapsed() >= IO_TIMEOUT {
-                    return format!("no response on the raft stream for {} s", IO_TIMEOUT.as_secs());
+                if last_read.elapsed() >= io_timeout {
+                    return format!("no response on the raft stream for {} s", io_timeout.as_secs());
                 }
-                deadline.as_mut().reset(last_read + IO_TIMEOUT);
+                deadline.as_mut().reset(last_read + io_timeout);
                 continue;
             }
         };

@@ -19,8 +19,8 @@ use crate::state::outbox::TakenMessages;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
-/// An idle stream sends a keep-alive at this interval. The reader times out after 5 s, so it
-/// tolerates two late ones.
+/// An idle stream sends a keep-alive at this interval. The reader times out after at least 5 s,
+/// so it tolerates two late ones.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1500);
 /// Frames are sent in chunks of at most this size, so that the outbox can distinguish a slow
 /// connection from a stalled one.
@@ -43,7 +43,7 @@ impl MessageStream {
     ///
     /// Cancelling `connection` closes the connection that carries the stream.
     pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Self {
-        let generation = peer.outbox.attach(connection);
+        let generation = peer.outbox.attach(connection, shared.io_timeout());
         let buffer = BytesMut::with_capacity(BLOCK_BYTES);
         let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
         MessageStream { shared, peer, generation, buffer, last_write: Instant::now(), keep_alive }
