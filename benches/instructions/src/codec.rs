@@ -5,8 +5,8 @@ use std::hint::black_box;
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_store::command::{Command, Envelope};
-use raftkv_transport::frame;
-use raftkv_transport::testing::decode_one;
+use raftkv_transport::frame::PeerFrame;
+use raftkv_transport::{FrameDecoder, FrameEncoder, VERSIONS};
 
 use super::{Run, VALUE, command, entry, key};
 
@@ -41,20 +41,26 @@ fn append(entries: u64) -> Message {
     message
 }
 
+/// The encoder consumes its frame, so the count includes a copy of the message.
 pub fn encode_message(entries: u64) -> Run {
-    let message = append(entries).into();
+    let frame = PeerFrame { boot: 1, sequence: 1, packet: append(entries).into() };
+    let mut encoder = FrameEncoder::new(*VERSIONS.end());
     let mut buffer = BytesMut::new();
     Box::new(move || {
         buffer.clear();
-        frame::encode(&mut buffer, 1, 1, black_box(&message));
+        encoder.encode(&mut buffer, black_box(frame.clone()));
         black_box(&buffer);
     })
 }
 
 pub fn decode_message(entries: u64) -> Run {
     let mut buffer = BytesMut::new();
-    frame::encode(&mut buffer, 1, 1, &append(entries).into());
+    let frame = PeerFrame { boot: 1, sequence: 1, packet: append(entries).into() };
+    FrameEncoder::new(*VERSIONS.end()).encode(&mut buffer, frame);
+    let bytes = buffer.freeze();
     Box::new(move || {
-        black_box(decode_one(black_box(&buffer)).expect("the frame was just encoded"));
+        let mut decoder = FrameDecoder::new(*VERSIONS.end());
+        decoder.push(black_box(bytes.clone()));
+        black_box(decoder.next().expect("the frame was just encoded"));
     })
 }

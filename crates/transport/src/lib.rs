@@ -66,7 +66,9 @@ pub use self::connections::discover::{discover, find_duplicate, invite, join, po
 pub use self::connections::exchange::ForwardError;
 pub use self::connections::probe::unix_micros;
 pub use self::events::{PeerCheck, PeerEvent};
+pub use self::protocol::codec::{FrameDecoder, FrameEncoder};
 pub use self::protocol::frame;
+pub use self::protocol::handshake::VERSIONS;
 pub use self::protocol::header::{DiskLatency, Hashes, MessageHeader, Packet, ReportedHealth};
 pub use self::protocol::rejection::PeerRejection;
 pub use self::protocol::versioned_report::VersionedReport;

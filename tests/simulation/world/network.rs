@@ -11,15 +11,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::window::{Seen, Window};
 use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl};
 use raftkv_log::status::PeerStatus;
+use raftkv_transport::frame::PeerFrame;
 use raftkv_transport::{
-    ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers, find_duplicate,
-    possible_urls,
+    ForwardError, ForwardFuture, FrameDecoder, FrameEncoder, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers,
+    VERSIONS, find_duplicate, possible_urls,
 };
 use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
@@ -217,6 +218,8 @@ pub struct PeerTable {
     dropped: u64,
     /// The newest boot of each peer, and the frames received from it.
     received: BTreeMap<u64, (u64, Window)>,
+    /// Both ends of the stream from each peer.
+    codecs: BTreeMap<u64, (FrameEncoder, FrameDecoder)>,
     /// The number of frames sent to each peer.
     sent: BTreeMap<u64, u64>,
     /// The outboxes of all peers.
@@ -617,7 +620,7 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, frame: FrameId, mut packet: Packet) {
+    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, frame: FrameId, packet: Packet) {
         let message = &packet.message;
         let (from, to) = (sender.host, receiver.host);
         // A process that has dropped a peer no longer reads that peer's stream.
@@ -642,8 +645,24 @@ impl World {
         ]);
         let now = self.now();
         self.digest_numbers(&[now]);
+        let mut packet = self.encode_and_decode(sender, to, PeerFrame { boot, sequence: frame.sequence, packet });
         self.hosts[&to].directory.pretend_newer_version(&mut packet);
         self.send_event(to, receiver.generation, PeerEvent::Message(packet));
+    }
+
+    /// Passes a frame through the codec of its stream, in the protocol version that both hosts
+    /// speak. This happens on arrival, because a real stream neither loses nor reorders frames.
+    fn encode_and_decode(&mut self, sender: ProcessId, to: u64, frame: PeerFrame) -> Packet {
+        let has_old_host = self.hosts[&sender.host].is_old || self.hosts[&to].is_old;
+        let version = if has_old_host { *VERSIONS.start() } else { *VERSIONS.end() };
+        let codec = self.peer_table(to).codecs.entry(sender.member);
+        let (encoder, decoder) = codec.or_insert_with(|| (FrameEncoder::new(version), FrameDecoder::new(version)));
+        let mut bytes = BytesMut::new();
+        encoder.encode(&mut bytes, frame.clone());
+        decoder.push(bytes.freeze());
+        let decoded = decoder.next().expect("the frame is valid").expect("the frame is complete");
+        assert_eq!(decoded, frame, "the codec has changed a frame");
+        decoded.packet
     }
 
     /// Opens the message stream from a peer to a process. Retries as long as the peer is listed.
@@ -784,6 +803,7 @@ impl World {
             PeerEvent::StreamOpened { peer: MemberId(receiver.member) },
         ) {
             self.digest_numbers(&[1, receiver.host, sender.host]);
+            self.peer_table(receiver.host).codecs.remove(&sender.member);
             let generations = Generations { sender: sender.generation, receiver: receiver.generation };
             self.net.streams.insert(Link { from: sender.host, to: receiver.host }, generations);
         }

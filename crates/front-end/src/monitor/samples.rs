@@ -13,6 +13,8 @@ use tokio::time::Instant;
 
 /// The samples cover the time between two lines in the log, and the wait before a line.
 const SAMPLES_MAX: usize = 12;
+/// The median of a link covers only this many round trips, so that it shows a slow link within 5 s.
+const MEDIAN_ROUND_TRIPS_MAX: usize = 5;
 
 /// The recent samples of all delays.
 pub struct Sampler {
@@ -28,11 +30,11 @@ pub struct Sampler {
     pub election: Option<Range<Instant>>,
 }
 
-/// The round trips to one peer. The transport probes it every 4 s.
+/// The round trips to one peer. The transport measures one every 1 to 4 s.
 #[derive(Default)]
 struct Link {
     round_trips: Series,
-    /// The round-trip time of the last probe that was sampled.
+    /// The last round-trip time that was sampled.
     last_seconds: f64,
 }
 
@@ -69,8 +71,8 @@ impl Sampler {
 
         let fsync_millis = self.fsync_millis();
         Delays {
-            fsync: self.fsync.push(fsync_millis),
-            pause: self.pause.push(Some(self.metrics.delays.pause_micros.swap(0, Relaxed) / 1000)),
+            fsync: self.fsync.push(fsync_millis, SAMPLES_MAX),
+            pause: self.pause.push(Some(self.metrics.delays.pause_micros.swap(0, Relaxed) / 1000), SAMPLES_MAX),
             round_trips: self.sample_links(),
         }
     }
@@ -94,23 +96,25 @@ impl Sampler {
             let gauge = self.metrics.peer_round_trip_seconds.get(&PeerLabel { peer: peer.0 });
             let seconds = gauge.map_or(0.0, |gauge| gauge.get());
             let link = self.links.entry(peer).or_default();
-            // Two probes hardly ever take the same number of nanoseconds.
+            // Two round trips hardly ever take the same number of microseconds.
             let is_new = mem::replace(&mut link.last_seconds, seconds) != seconds;
-            delays.insert(peer, link.round_trips.push(is_new.then_some((seconds * 1000.0) as u64)));
+            let millis = is_new.then_some((seconds * 1000.0) as u64);
+            delays.insert(peer, link.round_trips.push(millis, MEDIAN_ROUND_TRIPS_MAX));
         }
         delays
     }
 }
 
 impl Series {
-    /// Adds a sample, and returns the new summary.
-    fn push(&mut self, millis: Option<u64>) -> Delay {
+    /// Adds a sample, and returns the new summary. Its median is that of the last `median_count`
+    /// measurements.
+    fn push(&mut self, millis: Option<u64>, median_count: usize) -> Delay {
         self.0.push_front(millis);
         self.0.truncate(SAMPLES_MAX);
-        let mut sorted = Vec::from_iter(self.0.iter().flatten().copied());
+        let mut sorted = Vec::from_iter(self.0.iter().flatten().copied().take(median_count));
         sorted.sort_unstable();
         let median_millis = if sorted.len() < 2 { 0 } else { sorted[(sorted.len() - 1) / 2] };
-        Delay { median_millis, max_millis: sorted.last().copied().unwrap_or(0) }
+        Delay { median_millis, max_millis: self.0.iter().flatten().copied().max().unwrap_or(0) }
     }
 }
 
@@ -134,6 +138,19 @@ mod tests {
         metrics.wal_queued_bytes.set(0);
         let maxima = Vec::from_iter((0..SAMPLES_MAX).map(|_| sampler.sample().fsync.max_millis));
         assert_eq!(maxima[SAMPLES_MAX - 2..], [3000, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_link_shows_after_three_round_trips() {
+        let metrics = Arc::<Metrics>::default();
+        metrics.round_trips_to(MemberId(2));
+        let mut sampler = Sampler::new(metrics.clone());
+        let mut median_after = |millis: u32| {
+            metrics.peer_round_trip_seconds.get_or_create(&PeerLabel { peer: 2 }).set(f64::from(millis) / 1000.0);
+            sampler.sample().round_trips[&MemberId(2)].median_millis
+        };
+        assert!((1..=12).all(|millis| median_after(millis) < 100));
+        assert_eq!([201, 202, 203].map(|millis| median_after(millis) > 100), [false, false, true]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -162,7 +162,7 @@ impl Metrics {
                 "Snapshot bytes received from a peer",
             ),
             peer_dropped_messages: add(to, "peer_dropped_messages", "Messages dropped for a slow or unreachable peer"),
-            peer_round_trip_seconds: add(to, "peer_round_trip_seconds", "Round-trip time of the last probe to a peer"),
+            peer_round_trip_seconds: add(to, "peer_round_trip_seconds", "The last round-trip time to a peer"),
             peer_round_trips: Mutex::default(),
             peer_clock_drift_seconds: add(to, "peer_clock_drift_seconds", "The peer's clock minus this member's"),
             peer_changes: Mutex::default(),

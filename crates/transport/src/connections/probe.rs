@@ -4,6 +4,9 @@
 //!
 //! A response also has the fingerprints of the peer's TLS secrets, so that an operator can follow a
 //! rotation of the secret.
+//!
+//! The streams measure the round trip, too, and carry a [`digest`] of the rest. While they work and
+//! neither member's digest changes, most probes are skipped.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -11,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use raftkv_cluster::status::CLOCK_DRIFT_SECONDS_MAX;
-use raftkv_cluster::{MemberId, metrics};
+use raftkv_cluster::{ClusterId, MemberId, metrics};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -21,6 +24,10 @@ use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// At most this many probes in a row are skipped, because two clocks also drift apart slowly.
+const SKIPPED_MAX: u32 = 7;
+/// A step of the system clock by this much changes the [`digest`].
+const CLOCK_STEP_MILLIS: u128 = 100;
 /// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.
 const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
@@ -44,18 +51,50 @@ impl Probe {
     }
 }
 
+/// Returns a number that changes with this member's secrets and cluster ID, and when its system
+/// clock is set.
+pub fn digest(shared: &Shared) -> u64 {
+    let started_at = system_clock().saturating_sub(shared.uptime()).as_millis() / CLOCK_STEP_MILLIS;
+    let probed = (started_at, shared.identity.cluster_id().map(ClusterId::get), shared.tls.fingerprints());
+    crc32c::crc32c(&bincode::serialize(&probed).expect("the values are plain data")).into()
+}
+
+/// Decides which of the periodic probes would find nothing new.
+#[derive(Default)]
+struct Schedule {
+    /// The digests of this member and the peer before the last probe, if that was precise.
+    probed: Option<(u64, u64)>,
+    skipped: u32,
+}
+
+impl Schedule {
+    /// Returns whether to skip a probe. `digests` is `None` if the streams have measured nothing.
+    fn skips(&mut self, digests: Option<(u64, u64)>) -> bool {
+        let is_redundant = digests.is_some() && digests == self.probed && self.skipped < SKIPPED_MAX;
+        self.skipped += 1;
+        is_redundant
+    }
+}
+
 /// Probes a peer every [`PROBE_INTERVAL`] and when it connects, until the task is cancelled.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     let label = metrics::PeerLabel { peer: peer.id.0 };
     let mut was_drifting = false;
+    let mut schedule = Schedule::default();
     let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             _ = ticks.tick() => {}
-            () = peer.probe_now.notified() => {}
+            () = peer.probe_now.notified() => schedule = Schedule::default(),
         }
+        let peer_digest = peer.timings.lock().take_probe_digest();
+        let digests = peer_digest.map(|peer_digest| (digest(&shared), peer_digest));
+        if schedule.skips(digests) {
+            continue;
+        }
+        schedule = Schedule::default();
 
         let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
         let Ok(PeerResponse { response, round_trip, local_micros }) = exchange(&shared, &peer, request).await else {
@@ -70,17 +109,16 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         };
 
         let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
-        peer.record_probe(round_trip, drift, probe.secrets);
-        peer.round_trips.observe(round_trip.as_secs_f64());
+        peer.record_round_trip(round_trip, &shared.metrics);
+        peer.record_secrets(probe.secrets);
         if round_trip <= CLOCK_ROUND_TRIP_MAX {
             peer.record_system_clock(Duration::from_micros(probe.unix_micros) + round_trip / 2);
-        }
-        // The supervisor deletes the metrics of a removed peer. Do not create them again.
-        if !peer.stop.is_cancelled() {
-            shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
+            schedule.probed = digests;
         }
 
         let Some(is_drifting) = exceeds_limit(drift, round_trip) else { continue };
+        peer.record_clock_drift(drift);
+        // The supervisor deletes the metrics of a removed peer. Do not create them again.
         if !peer.stop.is_cancelled() {
             shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
         }
@@ -131,6 +169,17 @@ mod tests {
         let drift = drift_seconds(10_000_000, 9_900_000, Duration::from_millis(200));
         assert!(drift.abs() < 1e-9, "{drift}");
         assert!((drift_seconds(10_000_000, 12_000_000, Duration::ZERO) - 2.0).abs() < 1e-9);
+    }
+
+    #[test]
+    fn probe_is_skipped_only_while_nothing_changes() {
+        let after_probe = || Schedule { probed: Some((1, 2)), skipped: 0 };
+        let mut schedule = after_probe();
+        assert_eq!((0..20).take_while(|_| schedule.skips(Some((1, 2)))).count(), 7);
+        for digests in [None, Some((3, 2)), Some((1, 3))] {
+            assert!(!after_probe().skips(digests), "{digests:?}");
+        }
+        assert!(!Schedule::default().skips(None), "a peer of version 7 sends no digest");
     }
 
     #[test]

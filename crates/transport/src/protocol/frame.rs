@@ -1,20 +1,8 @@
-//! The encoding of raft messages between members. Each message is one frame.
+//! What the frames of all protocol versions share. Each raft message between members is one frame.
 //!
 //! The functions do no I/O. Decoding never panics on any input.
-//!
-//! ```text
-//! 0        length    u64   bytes that follow; 0 is a keep-alive, which ends here
-//! 8        boot      u64   boot number of the sender's process
-//! 16       sequence  u64   counts the messages of this boot to this receiver, from 1
-//! 24       checksum  u32   CRC32C of boot, sequence, header and message
-//! 28       header    `MessageHeader` in bincode
-//!          message   eraftpb.Message in protobuf
-//! ```
-//!
-//! The first four numbers are big-endian. `X-Raft-Version` is the version of this format. A
-//! duplicate message has the sequence number of the original.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
 
@@ -25,13 +13,6 @@ pub const FRAME_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of entries per frame. The decoder counts them before it parses the message:
 /// an empty entry takes 2 bytes in the frame and about 110 bytes in memory.
 pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
-/// Sent on an idle stream, so that the reader knows that the sender is alive.
-pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
-
-pub(crate) const LENGTH_BYTES: usize = 8;
-const CHECKSUM_BYTES: usize = 4;
-/// Boot, sequence and checksum.
-pub(crate) const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
 
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
@@ -81,135 +62,22 @@ impl FrameError {
     }
 }
 
-/// Appends one frame to `buffer`.
-///
-/// Panics if the message is too large. The node limits the size of its messages.
-pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, Packet { header, message }: &Packet) {
-    let size = message.compute_size() as usize;
-    let header_bytes = bincode::serialized_size(header).expect("a header is serializable") as usize;
-    let length = PREFIX_BYTES + header_bytes + size;
-    assert!(length <= FRAME_BYTES_MAX, "a {:?} of {size} bytes does not fit a frame", message.msg_type);
+/// Appends a message in protobuf. `size` is the result of its `compute_size`.
+pub(super) fn put_message(buffer: &mut BytesMut, message: &Message, size: usize) {
     assert!(message.entries.len() <= FRAME_ENTRIES_MAX, "{} entries do not fit a frame", message.entries.len());
-
     let start = buffer.len();
-    buffer.reserve(LENGTH_BYTES + length);
-    buffer.put_u64(length as u64);
-    buffer.put_u64(boot);
-    buffer.put_u64(sequence);
-    // A placeholder for the checksum.
-    buffer.put_u32(0);
-
-    let body = buffer.len();
-    buffer.resize(body + header_bytes + size, 0);
-    bincode::serialize_into(&mut buffer[body..], header).expect("the header fits its computed size");
-    let mut output = CodedOutputStream::bytes(&mut buffer[body + header_bytes..]);
+    buffer.resize(start + size, 0);
+    let mut output = CodedOutputStream::bytes(&mut buffer[start..]);
     message.write_to_with_cached_sizes(&mut output).expect("the message fits its computed size");
     output.check_eof();
-
-    let checksum = checksum(&buffer[start + LENGTH_BYTES..]);
-    buffer[body - CHECKSUM_BYTES..body].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Returns the CRC32C of boot, sequence and packet. `frame` starts after the length.
-fn checksum(frame: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&frame[..PREFIX_BYTES - CHECKSUM_BYTES]), &frame[PREFIX_BYTES..])
-}
-
-/// Decodes the frames of a stream that arrives in chunks.
-///
-/// Each frame is copied once, to an allocation that its entries share. An entry that pointed into a
-/// chunk would keep the whole read buffer alive.
-#[derive(Default)]
-pub struct FrameDecoder {
-    /// The received bytes that are not part of `partial` yet.
-    chunk: Bytes,
-    /// The start of the next frame.
-    partial: Vec<u8>,
-}
-
-impl FrameDecoder {
-    /// Adds the next bytes of the stream.
-    ///
-    /// Panics if [`FrameDecoder::next`] has not returned `None` since the last call.
-    pub fn push(&mut self, chunk: Bytes) {
-        assert!(self.chunk.is_empty(), "{} bytes of the last chunk were not decoded", self.chunk.len());
-        self.chunk = chunk;
-    }
-
-    /// Returns the next frame, or `None` if it needs more bytes.
-    ///
-    /// After an error, the rest of the stream is unusable.
-    #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Result<Option<PeerFrame>, FrameError> {
-        loop {
-            self.fill(LENGTH_BYTES);
-            let Some(length) = read_length(&self.partial)? else { return Ok(None) };
-            self.fill(LENGTH_BYTES + length);
-            if self.partial.len() < LENGTH_BYTES + length {
-                return Ok(None);
-            }
-            let frame = Bytes::from(std::mem::take(&mut self.partial));
-            // Skip keep-alives.
-            if length > 0 {
-                return decode_body(frame.slice(LENGTH_BYTES..)).map(Some);
-            }
-        }
-    }
-
-    /// Returns the bytes after the last frame. Call it after [`FrameDecoder::next`] returned a
-    /// frame.
-    pub fn rest(self) -> Bytes {
-        assert!(self.partial.is_empty(), "{} bytes of an incomplete frame", self.partial.len());
-        self.chunk
-    }
-
-    /// Returns whether the stream is between two frames, where it may end.
-    pub fn is_empty(&self) -> bool {
-        self.partial.is_empty() && self.chunk.is_empty()
-    }
-
-    /// Moves bytes from `chunk` to `partial` until `partial` has `wanted` bytes, if there are
-    /// enough.
-    fn fill(&mut self, wanted: usize) {
-        let missing = wanted.saturating_sub(self.partial.len());
-        let available = missing.min(self.chunk.len());
-        self.partial.reserve_exact(missing);
-        self.partial.extend_from_slice(&self.chunk[..available]);
-        self.chunk.advance(available);
-    }
-}
-
-/// Reads and checks the length at the start of `bytes`. Returns `None` if it is incomplete.
-///
-/// An invalid length is rejected before the bytes after it are read or stored.
-pub(crate) fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
-    let Some(mut field) = bytes.get(..LENGTH_BYTES) else { return Ok(None) };
-    match field.get_u64() {
-        0 => Ok(Some(0)),
-        length if length > FRAME_BYTES_MAX as u64 => Err(FrameError::TooLong(length)),
-        length if length < PREFIX_BYTES as u64 => Err(FrameError::TooShort(length)),
-        length => Ok(Some(length as usize)),
-    }
-}
-
-/// Checks and parses a frame.
-///
-/// `frame` starts after the length and has at least [`PREFIX_BYTES`] bytes.
-pub(crate) fn decode_body(frame: Bytes) -> Result<PeerFrame, FrameError> {
-    let (mut prefix, mut message) = frame.split_at(PREFIX_BYTES);
-    let boot = prefix.get_u64();
-    let sequence = prefix.get_u64();
-    if prefix.get_u32() != checksum(&frame) {
-        return Err(FrameError::Checksum);
-    }
-
-    let header = bincode::deserialize_from(&mut message).map_err(|_| FrameError::Undecodable)?;
-    if count_entries(message).ok_or(FrameError::Undecodable)? > FRAME_ENTRIES_MAX {
+/// Parses a message in protobuf. Its entries share the allocation of `bytes`.
+pub(super) fn parse_message(bytes: &Bytes) -> Result<Message, FrameError> {
+    if count_entries(bytes).ok_or(FrameError::Undecodable)? > FRAME_ENTRIES_MAX {
         return Err(FrameError::TooManyEntries);
     }
-    let message =
-        Message::parse_from_carllerche_bytes(&frame.slice_ref(message)).map_err(|_| FrameError::Undecodable)?;
-    Ok(PeerFrame { boot, sequence, packet: Packet { header, message } })
+    Message::parse_from_carllerche_bytes(bytes).map_err(|_| FrameError::Undecodable)
 }
 
 /// Counts the entries of an encoded message without parsing them.
@@ -244,7 +112,7 @@ fn count_entries(mut message: &[u8]) -> Option<usize> {
 }
 
 /// Reads a protobuf varint: 7 bits per byte, lowest first. A set high bit means that more follow.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+pub(super) fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let (first, rest) = bytes.split_first()?;
@@ -260,181 +128,15 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use raft::eraftpb::{Entry, MessageType};
 
     use super::*;
-    use crate::testing::{FRAME_OVERHEAD_BYTES, decode_one};
-    use crate::{MessageHeader, ReportedHealth};
-
-    const EMPTY_HEADER_BYTES: usize = 19;
-
-    fn append(entries: usize, data: &'static [u8]) -> Message {
-        let mut message = Message { msg_type: MessageType::MsgAppend, from: 1, to: 2, term: 3, ..Message::default() };
-        for index in 1..=entries as u64 {
-            let data = Bytes::from_static(data);
-            message.entries.push(Entry { index, term: 3, data, ..Entry::default() });
-        }
-        message
-    }
-
-    fn frame(message: &Message) -> BytesMut {
-        let mut buffer = BytesMut::new();
-        encode(&mut buffer, 7, 9, &message.clone().into());
-        buffer
-    }
-
-    fn drain(decoder: &mut FrameDecoder) -> Result<Vec<PeerFrame>, FrameError> {
-        let mut frames = Vec::new();
-        while let Some(frame) = decoder.next()? {
-            frames.push(frame);
-        }
-        Ok(frames)
-    }
-
-    /// Compares the bytes with the table above. Any change needs a new protocol version.
-    #[test]
-    fn frame_has_the_documented_bytes() {
-        let message = Message { msg_type: MessageType::MsgHeartbeat, from: 1, to: 2, ..Message::default() };
-        let bytes = frame(&message);
-        assert_eq!(bytes[..8], 45u64.to_be_bytes());
-        assert_eq!(bytes[8..16], 7u64.to_be_bytes());
-        assert_eq!(bytes[16..24], 9u64.to_be_bytes());
-        assert_eq!(bytes[28..47], [0; EMPTY_HEADER_BYTES]);
-        assert_eq!(bytes[47..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
-        assert_eq!(bytes[24..28], crc32c::crc32c(&[&bytes[8..24], &bytes[28..]].concat()).to_be_bytes());
-        assert_eq!(decode_one(&bytes).unwrap(), PeerFrame { boot: 7, sequence: 9, packet: message.into() });
-    }
-
-    #[test]
-    fn health_flags_have_the_documented_order() {
-        let none = ReportedHealth::default();
-        for (offset, health) in [
-            (9, ReportedHealth { is_hung: true, ..none }),
-            (10, ReportedHealth { is_full: true, ..none }),
-            (11, ReportedHealth { has_apply_backlog: true, ..none }),
-            (12, ReportedHealth { is_corrupt: true, ..none }),
-            (13, ReportedHealth { is_slow: true, ..none }),
-            (14, ReportedHealth { is_last_resort: true, ..none }),
-            (15, ReportedHealth { connected_voters: 1, ..none }),
-        ] {
-            let bytes = bincode::serialize(&MessageHeader { health, ..MessageHeader::default() }).unwrap();
-            assert_eq!(bytes[offset], 1, "{health:?}");
-        }
-    }
-
-    #[test]
-    fn wrong_length_is_rejected_before_the_body_arrives() {
-        let mut decoder = FrameDecoder::default();
-        decoder.push(Bytes::from((FRAME_BYTES_MAX as u64 + 1).to_be_bytes().to_vec()));
-        assert_eq!(decoder.next(), Err(FrameError::TooLong(FRAME_BYTES_MAX as u64 + 1)));
-        assert_eq!(decode_one(&u64::MAX.to_be_bytes()), Err(FrameError::TooLong(u64::MAX)));
-        assert_eq!(decode_one(&19u64.to_be_bytes()), Err(FrameError::TooShort(19)));
-        assert_eq!(decode_one(&KEEP_ALIVE), Err(FrameError::TooShort(0)));
-    }
-
-    /// The checksum is valid, so only the entry count can cause the rejection.
-    #[test]
-    fn frame_with_too_many_empty_entries_is_rejected() {
-        let frame = |message: &[u8]| {
-            let mut bytes = vec![0; FRAME_OVERHEAD_BYTES + EMPTY_HEADER_BYTES];
-            bytes.extend_from_slice(message);
-            let length = (bytes.len() - LENGTH_BYTES) as u64;
-            bytes[..8].copy_from_slice(&length.to_be_bytes());
-            let checksum = checksum(&bytes[LENGTH_BYTES..]);
-            bytes[24..28].copy_from_slice(&checksum.to_be_bytes());
-            bytes
-        };
-        let entries = |count: usize| [7 << 3 | 2, 0].repeat(count);
-        assert_eq!(decode_one(&frame(&entries(FRAME_ENTRIES_MAX + 1))), Err(FrameError::TooManyEntries));
-        let largest = decode_one(&frame(&entries(FRAME_ENTRIES_MAX))).unwrap();
-        assert_eq!(largest.packet.message.entries.len(), FRAME_ENTRIES_MAX);
-        assert_eq!(decode_one(&frame(&[0xff; 40])), Err(FrameError::Undecodable));
-    }
-
-    #[test]
-    fn unknown_message_type_is_undecodable() {
-        let with_type = |number| {
-            let mut message = Message::default();
-            message.mut_unknown_fields().add_varint(1, number);
-            decode_one(&frame(&message)).map(|frame| frame.packet.message.msg_type)
-        };
-        assert_eq!(with_type(MessageType::MsgHeartbeat as u64), Ok(MessageType::MsgHeartbeat));
-        assert_eq!(with_type(99), Err(FrameError::Undecodable));
-    }
-
-    #[test]
-    fn truncated_or_extended_frame_is_rejected() {
-        let bytes = frame(&append(2, b"data"));
-        for cut in 0..bytes.len() {
-            assert_eq!(decode_one(&bytes[..cut]), Err(FrameError::Truncated), "cut at {cut}");
-        }
-        assert_eq!(decode_one(&[&bytes[..], b"x"].concat()), Err(FrameError::Truncated));
-    }
-
-    #[test]
-    fn frame_with_any_flipped_bit_is_rejected() {
-        let bytes = frame(&append(2, b"data"));
-        for bit in 0..bytes.len() * 8 {
-            let mut bytes = bytes.to_vec();
-            bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode_one(&bytes).is_err(), "bit {bit}");
-        }
-    }
 
     proptest! {
         #[test]
-        fn decoder_never_panics_on_any_bytes(
-            chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..20),
-        ) {
-            let mut decoder = FrameDecoder::default();
-            for chunk in chunks {
-                decoder.push(chunk.into());
-                if drain(&mut decoder).is_err() {
-                    break;
-                }
+        fn parser_never_panics_on_any_message(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            if let Ok(message) = parse_message(&bytes.clone().into()) {
+                prop_assert_eq!(count_entries(&bytes), Some(message.entries.len()));
             }
-        }
-
-        /// The checksum is valid, so that the bytes reach the parser.
-        #[test]
-        fn parser_never_panics_on_any_message(message in prop::collection::vec(any::<u8>(), 0..200)) {
-            let mut frame = vec![0; PREFIX_BYTES + EMPTY_HEADER_BYTES];
-            frame.extend_from_slice(&message);
-            let checksum = checksum(&frame);
-            frame[16..20].copy_from_slice(&checksum.to_be_bytes());
-            if let Ok(frame) = decode_body(frame.into()) {
-                prop_assert_eq!(count_entries(&message), Some(frame.packet.message.entries.len()));
-            }
-        }
-
-        #[test]
-        fn frames_in_any_chunks_are_decoded(
-            counts in prop::collection::vec(0usize..5, 1..6),
-            splits in prop::collection::vec(1usize..70, 1..40),
-        ) {
-            let mut bytes = BytesMut::new();
-            let mut sent = Vec::new();
-            for (sequence, count) in (1..).zip(counts) {
-                bytes.put_slice(&KEEP_ALIVE);
-                let packet = Packet::from(append(count, b"some data"));
-                encode(&mut bytes, 7, sequence, &packet);
-                sent.push(PeerFrame { boot: 7, sequence, packet });
-            }
-            let mut bytes = bytes.freeze();
-            let mut decoder = FrameDecoder::default();
-            let mut received = Vec::new();
-            for at in splits.iter().cycle() {
-                decoder.push(bytes.split_to((*at).min(bytes.len())));
-                received.extend(drain(&mut decoder).unwrap());
-                prop_assert_eq!(
-                    bytes.is_empty() && received.len() == sent.len(),
-                    decoder.is_empty() && bytes.is_empty()
-                );
-                if bytes.is_empty() {
-                    break;
-                }
-            }
-            prop_assert_eq!(received, sent);
         }
     }
 }

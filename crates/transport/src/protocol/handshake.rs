@@ -26,10 +26,10 @@ use super::rejection::{PeerRejection, RequestError};
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of forwarded writes.
 ///
-/// Each request and response names its own version, and the newest that its sender speaks. A member
-/// uses the newest version that both speak, and the oldest of its own until it has heard from the
-/// peer.
-pub const VERSIONS: RangeInclusive<u64> = 7..=7;
+/// Each request and response names its own version, and the newest that its sender speaks. The
+/// versions differ only in their frames. So a request without a frame names the oldest version, and
+/// its response the newest that both members speak.
+pub const VERSIONS: RangeInclusive<u64> = 7..=8;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const REVERSE: &str = "/raft/reverse";
@@ -151,6 +151,10 @@ impl LocalIdentity {
     /// Sets the cluster ID, which never changes.
     pub fn set_cluster_id(&self, cluster_id: ClusterId) {
         self.cluster_id.get_or_init(|| cluster_id);
+    }
+
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id.get().copied()
     }
 
     /// Returns whether both cluster IDs are known and differ.
@@ -300,6 +304,20 @@ pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
 fn insert_versions(headers: &mut HeaderMap) {
     headers.insert(PROTOCOL, (*VERSIONS.start()).into());
     headers.insert(NEWEST, (*VERSIONS.end()).into());
+}
+
+/// Returns the newest version that both this member and the sender of `headers` speak.
+pub fn common_version(headers: &HeaderMap) -> u64 {
+    decimal(headers, &NEWEST).unwrap_or(0).clamp(*VERSIONS.start(), *VERSIONS.end())
+}
+
+/// Returns the version of the frames in the body of a checked request or response.
+pub fn version(headers: &HeaderMap) -> u64 {
+    decimal(headers, &PROTOCOL).unwrap_or(*VERSIONS.start())
+}
+
+pub fn set_version(headers: &mut HeaderMap, version: u64) {
+    headers.insert(PROTOCOL, version.into());
 }
 
 /// Checks the two headers that every request has.

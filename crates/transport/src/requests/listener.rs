@@ -31,7 +31,8 @@ use crate::connections::reverse;
 use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
 use crate::protocol::handshake::{
-    CALL, DISCOVERY, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
+    CALL, DISCOVERY, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version, common_version,
+    set_version,
 };
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
 use crate::protocol::versioned_report::VersionedReport;
@@ -169,6 +170,7 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Response<PeerResponseBody> {
     let shared = &supervisor.shared;
+    let version = common_version(request.headers());
     let mut response = match route(supervisor, connection, from, request).await {
         Ok(response) => response,
         Err(error) => {
@@ -178,6 +180,7 @@ async fn respond(
         }
     };
     shared.identity.insert_response_headers(response.headers_mut(), shared.leader());
+    set_version(response.headers_mut(), version);
     response
 }
 
@@ -217,7 +220,7 @@ async fn route(
     let requester = shared.identity.check_request(request.headers())?;
     let peer = supervisor.accept_peer(requester).await?;
     match path {
-        STREAM => Ok(open_stream(shared, peer, connection).await),
+        STREAM => Ok(open_stream(shared, peer, common_version(request.headers()), connection).await),
         CALL => call(shared, request.into_body()).await,
         SNAPSHOT => {
             receive_snapshot(shared, &peer, request).await?;
@@ -237,11 +240,12 @@ async fn route(
 async fn open_stream(
     shared: &Arc<Shared>,
     peer: Arc<Peer>,
+    version: u64,
     connection: CancellationToken,
 ) -> Response<PeerResponseBody> {
     peer.wake();
     let id = peer.id;
-    let stream = MessageStream::attach(shared.clone(), peer, connection);
+    let stream = MessageStream::attach(shared.clone(), peer, version, connection);
     shared.events.send(PeerEvent::StreamOpened { peer: id }).await;
     Response::new(Either::Right(stream))
 }

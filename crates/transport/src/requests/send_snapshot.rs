@@ -21,8 +21,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use crate::connections::dial::{connect, drive, handshake};
 use crate::connections::exchange::{describe_failure, read_response, verify_response};
 use crate::events::PeerEvent;
-use crate::protocol::frame::encode;
-use crate::protocol::handshake::SNAPSHOT;
+use crate::protocol::codec::FrameEncoder;
+use crate::protocol::frame::PeerFrame;
+use crate::protocol::handshake::{SNAPSHOT, set_version};
 use crate::protocol::rejection::{REJECTION, RequestError};
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
@@ -107,7 +108,9 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let (mut sender, connection) = connected.await.map_err(|error| error.to_string())?;
 
     let mut frame = BytesMut::new();
-    encode(&mut frame, shared.identity.boot(), peer.outbox.next_sequence(), &message.clone().into());
+    let version = *peer.version.lock();
+    let (boot, sequence) = (shared.identity.boot(), peer.outbox.next_sequence());
+    FrameEncoder::new(version).encode(&mut frame, PeerFrame { boot, sequence, packet: message.clone().into() });
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {
         return Err(format!("the message has {} bytes, but the limit is {MESSAGE_FRAME_BYTES_MAX}", frame.len()));
     }
@@ -120,6 +123,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let body = StreamBody::new(parts.map_ok(Frame::data));
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
     request.headers_mut().insert(ESTIMATED_BYTES, snapshot.estimated_bytes.into());
+    set_version(request.headers_mut(), version);
 
     let exchanged = drive(connection, async {
         let response =

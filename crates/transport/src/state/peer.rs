@@ -26,8 +26,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::outbox::Outbox;
 use super::reverse_slot::ReverseSlot;
+use super::timings::Timings;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::Incarnation;
+use crate::protocol::handshake::{Incarnation, VERSIONS};
 use crate::protocol::rejection::PeerRejection;
 use crate::snapshot::progress::Transfers;
 
@@ -48,6 +49,9 @@ const NO_INCARNATION: Incarnation = Incarnation { directory_id: 0, boot: 0 };
 pub struct Peer {
     pub id: MemberId,
     pub outbox: Outbox,
+    /// The protocol version of the last stream that the peer has requested.
+    pub version: Mutex<u64>,
+    pub timings: Mutex<Timings>,
     /// Wakes the task that opens the stream, which then connects immediately.
     pub connect_now: Notify,
     /// Wakes the task that probes the peer.
@@ -62,7 +66,7 @@ pub struct Peer {
     pub sent_bytes: Counter,
     pub received_bytes: Counter,
     pub dropped_messages: Counter,
-    pub round_trips: Histogram,
+    round_trips: Histogram,
     pub log_throttles: LogThrottles,
     /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
@@ -155,6 +159,8 @@ impl Peer {
         Peer {
             id,
             outbox: Outbox::default(),
+            version: Mutex::new(*VERSIONS.start()),
+            timings: Mutex::default(),
             connect_now: Notify::new(),
             probe_now: Notify::new(),
             idle: Mutex::default(),
@@ -360,6 +366,7 @@ impl Peer {
     fn on_restart(&self) {
         self.idle.lock().clear();
         drop(self.reverse_slot.take());
+        *self.timings.lock() = Timings::default();
         mem::take(&mut *self.restarted.lock()).cancel();
     }
 
@@ -429,11 +436,22 @@ impl Peer {
         self.health.lock().last_error = Some(error);
     }
 
-    pub fn record_probe(&self, round_trip: Duration, clock_drift_seconds: f64, secrets: Vec<String>) {
-        let mut health = self.health.lock();
-        health.round_trip = Some(round_trip);
-        health.clock_drift_seconds = Some(clock_drift_seconds);
-        health.secrets = secrets;
+    pub fn record_round_trip(&self, round_trip: Duration, metrics: &Metrics) {
+        self.health.lock().round_trip = Some(round_trip);
+        self.round_trips.observe(round_trip.as_secs_f64());
+        // The supervisor deletes the metrics of a removed peer. Do not create them again.
+        if !self.stop.is_cancelled() {
+            let label = metrics::PeerLabel { peer: self.id.0 };
+            metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
+        }
+    }
+
+    pub fn record_clock_drift(&self, seconds: f64) {
+        self.health.lock().clock_drift_seconds = Some(seconds);
+    }
+
+    pub fn record_secrets(&self, secrets: Vec<String>) {
+        self.health.lock().secrets = secrets;
     }
 
     pub fn record_system_clock(&self, unix_time: Duration) {

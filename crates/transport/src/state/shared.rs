@@ -4,7 +4,7 @@
 //! the node, and the limits that apply across peers. The state of a single peer is in [`Peer`].
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_base::LogThrottle;
@@ -55,6 +55,7 @@ pub struct Shared {
     pub inbound_peers: InboundPeers,
     pub failed_join_throttle: LogThrottle,
     pub tls: Tls,
+    started: Instant,
 }
 
 impl Shared {
@@ -87,12 +88,18 @@ impl Shared {
             leader: watch::Sender::new(None),
             inbound_peers: settings.inbound_peers,
             tls: settings.tls,
+            started: Instant::now(),
         })
     }
 
     /// Returns [`IO_TIMEOUT`], lengthened for this member's election timeout.
     pub fn io_timeout(&self) -> Duration {
         self.tls.timeout_scale.apply(IO_TIMEOUT)
+    }
+
+    /// Reads the monotonic clock.
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
     }
 
     /// Returns the leader that this member reports to its peers.

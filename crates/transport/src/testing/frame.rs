@@ -1,8 +1,9 @@
-//! Decodes single frames for tests, fuzz targets and benchmarks.
+//! Decodes single frames of protocol version 7 for tests and fuzz targets.
 
 use bytes::Bytes;
 
-use crate::protocol::frame::{FrameError, LENGTH_BYTES, PREFIX_BYTES, PeerFrame, decode_body, read_length};
+use crate::protocol::frame::{FrameError, PeerFrame};
+use crate::protocol::version_7::{LENGTH_BYTES, PREFIX_BYTES, decode_body, read_length};
 
 /// Bytes of a frame ahead of its packet.
 pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + PREFIX_BYTES;

@@ -9,10 +9,11 @@ use raft::eraftpb::Message;
 use raftkv_cluster::{MemberId, Process};
 
 use super::{FRAME_OVERHEAD_BYTES, decode_one};
-use crate::protocol::frame;
-use crate::protocol::frame::{FrameDecoder, FrameError, KEEP_ALIVE, PeerFrame};
-use crate::protocol::handshake::{CALL, LocalIdentity, Requester};
+use crate::protocol::codec::{FrameDecoder, FrameEncoder};
+use crate::protocol::frame::{FrameError, PeerFrame};
+use crate::protocol::handshake::{CALL, LocalIdentity, Requester, VERSIONS};
 use crate::protocol::rejection::{PeerRejection, REJECTION};
+use crate::protocol::version_7::{self, KEEP_ALIVE};
 
 fn process() -> Process {
     Process { directory_id: 0xabc, boot: 7, ..Process::default() }
@@ -23,11 +24,14 @@ pub fn frame(bytes: &[u8]) {
     check_round_trip(bytes);
     check_round_trip(&frame_with(bytes));
     let (chunk_lengths, bytes) = bytes.split_at(bytes.len().min(4));
-    decode_stream(bytes, chunk_lengths);
+    for version in VERSIONS {
+        decode_stream(version, bytes, chunk_lengths);
+    }
+    check_short_frames(bytes, chunk_lengths);
     // A stream of two frames and two keep-alives decodes to the two frames.
     if let Ok(found) = decode_one(&frame_with(bytes)) {
         let stream = [&KEEP_ALIVE[..], &frame_with(bytes), &KEEP_ALIVE[..], &frame_with(bytes)].concat();
-        assert_eq!(decode_stream(&stream, chunk_lengths), (vec![found.clone(), found], None));
+        assert_eq!(decode_stream(version_7::VERSION, &stream, chunk_lengths), (vec![found.clone(), found], None));
     }
 }
 
@@ -35,16 +39,44 @@ pub fn frame(bytes: &[u8]) {
 fn check_round_trip(bytes: &[u8]) {
     let Ok(found) = decode_one(bytes) else { return };
     let mut again = BytesMut::new();
-    frame::encode(&mut again, found.boot, found.sequence, &found.packet);
+    version_7::encode(&mut again, found.boot, found.sequence, &found.packet);
     // The debug output leaves out unknown fields. Protobuf can store those in two ways, and
     // equality would compare them.
     let debug = |frame: &Result<PeerFrame, FrameError>| format!("{frame:?}");
     assert_eq!(debug(&decode_one(&again)), debug(&Ok(found)), "a decoded frame is encoded again");
 }
 
+/// Decodes any bytes as the content of valid frames of version 8. Encoding the messages and
+/// decoding them again gives the same messages.
+fn check_short_frames(bytes: &[u8], chunk_lengths: &[u8]) {
+    let (frames, _) = decode_stream(8, &short_frames_with(bytes), chunk_lengths);
+    let (mut encoder, mut again) = (FrameEncoder::new(8), BytesMut::new());
+    for frame in &frames {
+        encoder.encode(&mut again, frame.clone());
+    }
+    let decoded = decode_stream(8, &again, chunk_lengths);
+    assert_eq!(format!("{decoded:?}"), format!("{:?}", (frames, None::<FrameError>)), "the encoding is lossless");
+}
+
+/// Returns a stream of version 8 with valid lengths and checksums. In `bytes`, one byte before each
+/// frame's content gives its size.
+fn short_frames_with(mut bytes: &[u8]) -> Vec<u8> {
+    let (mut stream, mut checksum) = (Vec::new(), 0);
+    while let Some((size, rest)) = bytes.split_first() {
+        let content;
+        (content, bytes) = rest.split_at(rest.len().min(usize::from(*size)));
+        checksum = crc32c::crc32c_append(checksum, content);
+        let length = content.len() + 4;
+        stream.extend([length as u8 | 0x80, (length >> 7) as u8]);
+        stream.extend(checksum.to_be_bytes());
+        stream.extend(content);
+    }
+    stream
+}
+
 /// Decodes a stream in chunks, cycling through `chunk_lengths`.
-fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<PeerFrame>, Option<FrameError>) {
-    let (mut decoder, mut frames) = (FrameDecoder::default(), Vec::new());
+fn decode_stream(version: u64, mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<PeerFrame>, Option<FrameError>) {
+    let (mut decoder, mut frames) = (FrameDecoder::new(version), Vec::new());
     let chunk_lengths = if chunk_lengths.is_empty() { &[0] } else { chunk_lengths };
     for length in chunk_lengths.iter().cycle() {
         let (chunk, rest) = bytes.split_at(bytes.len().min(1 + usize::from(*length)));
@@ -67,7 +99,7 @@ fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<PeerFrame>, Opt
 /// Returns a frame with a valid checksum and any bytes as its message.
 fn frame_with(message: &[u8]) -> Vec<u8> {
     let mut bytes = BytesMut::new();
-    frame::encode(&mut bytes, 7, 9, &Message::default().into());
+    version_7::encode(&mut bytes, 7, 9, &Message::default().into());
     let mut bytes = bytes.to_vec();
     bytes.extend_from_slice(message);
     let packet = bytes[FRAME_OVERHEAD_BYTES..].to_vec();
@@ -134,7 +166,10 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     message.set_msg_type(MessageType::MsgSnapshot);
     message.mut_snapshot().mut_metadata().set_conf_state((vec![1, 2], vec![3]).into());
     let snapshot = message.write_to_bytes().expect("plain data");
-    let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), frame_with(&append), snapshot];
+    // After four chunk lengths: a timing frame, a heartbeat with a read context, and an append.
+    let short =
+        [&[1, 2, 3, 4, 4, 255, 3, 2, 4, 7, 8, 1, 2, 0x18, 0x3e, 2][..], &[3 + append.len() as u8, 3, 0, 0], &append];
+    let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), frame_with(&append), snapshot, short.concat()];
 
     let urls =
         [PeerUrl::parse("http://a:1").expect("plain data"), PeerUrl::parse("http://[::1]:2").expect("plain data")];

@@ -47,7 +47,7 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
     one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: MemberId(2) }).then_some(())).await;
     one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.send(vec![heartbeat(1, 2, 0)]);
-    let (mut decoder, mut types) = (FrameDecoder::default(), Vec::new());
+    let (mut decoder, mut types) = (FrameDecoder::new(8), Vec::new());
     while types.len() < 26 {
         let chunk = timeout(DEADLINE, body.frame()).await.unwrap().unwrap().unwrap();
         decoder.push(chunk.into_data().unwrap());
@@ -112,7 +112,7 @@ async fn second_stream_ends_the_first() {
     ended.await.expect("the first stream ends");
     one.send(vec![heartbeat(1, 2, 3)]);
     let chunk = timeout(DEADLINE, second.frame()).await.unwrap().unwrap().unwrap();
-    let mut decoder = FrameDecoder::default();
+    let mut decoder = FrameDecoder::new(8);
     decoder.push(chunk.into_data().unwrap());
     assert_eq!(decoder.next().unwrap().unwrap().packet.message.index, 3);
     assert!(one.events.try_recv().is_ok());
@@ -167,7 +167,7 @@ fn shared(id: u64) -> Arc<Shared> {
 
 /// Returns what member `id` sends to `peer`.
 fn stream_of(id: u64, peer: &Arc<peer::Peer>) -> stream::send::MessageStream {
-    stream::send::MessageStream::attach(shared(id), peer.clone(), CancellationToken::new())
+    stream::send::MessageStream::attach(shared(id), peer.clone(), 8, CancellationToken::new())
 }
 
 fn quiet_peer(id: u64) -> Arc<peer::Peer> {
@@ -178,17 +178,17 @@ fn quiet_peer(id: u64) -> Arc<peer::Peer> {
 async fn silent_stream_sends_keep_alives() {
     let peer = quiet_peer(2);
     let mut stream = stream_of(1, &peer);
+    let mut decoder = FrameDecoder::new(8);
     let start = tokio::time::Instant::now();
     for beat in 1..=3 {
-        let chunk = stream.frame().await.unwrap().unwrap().into_data().unwrap();
-        assert_eq!(chunk[..], [0; 8]);
+        decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
+        assert!(decoder.next().unwrap().is_none() && decoder.take_timing().is_some());
         assert_eq!(start.elapsed().as_millis().div_ceil(100), beat * 15);
     }
     peer.outbox.push(std::iter::once(heartbeat(1, 2, 1).into()));
-    assert!(
-        stream.frame().await.unwrap().unwrap().into_data().unwrap().len() > 8,
-        "a message does not wait for the next keep-alive"
-    );
+    decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
+    assert!(decoder.next().unwrap().is_some());
+    assert_eq!(start.elapsed().as_millis().div_ceil(100), 45, "a message does not wait for the next keep-alive");
 }
 
 /// The message takes 30 s on this link, and the outbox disconnects a peer that reads nothing for 5
@@ -196,9 +196,9 @@ async fn silent_stream_sends_keep_alives() {
 #[tokio::test(start_paused = true)]
 async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
-    let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), connection.clone());
+    let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), 8, connection.clone());
     peer.outbox.push(std::iter::once(append(1, 2, 7, 1 << 20).into()));
-    let (mut decoder, start) = (FrameDecoder::default(), tokio::time::Instant::now());
+    let (mut decoder, start) = (FrameDecoder::new(8), tokio::time::Instant::now());
     while decoder.next().unwrap().is_none() {
         decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
         tokio::time::advance(Duration::from_secs(2)).await;
@@ -223,7 +223,7 @@ async fn slowly_arriving_message_is_reported() {
     };
     let (sender, connection) =
         (quiet_peer(1), std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>())));
-    tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection));
+    tokio::join!(sending, stream::receive::read_frames(&reader, &sender, 7, body, connection));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
     assert_eq!(
         reports.filter(|event| matches!(event, PeerEvent::PartialMessage { peer: MemberId(1) })).count(),
@@ -238,7 +238,7 @@ async fn stream_without_messages_stays_open() {
     let (one, two) = (quiet_peer(1), quiet_peer(2));
     let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
     let reader = shared(2);
-    let reading = stream::receive::read_frames(&reader, &one, stream_of(1, &two), connection);
+    let reading = stream::receive::read_frames(&reader, &one, 8, stream_of(1, &two), connection);
     assert!(timeout(Duration::from_secs(3600), reading).await.is_err(), "the reader closed the stream");
 }
 
@@ -251,7 +251,55 @@ async fn silence_timeout_grows_with_election_timeout() {
         let (_link, body) = http_body_util::Channel::<Bytes>::new(1);
         let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
         let start = tokio::time::Instant::now();
-        stream::receive::read_frames(&reader, &quiet_peer(1), body, connection).await;
+        stream::receive::read_frames(&reader, &quiet_peer(1), 8, body, connection).await;
         assert_eq!(start.elapsed().as_secs(), seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_stream_sends_a_timing_each_second() {
+    let peer = quiet_peer(2);
+    let (mut stream, mut decoder) = (stream_of(1, &peer), FrameDecoder::new(8));
+    let mut timed_beats = Vec::new();
+    for beat in 1..=30 {
+        tokio::time::advance(Duration::from_millis(100)).await;
+        peer.outbox.push(std::iter::once(heartbeat(1, 2, beat).into()));
+        decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
+        assert!(decoder.next().unwrap().is_some());
+        timed_beats.extend(decoder.take_timing().map(|_| beat));
+    }
+    assert_eq!(timed_beats, [10, 20, 30]);
+}
+
+/// Two followers exchange no messages, and here no probes either.
+#[tokio::test(start_paused = true)]
+async fn keep_alives_measure_the_round_trip() {
+    let read =
+        async |reader: &Arc<Shared>, of_reader: &peer::Peer, writer: &Arc<Shared>, of_writer: &Arc<peer::Peer>| {
+            let body =
+                stream::send::MessageStream::attach(writer.clone(), of_writer.clone(), 8, CancellationToken::new());
+            let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
+            stream::receive::read_frames(reader, of_reader, 8, body, connection).await
+        };
+    let (one, two, of_one, of_two) = (shared(1), shared(2), quiet_peer(2), quiet_peer(1));
+    let both = async { tokio::join!(read(&one, &of_one, &two, &of_two), read(&two, &of_two, &one, &of_one)) };
+    timeout(Duration::from_secs(4), both).await.unwrap_err();
+    assert!(of_one.status().round_trip_seconds.is_some() && of_two.status().round_trip_seconds.is_some());
+}
+
+/// Member 2 is upgraded, and then rolled back.
+#[tokio::test]
+async fn stream_has_the_newest_common_version() {
+    let one = Node::alone(1);
+    for (boot, newest, expected) in [(1, 7, 7), (2, 8, 8), (3, 7, 7), (4, 9, 8)] {
+        let mut request = identity_at(2, boot, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
+        request.headers_mut().insert("x-raft-newest-version", newest.into());
+        let mut response = call(&one.url, request).await;
+        assert_eq!(response.headers()["x-raft-version"], expected.to_string());
+        one.send(vec![heartbeat(1, 2, boot)]);
+        let mut decoder = FrameDecoder::new(expected);
+        decoder.push(timeout(DEADLINE, response.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap());
+        assert_eq!(decoder.next().unwrap().unwrap().packet.message, heartbeat(1, 2, boot));
+        assert_eq!(*one.transport.supervisor.peer(MemberId(2)).unwrap().version.lock(), expected, "for snapshots");
     }
 }

@@ -2,6 +2,7 @@
 //! hand-built peer requests and responses.
 
 mod calls;
+mod frames;
 mod joining;
 mod messages;
 mod peers;
@@ -25,8 +26,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::protocol::frame::{FrameDecoder, encode};
 use crate::protocol::handshake::{CALL, DISCOVERY, Incarnation, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM};
+use crate::protocol::version_7::encode;
 use crate::requests::call::CALL_BYTES_MAX;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;

@@ -23,8 +23,9 @@ use crate::connections::dial::{describe_error, dial, drive, handshake, is_connec
 use crate::connections::exchange::{trusted_rejection, verify_response};
 use crate::connections::reverse;
 use crate::events::PeerEvent;
-use crate::protocol::frame::{FrameDecoder, FrameError};
-use crate::protocol::handshake::STREAM;
+use crate::protocol::codec::FrameDecoder;
+use crate::protocol::frame::FrameError;
+use crate::protocol::handshake::{STREAM, version};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
 use crate::state::peer::{Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
@@ -145,7 +146,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(PeerEvent::Accepted { peer: peer.id, leader }).await;
 
-    let reading = read_frames(shared, peer, response.into_body(), connection);
+    let reading = read_frames(shared, peer, version(response.headers()), response.into_body(), connection);
     let reading = peer.unless_restarted(reading).map(|(Ok(why) | Err(why))| why);
     // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
     Ended::Broken(match route {
@@ -205,11 +206,12 @@ async fn check_stream_response<T>(
 pub async fn read_frames(
     shared: &Shared,
     peer: &Peer,
+    version: u64,
     body: impl Body<Data = Bytes, Error: Display> + Unpin,
     mut connection: Pin<&mut Fuse<impl Future>>,
 ) -> String {
     let mut chunks = body.into_data_stream();
-    let mut decoder = FrameDecoder::default();
+    let mut decoder = FrameDecoder::new(version);
     let io_timeout = shared.io_timeout();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
@@ -241,6 +243,12 @@ pub async fn read_frames(
         if let Err(error) = deliver_frames(shared, peer, &mut decoder, &mut last_event).await {
             shared.count_rejected(error.code());
             return format!("closed the raft stream: {error}");
+        }
+        if let Some(timing) = decoder.take_timing() {
+            let round_trip = peer.timings.lock().receive(timing, shared.uptime());
+            if let Some(round_trip) = round_trip {
+                peer.record_round_trip(round_trip, &shared.metrics);
+            }
         }
 
         if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {

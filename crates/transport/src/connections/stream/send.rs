@@ -14,7 +14,9 @@ use hyper::body::{Body, Frame};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::protocol::frame::{KEEP_ALIVE, encode};
+use crate::connections::probe;
+use crate::protocol::codec::FrameEncoder;
+use crate::protocol::frame::PeerFrame;
 use crate::state::outbox::TakenMessages;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -22,6 +24,8 @@ use crate::state::shared::Shared;
 /// An idle stream sends a keep-alive at this interval. The reader times out after at least 5 s,
 /// so it tolerates two late ones.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1500);
+/// A busy stream sends a timing frame with its next messages after this time.
+const TIMING_INTERVAL: Duration = Duration::from_secs(1);
 /// Frames are sent in chunks of at most this size, so that the outbox can distinguish a slow
 /// connection from a stalled one.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -32,9 +36,11 @@ pub struct MessageStream {
     peer: Arc<Peer>,
     /// The stream's number in the outbox, which serves only the newest.
     generation: u64,
+    encoder: FrameEncoder,
     /// Encoded frames that are not sent yet.
     buffer: BytesMut,
     last_write: Instant,
+    last_timing: Instant,
     keep_alive: Pin<Box<Sleep>>,
 }
 
@@ -42,11 +48,14 @@ impl MessageStream {
     /// Creates the stream for a peer's messages, and closes the peer's earlier stream.
     ///
     /// Cancelling `connection` closes the connection that carries the stream.
-    pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Self {
+    pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, version: u64, connection: CancellationToken) -> Self {
+        *peer.version.lock() = version;
         let generation = peer.outbox.attach(connection, shared.io_timeout());
         let buffer = BytesMut::with_capacity(BLOCK_BYTES);
         let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
-        MessageStream { shared, peer, generation, buffer, last_write: Instant::now(), keep_alive }
+        let encoder = FrameEncoder::new(version);
+        let now = Instant::now();
+        MessageStream { shared, peer, generation, encoder, buffer, last_write: now, last_timing: now, keep_alive }
     }
 
     /// Returns the next bytes to send, or `None` if the outbox no longer serves this stream.
@@ -54,10 +63,17 @@ impl MessageStream {
         if self.buffer.is_empty() {
             match self.peer.outbox.take(self.generation, context.waker()) {
                 TakenMessages::Detached => return Poll::Ready(None),
-                TakenMessages::Nothing => return self.poll_keep_alive(context).map(Some),
+                TakenMessages::Nothing => {
+                    ready!(self.poll_keep_alive(context));
+                    self.encode_timing();
+                }
                 TakenMessages::Messages { sequence, messages } => {
-                    for (sequence, message) in (sequence..).zip(&messages) {
-                        encode(&mut self.buffer, self.shared.identity.boot(), sequence, message);
+                    if self.last_timing.elapsed() >= TIMING_INTERVAL {
+                        self.encode_timing();
+                    }
+                    let boot = self.shared.identity.boot();
+                    for (sequence, packet) in (sequence..).zip(messages) {
+                        self.encoder.encode(&mut self.buffer, PeerFrame { boot, sequence, packet });
                     }
                 }
             }
@@ -71,14 +87,20 @@ impl MessageStream {
         Poll::Ready(Some(self.buffer.split_to(len).freeze()))
     }
 
-    /// Returns a keep-alive once the stream has been idle for [`KEEP_ALIVE_INTERVAL`].
-    fn poll_keep_alive(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
+    fn encode_timing(&mut self) {
+        self.last_timing = Instant::now();
+        let timing = self.peer.timings.lock().next(self.shared.uptime(), probe::digest(&self.shared));
+        self.encoder.encode_timing(&mut self.buffer, timing);
+    }
+
+    /// Waits until the stream has been idle for [`KEEP_ALIVE_INTERVAL`].
+    fn poll_keep_alive(&mut self, context: &mut Context<'_>) -> Poll<()> {
         // The timer is reset only when it fires. A reset with each message would cost more.
         loop {
             ready!(self.keep_alive.as_mut().poll(context));
             let due = self.last_write + KEEP_ALIVE_INTERVAL;
             if due <= Instant::now() {
-                return Poll::Ready(Bytes::from_static(&KEEP_ALIVE));
+                return Poll::Ready(());
             }
             self.keep_alive.as_mut().reset(due);
         }

@@ -1,0 +1,62 @@
+//! Measures the round trip to a peer with the timing frames on the two streams.
+//!
+//! For example, member 1 sends its clock, 5,000 ms. Member 2 sends its next timing frame 300 ms
+//! after that one has arrived, so it echoes 5,300. If member 1 reads the echo at 5,340, the round
+//! trip is 40 ms. The clocks need not agree, and no frame waits for a response.
+
+use std::time::Duration;
+
+use crate::protocol::version_8::Timing;
+
+/// The timing frames of one peer's process. `now` is always this member's monotonic clock.
+#[derive(Default)]
+pub struct Timings {
+    /// The peer's clock in its last frame, and when that arrived, until it is echoed.
+    unechoed: Option<(u64, Duration)>,
+    /// The digest in the last frame that has completed a round trip, until it is taken.
+    probe_digest: Option<u64>,
+}
+
+impl Timings {
+    /// Returns the frame to send now.
+    pub fn next(&mut self, now: Duration, probe_digest: u64) -> Timing {
+        let echo =
+            |(sent_micros, arrived): (u64, Duration)| sent_micros.wrapping_add(micros(now.saturating_sub(arrived)));
+        Timing { sent_micros: micros(now), echo_micros: self.unechoed.take().map_or(0, echo), probe_digest }
+    }
+
+    /// Records a frame from the peer. Returns the round-trip time, if the frame has an echo.
+    pub fn receive(&mut self, timing: Timing, now: Duration) -> Option<Duration> {
+        self.unechoed = Some((timing.sent_micros, now));
+        if timing.echo_micros == 0 {
+            return None;
+        }
+        let round_trip = now.checked_sub(Duration::from_micros(timing.echo_micros))?;
+        self.probe_digest = Some(timing.probe_digest);
+        Some(round_trip)
+    }
+
+    /// Returns the peer's digest, if the streams have measured a round trip since the last call.
+    pub fn take_probe_digest(&mut self) -> Option<u64> {
+        self.probe_digest.take()
+    }
+}
+
+fn micros(time: Duration) -> u64 {
+    time.as_micros() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn round_trip_excludes_the_wait_for_the_echo() {
+        let at = Duration::from_millis;
+        let (mut one, mut two) = (Timings::default(), Timings::default());
+        assert_eq!(two.receive(one.next(at(5000), 1), at(90_000)), None);
+        assert_eq!(one.receive(two.next(at(90_300), 2), at(5340)), Some(at(40)));
+        assert_eq!([one.take_probe_digest(), one.take_probe_digest(), two.take_probe_digest()], [Some(2), None, None]);
+        assert_eq!(one.receive(two.next(at(91_300), 2), at(6340)), None, "member 2 has received nothing since");
+    }
+}
