@@ -11,7 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_memory_budget::Budget;
-use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, TlsSources};
+use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, TlsSources, server_name};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -94,11 +94,15 @@ impl Tls {
 
     /// Connects to another member. Each TCP connection attempt gets `connect_timeout`.
     ///
+    /// The handshake names `host` if that is a valid DNS name, so that a proxy can route it. The
+    /// name has no effect on what the certificate must prove.
+    ///
     /// It falls back to plain text only if that is allowed, and the peer has answered the
     /// handshake in plain text. A bad certificate or a timeout never causes a fallback.
     pub async fn connect_member(
         &self,
         address: SocketAddr,
+        host: Option<&str>,
         connect_timeout: Duration,
     ) -> Result<Connection, DialError> {
         let connect =
@@ -106,7 +110,8 @@ impl Tls {
         let mut credentials = self.credentials.clone();
         let config = credentials.borrow_and_update().dial();
         if let Some(config) = config {
-            let handshake = Encrypted::connect(connect().await?, address.ip().into(), config);
+            let name = host.and_then(|host| server_name(host).ok()).unwrap_or_else(|| address.ip().into());
+            let handshake = Encrypted::connect(connect().await?, name, config);
             match within(self.timeout_scale.apply(MEMBER_HANDSHAKE_TIMEOUT), handshake).await {
                 Ok(mut encrypted) => {
                     encrypted.watch_trust(credentials, Remote::Member);

@@ -6,6 +6,7 @@
 
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ pub struct ConnectError {
 pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, B>);
 
 /// Returns [`CONNECT_TIMEOUT`], lengthened for this member's election timeout.
-pub fn connect_timeout(tls: &Tls) -> Duration {
+fn connect_timeout(tls: &Tls) -> Duration {
     tls.timeout_scale.apply(CONNECT_TIMEOUT)
 }
 
@@ -45,7 +46,7 @@ pub fn connect_timeout(tls: &Tls) -> Duration {
 pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     match peer.route() {
         None => dial(tls, peer).await,
-        Some(PeerRoute::Direct(address)) => match tls.connect_member(address, connect_timeout(tls)).await {
+        Some(PeerRoute::Direct(address)) => match dial_address(tls, peer, address).await {
             Ok(connection) => Ok(connection),
             Err(error) => peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)),
         },
@@ -56,6 +57,11 @@ pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
             })
         }
     }
+}
+
+/// Connects to the address at which the peer's stream is open.
+pub async fn dial_address(tls: &Tls, peer: &Peer, address: SocketAddr) -> Result<Connection, DialError> {
+    tls.connect_member(address, peer.url().as_ref().map(PeerUrl::host), connect_timeout(tls)).await
 }
 
 /// Connects to the peer's first reachable URL.
@@ -108,7 +114,7 @@ async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
 
     let mut failure = None;
     for address in addresses {
-        match tls.connect_member(address, connect_timeout(tls)).await {
+        match tls.connect_member(address, Some(url.host()), connect_timeout(tls)).await {
             Ok(connection) => return Ok(connection),
             Err(error) => {
                 if failure.as_ref().is_none_or(|earlier| is_more_telling(&error, earlier)) {

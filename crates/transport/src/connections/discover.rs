@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::{Request, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
 use raftkv_net::{DialError, Port, Tls, explain, is_other_protocol};
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::dial::{dial_url, drive, handshake};
 use super::exchange::{describe_failure, read_response};
 use crate::IO_TIMEOUT;
-use crate::protocol::handshake::{discovery_request, invitation, join_request};
+use crate::protocol::handshake::{discovery_request, invitation, join_request, set_host};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, needs_tls};
+use crate::protocol::version_7;
 use crate::protocol::versioned_report::parse_report;
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
@@ -31,14 +32,14 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Fails if the connection fails, or if no valid report arrives in time, by default 2 s.
 pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
-    let body = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
-    parse_report(url, body)
+    let response = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
+    parse_report(url, parse_response(tls, url, &response)?)
 }
 
 /// Tells a process that is starting at `url` where this member's cluster is.
 pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
     let Some(cluster_id) = own.cluster_id else { return };
-    if let Err(error) = exchange::<IgnoredAny>(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
+    if let Err(error) = exchange_as_member(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
         tracing::debug!(%error, "an invited machine is not up yet");
     }
 }
@@ -54,7 +55,8 @@ pub async fn join(
 ) -> Result<Result<MemberId, ChangeFailure>, DiscoveryError> {
     let body = serde_json::to_vec(request).expect("a join request is plain data");
     // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
-    exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
+    let response = exchange_as_member(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await?;
+    parse_response(tls, url, &response)
 }
 
 /// Connects back to the sender of a join request, and checks that it reports the request's
@@ -126,13 +128,29 @@ pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     None
 }
 
-/// Sends a request on a new connection, and parses the JSON response.
-async fn exchange<T: DeserializeOwned>(
+/// Sends a request with the URL's host, and again with the fixed host if the receiver may need it.
+async fn exchange_as_member(
     tls: &Tls,
     request: Request<Full<Bytes>>,
     url: &PeerUrl,
     limit: Duration,
-) -> Result<T, DiscoveryError> {
+) -> Result<Response<Bytes>, DiscoveryError> {
+    let mut with_host = request.clone();
+    set_host(with_host.headers_mut(), url);
+    let response = exchange(tls, with_host, url, limit).await?;
+    if version_7::may_be_responder(response.headers()) {
+        return exchange(tls, request, url, limit).await;
+    }
+    Ok(response)
+}
+
+/// Sends a request on a new connection, and reads the response.
+async fn exchange(
+    tls: &Tls,
+    request: Request<Full<Bytes>>,
+    url: &PeerUrl,
+    limit: Duration,
+) -> Result<Response<Bytes>, DiscoveryError> {
     // Only a failure to connect counts as unreachable. Otherwise a member with the wrong secret
     // would consider its peers absent, and bootstrap a new cluster without them.
     let connection = dial_url(tls, url).await.map_err(|error| match &error.cause {
@@ -153,8 +171,15 @@ async fn exchange<T: DeserializeOwned>(
         read_response(response, REPORT_BYTES_MAX).await.map_err(unusable)
     });
     let response = timeout(tls.timeout_scale.apply(limit), exchanged).await;
-    let response = response.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))?;
+    response.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))
+}
 
+/// Parses the JSON in a successful response.
+fn parse_response<T: DeserializeOwned>(
+    tls: &Tls,
+    url: &PeerUrl,
+    response: &Response<Bytes>,
+) -> Result<T, DiscoveryError> {
     if response.status() == StatusCode::OK
         && let Ok(body) = serde_json::from_slice(response.body())
     {
@@ -166,6 +191,6 @@ async fn exchange<T: DeserializeOwned>(
     } else if response.status() == StatusCode::NOT_FOUND {
         Err(DiscoveryError::OtherProgram(url.clone()))
     } else {
-        Err(unusable(describe_failure(&response)))
+        Err(DiscoveryError::Unusable(format!("request to {url}: {}", describe_failure(response))))
     }
 }

@@ -62,6 +62,7 @@ pub async fn exchange(
             None => open_connection(shared, peer).await?,
         };
 
+        peer.adapt_request(request.headers_mut());
         let start = Instant::now();
         let Ok(attempt) = timeout(shared.io_timeout(), peer.unless_restarted(send(&mut sender, request))).await else {
             return Err(ForwardError::Unknown("timed out".to_owned()));

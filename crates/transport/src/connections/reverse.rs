@@ -22,7 +22,7 @@ use hyper_util::rt::TokioIo;
 use raftkv_net::Connection;
 use tokio::time::{sleep, timeout};
 
-use super::dial::{connect_timeout, drive, handshake};
+use super::dial::{dial_address, drive, handshake};
 use crate::protocol::handshake::REVERSE;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -45,9 +45,10 @@ pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infall
 
 /// Opens a reverse connection, and passes it to the listener when the peer sends a request.
 async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result<(), Error> {
-    let dialed = shared.tls.connect_member(address, connect_timeout(&shared.tls)).await?;
+    let dialed = dial_address(&shared.tls, peer, address).await?;
     let (mut sender, connection) = handshake(dialed).await?;
     let mut request = shared.identity.request(Method::GET, REVERSE, peer.id, Bytes::new());
+    peer.adapt_request(request.headers_mut());
     insert_upgrade_headers(request.headers_mut());
     let upgrading = drive(connection.with_upgrades(), async {
         let response = sender.send_request(request).await?;

@@ -39,8 +39,10 @@ pub const DISCOVERY: &str = "/v1/discovery";
 pub const JOIN: &str = "/raft/join";
 pub const PROBING: &str = "/raft/probing";
 
-/// The `Host` that all members send, regardless of the receiver's URL.
-const PEER_HOST: HeaderValue = HeaderValue::from_static("raft");
+/// The `Host` of a request until [`set_host`] replaces it.
+const FIXED_HOST: HeaderValue = HeaderValue::from_static("raft");
+/// Marks a request with any other `Host`. A web page cannot set a header that begins with `Sec-`.
+const MEMBER: HeaderName = HeaderName::from_static("sec-raft-member");
 
 const FROM: HeaderName = HeaderName::from_static("x-raft-from");
 const TO: HeaderName = HeaderName::from_static("x-raft-to");
@@ -181,7 +183,7 @@ impl LocalIdentity {
         *request.method_mut() = method;
         *request.uri_mut() = hyper::Uri::from_static(path);
         let headers = request.headers_mut();
-        headers.insert(HOST, PEER_HOST);
+        headers.insert(HOST, FIXED_HOST);
         self.insert_sender(headers);
         headers.insert(TO, to.0.into());
         headers.insert(URLS, self.urls.clone());
@@ -287,7 +289,7 @@ pub fn discovery_request(url: &PeerUrl) -> Request<Full<Bytes>> {
 pub fn invitation(url: &PeerUrl, cluster_id: ClusterId, own_urls: &[PeerUrl]) -> Request<Full<Bytes>> {
     let mut request = discovery_request(url);
     let headers = request.headers_mut();
-    headers.insert(HOST, PEER_HOST);
+    headers.insert(HOST, FIXED_HOST);
     headers.insert(CLUSTER_ID, format_hex(cluster_id.get()));
     headers.insert(URLS, format_urls(own_urls));
     insert_versions(headers);
@@ -296,12 +298,18 @@ pub fn invitation(url: &PeerUrl, cluster_id: ClusterId, own_urls: &[PeerUrl]) ->
 
 /// Creates a joining member's request for an ID. It does not identify a cluster.
 pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
-    let mut request = Request::post(JOIN).header(HOST, PEER_HOST).body(Full::new(body)).expect("the path is valid");
+    let mut request = Request::post(JOIN).header(HOST, FIXED_HOST).body(Full::new(body)).expect("the path is valid");
     insert_versions(request.headers_mut());
     request
 }
 
-fn insert_versions(headers: &mut HeaderMap) {
+/// Names the receiver's host in a request, so that a proxy can route it.
+pub fn set_host(headers: &mut HeaderMap, url: &PeerUrl) {
+    headers.insert(HOST, HeaderValue::try_from(url.authority()).expect("a peer URL is ASCII"));
+    headers.insert(MEMBER, HeaderValue::from_static("1"));
+}
+
+pub fn insert_versions(headers: &mut HeaderMap) {
     headers.insert(PROTOCOL, (*VERSIONS.start()).into());
     headers.insert(NEWEST, (*VERSIONS.end()).into());
 }
@@ -322,9 +330,10 @@ pub fn set_version(headers: &mut HeaderMap, version: u64) {
 
 /// Checks the two headers that every request has.
 ///
-/// The `Host` check blocks requests from web pages, which cannot set this header.
+/// The first check blocks requests from web pages. After DNS rebinding, a page can set every
+/// `X-Raft-*` header, but neither [`FIXED_HOST`] nor [`MEMBER`].
 pub fn check_host_and_version(headers: &HeaderMap) -> Result<(), RequestError> {
-    if headers.get(HOST) != Some(&PEER_HOST) {
+    if headers.get(HOST) != Some(&FIXED_HOST) && !headers.contains_key(MEMBER) {
         return Err(RequestError::Malformed("Host"));
     }
     match decimal(headers, &PROTOCOL) {

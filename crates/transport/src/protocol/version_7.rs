@@ -15,9 +15,11 @@
 //! original.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hyper::HeaderMap;
 use protobuf::Message as _;
 
 use super::frame::{FRAME_BYTES_MAX, FrameError, PeerFrame, parse_message, put_message};
+use super::handshake::common_version;
 use super::header::Packet;
 
 pub const VERSION: u64 = 7;
@@ -28,6 +30,14 @@ pub(crate) const LENGTH_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 /// Boot, sequence and checksum.
 pub(crate) const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
+
+/// Returns whether a response may come from a member that speaks only this version.
+///
+/// Such a member accepts only `Host: raft`, so the requester tries again with that. While it
+/// starts, its responses name no version at all.
+pub fn may_be_responder(headers: &HeaderMap) -> bool {
+    common_version(headers) == VERSION
+}
 
 /// Appends one frame to `buffer`.
 ///

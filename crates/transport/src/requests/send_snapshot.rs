@@ -123,6 +123,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let body = StreamBody::new(parts.map_ok(Frame::data));
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
     request.headers_mut().insert(ESTIMATED_BYTES, snapshot.estimated_bytes.into());
+    peer.adapt_request(request.headers_mut());
     set_version(request.headers_mut(), version);
 
     let exchanged = drive(connection, async {

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::IO_TIMEOUT;
-use crate::protocol::handshake::DISCOVERY;
+use crate::protocol::handshake::{DISCOVERY, insert_versions};
 use crate::protocol::rejection::NEEDS_TLS_RESPONSE;
 use crate::protocol::versioned_report::VersionedReport;
 use crate::state::inbound_peers::InboundPeers;
@@ -78,12 +78,15 @@ struct Reporter {
 impl Reporter {
     fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         self.inbound_peers.record(request.headers());
+        let mut response = Response::new(Full::default());
+        insert_versions(response.headers_mut());
         if request.uri().path() == DISCOVERY {
             let report = VersionedReport::from(self.report.borrow().clone());
-            return Response::new(serde_json::to_vec(&report).expect("a report is plain data").into());
+            *response.body_mut() = serde_json::to_vec(&report).expect("a report is plain data").into();
+        } else {
+            *response.body_mut() = "this member is starting\n".into();
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
-        let mut response = Response::new("this member is starting\n".into());
-        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response
     }
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::HeaderMap;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -28,7 +29,7 @@ use super::outbox::Outbox;
 use super::reverse_slot::ReverseSlot;
 use super::timings::Timings;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::{Incarnation, VERSIONS};
+use crate::protocol::handshake::{Incarnation, VERSIONS, set_host};
 use crate::protocol::rejection::PeerRejection;
 use crate::snapshot::progress::Transfers;
 
@@ -92,6 +93,8 @@ struct Address {
     no_connect_before: Option<Instant>,
     /// The route of the peer's stream, while it is open.
     route: Option<PeerRoute>,
+    /// The `Host` with which the last stream was opened.
+    host: HostHeader,
     /// Cancelled when the URLs change. Closes the connections to the old ones.
     connections: CancellationToken,
 }
@@ -103,6 +106,15 @@ pub enum PeerRoute {
     Direct(SocketAddr),
     /// The peer dials this member.
     Reverse,
+}
+
+/// What the `Host` header of a request names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostHeader {
+    /// The host and port of the peer's URL.
+    Url,
+    /// `raft`, for a peer of version 7, and on reverse connections, which no proxy routes.
+    Fixed,
 }
 
 /// Limits for log lines that a peer can cause at any rate.
@@ -178,6 +190,7 @@ impl Peer {
                 is_listed,
                 no_connect_before: None,
                 route: None,
+                host: HostHeader::Url,
                 connections: stop.child_token(),
             }),
             stop,
@@ -280,6 +293,27 @@ impl Peer {
         let mut urls: Vec<_> = address.urls.iter().cloned().enumerate().collect();
         urls.rotate_left(address.preferred);
         urls
+    }
+
+    /// Returns the URL that worked last, or else the first one.
+    pub fn url(&self) -> Option<PeerUrl> {
+        let address = self.address.lock();
+        address.urls.get(address.preferred).cloned()
+    }
+
+    /// Records the `Host` that the peer has accepted in a request for its stream.
+    pub fn set_host(&self, host: HostHeader) {
+        self.address.lock().host = host;
+    }
+
+    /// Gives a request the `Host` that has worked for the stream.
+    pub fn adapt_request(&self, headers: &mut HeaderMap) {
+        let address = self.address.lock();
+        if address.host == HostHeader::Url
+            && let Some(url) = address.urls.get(address.preferred)
+        {
+            set_host(headers, url);
+        }
     }
 
     /// Returns the route of the peer's stream, if it is open.

@@ -6,6 +6,7 @@ mod frames;
 mod joining;
 mod messages;
 mod peers;
+mod proxies;
 mod recorded;
 mod rejections;
 mod snapshots;

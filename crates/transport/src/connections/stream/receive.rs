@@ -25,9 +25,10 @@ use crate::connections::reverse;
 use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::{STREAM, version};
+use crate::protocol::handshake::{STREAM, set_host, version};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
-use crate::state::peer::{Peer, PeerRoute, StreamState};
+use crate::protocol::version_7;
+use crate::state::peer::{HostHeader, Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
 
 /// The backoff resets after a stream has been open for this long.
@@ -56,6 +57,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         let ended = ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned()));
         let (state, error) = match ended {
             Ended::NotOpened(error) => (StreamState::Unreachable, error),
+            Ended::MayNeedFixedHost => unreachable!("the request was repeated with the fixed host"),
             Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
             Ended::ConnectionRefused(error) => {
                 shared.events.send(PeerEvent::ConnectionRefused { peer: peer.id }).await;
@@ -92,6 +94,8 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
 /// How an attempt to open and read a stream ended.
 enum Ended {
     NotOpened(String),
+    /// The peer may speak only version 7, and has then ignored the request.
+    MayNeedFixedHost,
     TlsFailed(String),
     ConnectionRefused(String),
     Rejected(PeerRejection),
@@ -101,27 +105,41 @@ enum Ended {
 
 /// Reads a stream from the peer's URLs, or else from its reverse connection.
 async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
-    let ended = match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
-        Ok((address, connection)) => open_and_read(shared, peer, connection, PeerRoute::Direct(address)).await,
-        Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
-        Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
-        Err(error) => Ended::NotOpened(error.to_string()),
-    };
+    let mut ended = dial_and_read(shared, peer, HostHeader::Url).await;
+    if matches!(ended, Ended::MayNeedFixedHost) {
+        ended = dial_and_read(shared, peer, HostHeader::Fixed).await;
+    }
 
     let has_reached_peer = match &ended {
         Ended::Broken(_) => true,
         Ended::Rejected(rejection) => rejection.is_from_peer(),
-        Ended::NotOpened(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
+        Ended::NotOpened(_) | Ended::MayNeedFixedHost | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
     };
     if has_reached_peer {
         return ended;
     }
     let Some(connection) = peer.reverse_slot.take() else { return ended };
-    open_and_read(shared, peer, connection, PeerRoute::Reverse).await
+    open_and_read(shared, peer, connection, PeerRoute::Reverse, HostHeader::Fixed).await
+}
+
+/// Reads a stream from the peer's URLs.
+async fn dial_and_read(shared: &Shared, peer: &Peer, host: HostHeader) -> Ended {
+    match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
+        Ok((address, connection)) => open_and_read(shared, peer, connection, PeerRoute::Direct(address), host).await,
+        Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
+        Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
+        Err(error) => Ended::NotOpened(error.to_string()),
+    }
 }
 
 /// Requests the peer's stream on `connection`, and reads it until it ends.
-async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: PeerRoute) -> Ended {
+async fn open_and_read(
+    shared: &Shared,
+    peer: &Peer,
+    connection: Connection,
+    route: PeerRoute,
+    host: HostHeader,
+) -> Ended {
     let (mut sender, connection) = match handshake(connection).await {
         Ok(connected) => connected,
         Err(error) => return Ended::NotOpened(error.to_string()),
@@ -129,7 +147,12 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     // This task drives the connection itself. With a task for the connection, each message would
     // wake two tasks.
     let mut connection = pin!(connection.fuse());
-    let request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
+    let mut request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
+    if host == HostHeader::Url
+        && let Some(url) = peer.url()
+    {
+        set_host(request.headers_mut(), &url);
+    }
     let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
     let response = match timeout(shared.io_timeout(), peer.unless_restarted(opening)).await.map(Result::flatten) {
         Ok(Ok(response)) => response,
@@ -137,11 +160,16 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
         Err(_) => return Ended::NotOpened("cannot open the raft stream: timed out".to_owned()),
     };
 
+    let may_reject_host = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
+    if host == HostHeader::Url && may_reject_host && version_7::may_be_responder(response.headers()) {
+        return Ended::MayNeedFixedHost;
+    }
     let leader = match check_stream_response(shared, peer, &response).await {
         Ok(leader) => leader,
         Err(ended) => return ended,
     };
 
+    peer.set_host(host);
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(PeerEvent::Accepted { peer: peer.id, leader }).await;

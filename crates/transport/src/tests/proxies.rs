@@ -1,0 +1,98 @@
+//! Tests of the names by which a proxy routes connections, and of the fallback for version 7.
+
+use raftkv_cluster::discovery::ClusterView;
+use raftkv_net::{SecretSource, TlsSources};
+
+use super::*;
+
+/// Accepts connections until a request begins with `start`. Returns its connection and its head.
+async fn next_request(listener: &Listener, start: &str) -> (TcpStream, String) {
+    loop {
+        let (mut stream, _) = timeout(DEADLINE, listener.accept()).await.unwrap().unwrap();
+        let head = String::from_utf8(read_head(&mut stream).await).unwrap();
+        if head.starts_with(start) {
+            return (stream, head);
+        }
+    }
+}
+
+/// Responds to the next request that begins with `start`. Returns its connection and its `Host`.
+async fn respond(listener: &Listener, start: &str, status: &str) -> (TcpStream, String) {
+    let (mut stream, head) = next_request(listener, start).await;
+    stream.write_all(format!("HTTP/1.1 {status}\r\n{}", response_headers(2)).as_bytes()).await.unwrap();
+    (stream, head.lines().find_map(|line| line.strip_prefix("host: ")).unwrap().to_owned())
+}
+
+#[tokio::test]
+async fn requests_name_the_host_of_the_url() {
+    let (listener, url) = listen();
+    let mut one = Node::alone(1);
+    one.set_peers(vec![member(2, &url)]);
+    let (_, host) = respond(&listener, "GET /raft/stream", "503 Busy\r\nX-Raft-Newest-Version: 8").await;
+    assert_eq!(host, url.authority());
+    let (_stream, host) = respond(&listener, "GET /raft/stream", "200 OK\r\nX-Raft-Newest-Version: 8").await;
+    assert_eq!(host, url.authority(), "a peer of version 8 causes no fallback");
+    one.event("the stream", |event| matches!(event, PeerEvent::Accepted { .. }).then_some(())).await;
+    assert_eq!(respond(&listener, "GET /raft/reverse", "404 Not Found").await.1, url.authority());
+    tokio::spawn(one.transport.call(MemberId(2), Bytes::new()));
+    assert_eq!(respond(&listener, "POST /raft/call", "200 OK").await.1, url.authority());
+}
+
+/// A member of 0.5 that is starting must learn of its former peers, although it rejects nothing.
+#[tokio::test]
+async fn peer_of_version_7_gets_the_fixed_host() {
+    for status in ["400 Bad Request\r\nX-Raft-Newest-Version: 7", "503 Service Unavailable"] {
+        let (listener, url) = listen();
+        let mut one = Node::alone(1);
+        one.set_peers(vec![member(2, &url)]);
+        assert_eq!(respond(&listener, "GET /raft/stream", status).await.1, url.authority());
+        let (_stream, host) = respond(&listener, "GET /raft/stream", "200 OK").await;
+        assert_eq!(host, "raft");
+        one.event("the stream", |event| matches!(event, PeerEvent::Accepted { .. }).then_some(())).await;
+        tokio::spawn(one.transport.call(MemberId(2), Bytes::new()));
+        let (_, head) = next_request(&listener, "POST /raft/call").await;
+        assert!(head.contains("host: raft\r\n") && head.contains("x-raft-profile"), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn invitation_falls_back_to_the_fixed_host() {
+    let (listener, url) = listen();
+    let (tls, view) = (Tls::default(), ClusterView { cluster_id: ClusterId::new(9), ..ClusterView::default() });
+    tokio::join!(invite(&tls, &url, &view), async {
+        for expected in [url.authority(), "raft".to_owned()] {
+            assert_eq!(respond(&listener, "GET /v1/discovery", "200 OK").await.1, expected);
+        }
+    });
+}
+
+/// After DNS rebinding, a page can set all other headers, and its browser adds `Sec-Fetch-*`.
+#[tokio::test]
+async fn request_from_a_web_page_is_rejected() {
+    let one = Node::alone(1);
+    for (header, status) in [("sec-fetch-mode", 400), ("sec-raft-member", 200)] {
+        let mut request = identity(2, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
+        request.headers_mut().insert("host", HeaderValue::from_static("kv1.example:9021"));
+        request.headers_mut().insert(header, HeaderValue::from_static("1"));
+        assert_eq!(call(&one.url, request).await.status(), status, "{header}");
+    }
+}
+
+#[tokio::test]
+async fn tls_handshake_names_the_host_of_the_url() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, raftkv_tls::Secret::generate().unwrap().to_string()).unwrap();
+    let secret = Some(SecretSource::File(file.path().into()));
+    let tls = Tls::load(TlsSources { secret, ..TlsSources::default() }).unwrap();
+    let (listener, url) = listen();
+    let url = PeerUrl::parse(&format!("https://localhost:{}", url.port())).unwrap();
+    let (_, client_hello) = tokio::join!(discover(&tls, &url), async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        // A record begins with its type, its version and its length.
+        stream.read_exact(&mut [0; 3]).await.unwrap();
+        let mut record = vec![0; stream.read_u16().await.unwrap().into()];
+        stream.read_exact(&mut record).await.unwrap();
+        record
+    });
+    assert!(String::from_utf8_lossy(&client_hello).contains("localhost"));
+}
