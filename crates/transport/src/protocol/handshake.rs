@@ -77,7 +77,8 @@ pub struct LocalIdentity {
 pub struct Sender {
     pub incarnation: Incarnation,
     /// The [`Profile`] as JSON. A receiver parses it only for a process that is new to it.
-    profile: HeaderValue,
+    /// `None` if the sender believes that the receiver has it.
+    profile: Option<HeaderValue>,
     /// The summary of the sender's log. Only a request for a stream has one.
     pub log: Option<LogSummary>,
 }
@@ -85,19 +86,22 @@ pub struct Sender {
 impl Sender {
     fn new(process: &Process) -> Self {
         let incarnation = Incarnation { directory_id: process.directory_id, boot: process.boot };
-        Sender { incarnation, profile: format_profile(&process.profile), log: None }
+        Sender { incarnation, profile: Some(format_profile(&process.profile)), log: None }
     }
 
     fn from_headers(headers: &HeaderMap, incarnation: Incarnation) -> Self {
-        let profile = headers.get(PROFILE).cloned().unwrap_or(HeaderValue::from_static("{}"));
+        let may_omit_profile = common_version(headers) > *VERSIONS.start();
+        let profile = headers.get(PROFILE).cloned().or((!may_omit_profile).then(|| HeaderValue::from_static("{}")));
         let log = headers.get(LOG).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
         Sender { incarnation, profile, log }
     }
 
     /// Parses the sender's profile and returns its process.
+    ///
+    /// If the profile is omitted, the sender must try again after it has reopened its stream.
     pub fn process(&self) -> Result<Process, RequestError> {
         let Incarnation { directory_id, boot } = self.incarnation;
-        let profile = serde_json::from_slice(self.profile.as_bytes());
+        let profile = serde_json::from_slice(self.profile.as_ref().ok_or(RequestError::Busy)?.as_bytes());
         Ok(Process { directory_id, boot, profile: profile.map_err(|_| RequestError::Malformed("X-Raft-Profile"))? })
     }
 }
@@ -214,7 +218,7 @@ impl LocalIdentity {
         }
         headers.insert(DIRECTORY_ID, format_hex(self.sender.incarnation.directory_id));
         headers.insert(BOOT, self.sender.incarnation.boot.into());
-        headers.insert(PROFILE, self.sender.profile.clone());
+        headers.extend(self.sender.profile.clone().map(|profile| (PROFILE, profile)));
         insert_versions(headers);
     }
 
@@ -307,6 +311,16 @@ pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
 pub fn set_host(headers: &mut HeaderMap, url: &PeerUrl) {
     headers.insert(HOST, HeaderValue::try_from(url.authority()).expect("a peer URL is ASCII"));
     headers.insert(MEMBER, HeaderValue::from_static("1"));
+}
+
+/// Removes the profile from a request or a response, whose receiver has it already.
+pub fn omit_profile(headers: &mut HeaderMap) {
+    headers.remove(PROFILE);
+}
+
+/// Returns whether a member has omitted its profile from a request. It then has the receiver's.
+pub fn has_omitted_profile(headers: &HeaderMap) -> bool {
+    headers.contains_key(MEMBER) && !headers.contains_key(PROFILE)
 }
 
 pub fn insert_versions(headers: &mut HeaderMap) {

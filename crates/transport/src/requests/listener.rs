@@ -32,7 +32,7 @@ use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
 use crate::protocol::handshake::{
     CALL, DISCOVERY, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version, common_version,
-    set_version,
+    has_omitted_profile, omit_profile, set_version,
 };
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
 use crate::protocol::versioned_report::VersionedReport;
@@ -171,6 +171,7 @@ async fn respond(
 ) -> Response<PeerResponseBody> {
     let shared = &supervisor.shared;
     let version = common_version(request.headers());
+    let knows_profile = has_omitted_profile(request.headers());
     let mut response = match route(supervisor, connection, from, request).await {
         Ok(response) => response,
         Err(error) => {
@@ -181,6 +182,9 @@ async fn respond(
     };
     shared.identity.insert_response_headers(response.headers_mut(), shared.leader());
     set_version(response.headers_mut(), version);
+    if knows_profile && response.status().is_success() {
+        omit_profile(response.headers_mut());
+    }
     response
 }
 

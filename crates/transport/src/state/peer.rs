@@ -29,8 +29,9 @@ use super::outbox::Outbox;
 use super::reverse_slot::ReverseSlot;
 use super::timings::Timings;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::{Incarnation, VERSIONS, set_host};
+use crate::protocol::handshake::{Incarnation, VERSIONS, omit_profile, set_host};
 use crate::protocol::rejection::PeerRejection;
+use crate::protocol::version_7;
 use crate::snapshot::progress::Transfers;
 
 /// The size of the deduplication window. Frames on different connections may arrive up to this many
@@ -307,12 +308,19 @@ impl Peer {
     }
 
     /// Gives a request the `Host` that has worked for the stream.
+    ///
+    /// While that stream is open, the peer has this member's profile, so the request omits it. A
+    /// peer of version 7 would take that for an empty profile. If the peer has just been rolled
+    /// back, it rejects the URL's host first.
     pub fn adapt_request(&self, headers: &mut HeaderMap) {
         let address = self.address.lock();
         if address.host == HostHeader::Url
             && let Some(url) = address.urls.get(address.preferred)
         {
             set_host(headers, url);
+            if address.route.is_some() && *self.version.lock() != version_7::VERSION {
+                omit_profile(headers);
+            }
         }
     }
 

@@ -81,3 +81,30 @@ async fn restart_of_the_peer_ends_call_and_stream() {
     assert_eq!(asked.await.unwrap(), Err(ForwardError::Unknown("the peer has restarted".to_owned())));
     one.unreachable(2).await;
 }
+
+#[tokio::test]
+async fn profile_is_sent_only_until_the_stream_opens() {
+    let (one, two) = pair().await;
+    let peer = one.transport.supervisor.peer(MemberId(2)).unwrap();
+    let request = |path| {
+        let mut request = identity(1, &one.url).request(Method::GET, path, MemberId(2), Bytes::new());
+        peer.adapt_request(request.headers_mut());
+        request
+    };
+    let has_profile = |headers: &HeaderMap| headers.contains_key("x-raft-profile");
+    assert!(!has_profile(request(PROBING).headers()));
+    assert!(!has_profile(call(&two.url, request(PROBING)).await.headers()));
+
+    // The peer has restarted, and this member has not noticed yet.
+    let restarted = Node::alone(2);
+    let response = call(&restarted.url, request(STREAM)).await;
+    assert_eq!((rejection(response.headers()), has_profile(response.headers())), ("busy", true));
+    assert!(restarted.checked_peers.lock().unwrap().is_empty(), "the node must not record an empty profile");
+
+    // A proxy can rewrite `Host` for a peer of version 7.
+    *peer.version.lock() = 7;
+    assert!(has_profile(request(PROBING).headers()));
+    *peer.version.lock() = 8;
+    peer.set_route(None);
+    assert!(has_profile(request(PROBING).headers()));
+}

@@ -30,7 +30,8 @@ async fn requests_name_the_host_of_the_url() {
     one.set_peers(vec![member(2, &url)]);
     let (_, host) = respond(&listener, "GET /raft/stream", "503 Busy\r\nX-Raft-Newest-Version: 8").await;
     assert_eq!(host, url.authority());
-    let (_stream, host) = respond(&listener, "GET /raft/stream", "200 OK\r\nX-Raft-Newest-Version: 8").await;
+    let accepted = "200 OK\r\nX-Raft-Newest-Version: 8\r\nX-Raft-Profile: {}";
+    let (_stream, host) = respond(&listener, "GET /raft/stream", accepted).await;
     assert_eq!(host, url.authority(), "a peer of version 8 causes no fallback");
     one.event("the stream", |event| matches!(event, PeerEvent::Accepted { .. }).then_some(())).await;
     assert_eq!(respond(&listener, "GET /raft/reverse", "404 Not Found").await.1, url.authority());
