@@ -85,7 +85,9 @@ impl<A: Send + 'static> Node<A> {
         symptoms.extend(self.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
         // The log that is kept for followers makes way when its space is needed.
         let disk = *self.usage.disk.lock();
-        if disk.free_bytes + self.snapshotter.local.retained_bytes < disk.needed_bytes && !self.wal.is_full() {
+        if disk.free_bytes < disk.needed_bytes.saturating_sub(self.snapshotter.local.retained_bytes)
+            && !self.wal.is_full()
+        {
             symptoms.push(Symptom::DiskLow(disk));
         }
         symptoms.extend(clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
