@@ -30,7 +30,7 @@ fn hex_dump(title: &str, bytes: &[u8]) -> String {
     section(title, bytes.chunks(32).map(hex))
 }
 
-/// The tests in `protocol::frame` cover the empty header and the order of the health flags.
+/// The tests in `protocol::version_7` cover the empty header and the order of the health flags.
 fn frame_with_full_header() -> Bytes {
     let disk_latency = Some(DiskLatency { median_millis: 0x15, slowest_millis: 0x16 });
     let header = MessageHeader {
