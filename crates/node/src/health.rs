@@ -27,7 +27,7 @@ impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their reports.
     pub(crate) fn find_health_reports(&self, reply: oneshot::Sender<HealthReports>) {
         let own = HealthReports::from([(self.settings.id, self.health_report())]);
-        ask_members(&*self.peers, &Call::Health, REPORT_TIMEOUT, own, reply);
+        ask_members(&*self.peers, &Call::Health, self.settings.status_timeout(REPORT_TIMEOUT), own, reply);
     }
 
     pub(crate) fn health_report(&self) -> HealthReport {

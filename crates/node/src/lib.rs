@@ -149,6 +149,17 @@ pub struct Settings {
     pub is_temporary: bool,
 }
 
+impl Settings {
+    /// Returns how long to wait for the other members' part of a status, instead of `default`.
+    ///
+    /// The wait grows with the election timeout, for distant members. But it at most doubles,
+    /// because a client must get the status in time even if a member is frozen.
+    fn status_timeout(&self, default: Duration) -> Duration {
+        let election_timeout = timer::duration(self.election_ticks as u64, self.tick);
+        default.mul_f64(election_timeout.as_secs_f64().clamp(1.0, 2.0))
+    }
+}
+
 /// The node's connections to the service, the disk and its peers.
 pub struct NodeIo<A> {
     pub propose_channel: ProposeReceiver<A>,

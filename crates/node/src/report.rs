@@ -134,7 +134,7 @@ impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their positions.
     pub(crate) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let own = Positions::from([(self.settings.id, self.position())]);
-        ask_members(&*self.peers, &Call::Position, POSITION_TIMEOUT, own, reply);
+        ask_members(&*self.peers, &Call::Position, self.settings.status_timeout(POSITION_TIMEOUT), own, reply);
     }
 
     pub(crate) fn position(&self) -> Position {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_channels::{ChangeFailure, JoinRequest};
@@ -20,6 +21,9 @@ use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
 use crate::options::{StartError, Startup};
+
+/// How long a member listens for former peers. By default, they reconnect at least every 2 s.
+pub const LISTEN_PERIOD: Duration = Duration::from_secs(3);
 
 /// What startup needs besides the disk. The simulation has its own implementation.
 pub trait Environment: Clone + Send + Sync + 'static {
@@ -55,6 +59,11 @@ pub trait Environment: Clone + Send + Sync + 'static {
         url: &PeerUrl,
         request: &JoinRequest,
     ) -> impl Future<Output = Result<Result<MemberId, ChangeFailure>, DiscoveryError>> + Send;
+
+    /// Returns how long an empty member listens for former peers.
+    fn listen_period(&self) -> Duration {
+        LISTEN_PERIOD
+    }
 
     /// Tells the simulation which row of the startup decision applies.
     fn record_wait(&self, _: WaitsFor) {}
@@ -118,6 +127,12 @@ impl RealEnvironment {
 }
 
 impl Environment for RealEnvironment {
+    /// With a longer election timeout, a former peer reopens its stream later. It still sends a probe
+    /// every 4 s, so twice the period is enough.
+    fn listen_period(&self) -> Duration {
+        self.tls.timeout_scale.apply(LISTEN_PERIOD).min(2 * LISTEN_PERIOD)
+    }
+
     async fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> Machine {
         let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         Machine { host_name, local_urls: local_urls(urls).await, routed_url: routed_url(join).await }

@@ -44,8 +44,6 @@ use crate::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
 use crate::options::{StartError, Startup};
 use crate::state_machine::StateMachine;
 
-/// How long an empty member listens for former peers. They reconnect at least every 2 s.
-const LISTEN_PERIOD: Duration = Duration::from_secs(3);
 /// Maximum number of former peers that a member tracks. Any one of them is enough to block a
 /// bootstrap.
 const FORMER_PEERS_MAX: usize = 64;
@@ -116,7 +114,7 @@ pub async fn listen_for_peers(port: u16, tls: &raftkv_net::Tls) -> Result<BTreeS
     let listener = raftkv_net::bind_all(port).await.map_err(ListenError::Bind)?;
     let inbound_peers = InboundPeers::default();
     let mut connections = JoinSet::new();
-    let mut end = pin!(sleep(LISTEN_PERIOD));
+    let mut end = pin!(sleep(environment::LISTEN_PERIOD));
     loop {
         tokio::select! {
             biased;
@@ -465,7 +463,8 @@ impl<'a, E: Environment> Opener<'a, E> {
     /// Collects the reports of the seeds, the former peers, and the peers in a healing member's
     /// log.
     async fn survey(&mut self, seeds: Vec<PeerUrl>, own_urls: &[PeerUrl]) -> Survey {
-        let has_listened = self.listening_since.get_or_insert_with(Instant::now).elapsed() >= LISTEN_PERIOD;
+        let listened = self.listening_since.get_or_insert_with(Instant::now).elapsed();
+        let has_listened = listened >= self.environment.listen_period();
         let mut urls = BTreeSet::from_iter(self.collect_former_peers());
         urls.extend(seeds);
         urls.extend(self.healing.peers.iter().flat_map(|peer| peer.urls.clone()));
