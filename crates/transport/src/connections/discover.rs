@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
@@ -138,7 +138,9 @@ async fn exchange_as_member(
     let mut with_host = request.clone();
     set_host(with_host.headers_mut(), url);
     let response = exchange(tls, with_host, url, limit).await?;
-    if version_7::may_be_responder(response.headers()) {
+    // A join names no cluster. After a proxy's own error, its default route could lead to another one.
+    let may_repeat = request.method() == Method::GET || response.status() == StatusCode::BAD_REQUEST;
+    if may_repeat && version_7::may_be_responder(response.headers()) {
         return exchange(tls, request, url, limit).await;
     }
     Ok(response)

@@ -67,6 +67,23 @@ async fn invitation_falls_back_to_the_fixed_host() {
     });
 }
 
+/// A proxy responds with 503 for a member that is down, and may route the fixed host elsewhere.
+#[tokio::test]
+async fn join_falls_back_only_if_its_host_is_rejected() {
+    let (listener, url) = listen();
+    let (tls, request) = (Tls::default(), raftkv_channels::JoinRequest::default());
+    let (outcome, ()) = tokio::join!(join(&tls, &url, &request), async {
+        assert_eq!(respond(&listener, "POST /raft/join", "400 Bad Request").await.1, url.authority());
+        assert_eq!(respond(&listener, "POST /raft/join", "409 Conflict").await.1, "raft");
+    });
+    assert!(outcome.unwrap_err().to_string().contains("409"));
+
+    let (outcome, ()) = tokio::join!(join(&tls, &url, &request), async {
+        drop(respond(&listener, "POST /raft/join", "503 Service Unavailable").await);
+    });
+    assert!(outcome.unwrap_err().to_string().contains("503"));
+}
+
 /// After DNS rebinding, a page can set all other headers, and its browser adds `Sec-Fetch-*`.
 #[tokio::test]
 async fn request_from_a_web_page_is_rejected() {
