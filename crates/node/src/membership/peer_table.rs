@@ -123,7 +123,7 @@ impl PeerTable {
         core.configuration().voters.iter().copied().filter(|id| self.is_reachable(*id, now)).collect()
     }
 
-    /// Whether so many voters have late disks that no candidate could collect their votes.
+    /// Whether the voters without a late disk are too few to elect a leader.
     ///
     /// A report counts for an election timeout, so an unreachable voter is presumed able to write.
     pub fn is_majority_stalled(&self, core: &Core, now: Tick) -> bool {

@@ -369,7 +369,7 @@ pub struct PeerStatus {
     pub stream_in: bool,
     /// Whether the stream of this member's messages is open.
     pub stream_out: bool,
-    /// The round-trip time of the last probe.
+    /// The last round-trip time.
     pub round_trip_seconds: Option<f64>,
     /// The peer's clock minus this member's.
     pub clock_drift_seconds: Option<f64>,
