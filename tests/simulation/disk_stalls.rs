@@ -131,8 +131,8 @@ fn term(world: &Shared) -> u64 {
 /// Stalls the disks of a majority in turn, under a writer and a lease holder. Each stall has a
 /// member's distance from the leader, and its time since the previous stall.
 ///
-/// Only a leader whose disk has stalled an election timeout before the majority may hand over. If it
-/// does so just before the majority stalls, the holder may lose its lease.
+/// Only a leader whose disk has stalled an election timeout before the majority may hand over. If
+/// it does so just before the majority stalls, the holder may lose its lease.
 async fn stall_in_turn(world: &Shared, stalls: &[(u64, Millis)]) -> Result<(), String> {
     let members = lock(world).running();
     let (first_leader, first_term) = (leader(world), term(world));

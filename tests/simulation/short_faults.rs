@@ -79,7 +79,8 @@ async fn failures(world: &Shared, fault: Fault, hits_leader: bool, fault_millis:
     let send = async |request: Request, at: u64, millis: Millis| {
         sleep(Duration::from_millis(millis)).await;
         let error = request.send(world, at, lease).await.err()?;
-        // The first renewal after the handover needs the log, so its client must try another member.
+        // The first renewal after the handover needs the log, so its client must try another
+        // member.
         let must_move = (fault, request, at) == (Fault::StalledDisk, Request::Renewal, leader)
             && error == Error::NotApplied(Rejection::DiskHung);
         let failure = format!("{request:?} at member {at}, sent at {millis} ms: {error:?}");

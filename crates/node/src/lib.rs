@@ -357,7 +357,8 @@ impl<A: Send + 'static> Node<A> {
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
                 Some(outcome) = self.fetcher.done() => self.on_fetched(outcome),
-                // Clients can keep the next two branches ready, so the rare events come before them.
+                // Clients can keep the next two branches ready, so the rare events come before
+                // them.
                 Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
                 Some(event) = self.peer_events.recv() => self.on_peer(event)?,
                 () = self.queries.forward_response(self.settings.id) => {}

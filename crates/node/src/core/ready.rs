@@ -15,8 +15,8 @@ use super::disk_writes::DiskWrites;
 use super::{Configuration, Core, Restoring, Vote, WaitingMessages};
 
 /// The most batches of messages that wait for the disk. A member with a hung disk would otherwise
-/// queue responses without end. At the limit, a new batch replaces the last one, as if the network had
-/// lost that. The older ones stay, because a slow disk releases them first.
+/// queue responses without end. At the limit, a new batch replaces the last one, as if the network
+/// had lost that. The older ones stay, because a slow disk releases them first.
 pub(super) const WAITING_BATCHES_MAX: usize = 1024;
 
 /// What the caller must do after an iteration.

@@ -205,8 +205,8 @@ impl Service {
 
     /// Wakes watchers, monitors the quota, and renews tokens.
     ///
-    /// These jobs share a task, and so tokio's budget of operations per turn, which one busy job can
-    /// use up. Unless it is `biased`, `join!` lets each job go first in turn.
+    /// These jobs share a task, and so tokio's budget of operations per turn, which one busy job
+    /// can use up. Unless it is `biased`, `join!` lets each job go first in turn.
     pub async fn run(&self) {
         tokio::join!(
             watch::dispatch(&self.log, &self.watchers),

@@ -138,7 +138,8 @@ async fn exchange_as_member(
     let mut with_host = request.clone();
     set_host(with_host.headers_mut(), url);
     let response = exchange(tls, with_host, url, limit).await?;
-    // A join names no cluster. After a proxy's own error, its default route could lead to another one.
+    // A join names no cluster. After a proxy's own error, its default route could lead to another
+    // one.
     let may_repeat = request.method() == Method::GET || response.status() == StatusCode::BAD_REQUEST;
     if may_repeat && version_7::may_be_responder(response.headers()) {
         return exchange(tls, request, url, limit).await;
