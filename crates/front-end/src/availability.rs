@@ -128,7 +128,7 @@ async fn until_caught_up(service: &Service) {
     }
 }
 
-/// Waits until the member has had no leader for [`GRACE`], or its log has stopped.
+/// Waits until the member has had no leader for 2 s, or its log has stopped.
 pub async fn until_leaderless(service: &Service) {
     let mut leadership = service.watch_leadership();
     while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
