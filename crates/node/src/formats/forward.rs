@@ -129,7 +129,7 @@ mod tests {
 
     /// Any change of these fields needs a new version of the peer protocol.
     #[test]
-    fn queries_have_the_documented_format() {
+    fn other_kinds_have_the_documented_format() {
         let base = Message { msg_type: MessageType::MsgPropose, from: 1, to: 2, index: 7, ..Message::default() };
         for (forward, message) in [
             (
@@ -144,11 +144,12 @@ mod tests {
                 Forward::QueryResponse { number: 7, term: 3, body: None },
                 Message { log_term: 2, term: 3, reject: true, ..base.clone() },
             ),
+            (Forward::LateDisk, Message { log_term: 3, index: 0, ..base.clone() }),
         ] {
             assert_eq!(forward.clone().into_message(MemberId(1), MemberId(2)), message);
             assert_eq!(Forward::read(&message), Some(forward));
         }
-        assert_eq!(Forward::read(&Message { log_term: 3, ..base }), None);
+        assert_eq!(Forward::read(&Message { log_term: 4, ..base }), None);
     }
 
     #[test]
