@@ -72,16 +72,23 @@ async fn invitation_falls_back_to_the_fixed_host() {
 async fn join_falls_back_only_if_its_host_is_rejected() {
     let (listener, url) = listen();
     let (tls, request) = (Tls::default(), raftkv_channels::JoinRequest::default());
-    let (outcome, ()) = tokio::join!(join(&tls, &url, &request), async {
-        assert_eq!(respond(&listener, "POST /raft/join", "400 Bad Request").await.1, url.authority());
-        assert_eq!(respond(&listener, "POST /raft/join", "409 Conflict").await.1, "raft");
-    });
-    assert!(outcome.unwrap_err().to_string().contains("409"));
-
-    let (outcome, ()) = tokio::join!(join(&tls, &url, &request), async {
-        drop(respond(&listener, "POST /raft/join", "503 Service Unavailable").await);
-    });
-    assert!(outcome.unwrap_err().to_string().contains("503"));
+    let host = url.authority();
+    for (statuses, expected) in [(vec!["400", "409"], vec![host.as_str(), "raft"]), (vec!["503"], vec![host.as_str()])]
+    {
+        let proxy = async {
+            // Closing a connection with an unread body would reset it.
+            let mut connections = Vec::new();
+            for status in &statuses {
+                let head = format!("{status} Error\r\nContent-Length: 0");
+                connections.push(respond(&listener, "POST /raft/join", &head).await);
+            }
+            connections
+        };
+        let (outcome, connections) = tokio::join!(join(&tls, &url, &request), proxy);
+        assert_eq!(Vec::from_iter(connections.iter().map(|(_, host)| host.as_str())), expected);
+        let error = outcome.unwrap_err().to_string();
+        assert!(error.contains(&format!("returned {}", statuses[statuses.len() - 1])), "{error}");
+    }
 }
 
 /// After DNS rebinding, a page can set all other headers, and its browser adds `Sec-Fetch-*`.
