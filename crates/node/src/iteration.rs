@@ -46,6 +46,7 @@ impl<A: Send + 'static> Node<A> {
         // The next steps forward requests to the leader.
         self.note_leadership();
         self.note_full_followers();
+        self.changes.respond(&self.core);
         // A request that stays here until its deadline is certainly not applied.
         if !self.hung_disk.hangs() {
             self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);

@@ -183,8 +183,16 @@ impl Changes {
         });
     }
 
+    /// Responds to the requests that this member has applied, or can no longer serve as the leader.
+    pub fn respond(&mut self, core: &Core) {
+        self.confirm_applied(core);
+        if !core.is_leader() {
+            self.return_forwarded();
+        }
+    }
+
     /// Proposes waiting changes and promotions if this member leads, or forwards changes to the
-    /// leader.
+    /// leader. Call [`Changes::respond`] first, so that no applied change is proposed again.
     pub fn propose(
         &mut self,
         core: &mut Core,
@@ -194,9 +202,7 @@ impl Changes {
         peers: &dyn Peers,
         now: Tick,
     ) {
-        self.confirm_applied(core);
         if !core.is_leader() {
-            self.return_forwarded();
             if let Some(leader) = core.status().leader {
                 self.forward(leader, peers, now);
             }
@@ -381,7 +387,7 @@ impl Changes {
         self.waiting.push_back(waiting);
     }
 
-    /// Records an applied change. [`Changes::propose`] responds to its requester.
+    /// Records an applied change. [`Changes::respond`] tells its requester.
     pub fn on_applied(&mut self, applied: &LoggedChange) {
         self.applied.record(applied);
         if self.in_flight == Some(applied.request) {
