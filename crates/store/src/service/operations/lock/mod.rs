@@ -87,6 +87,8 @@ impl Session<'_> {
             Err(error) if matches!(error.value, Error::Apply(ApplyError::LeaseNotFound(_))) => {
                 self.not_acquired(lease).await?
             }
+            // A read has failed, but the key stays in the queue.
+            Err(error) if matches!(error.value, Error::NotApplied(_)) => return Err(error.map(|_| Error::Unknown)),
             held => held?,
         };
 

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use futures_util::FutureExt;
+use raftkv_channels::{Request, respond};
 use tokio::time::timeout;
 
 use super::*;
@@ -231,4 +232,21 @@ async fn poll_without_its_key_reports_no_ended_lease() {
         assert_eq!(waiting.await.unwrap().value, None);
     };
     member.serve(clients, Member::commit).await;
+}
+
+/// "Not applied" would be false, because the lease stays in the queue and can get the lock.
+#[tokio::test(start_paused = true)]
+async fn poll_that_loses_its_leader_is_unknown() {
+    let mut member = Member::start();
+    let (service, caller) = (member.service.clone(), caller());
+    let session = service.session(&caller);
+    let client = async {
+        let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
+        session.try_lock(b"job", lease, Bytes::new(), WAIT).await.unwrap_err().value
+    };
+    let log = |member: &Member, request| match request {
+        Request::Read { reply } if member.service.stats().keys > 0 => respond(reply, Err(Rejection::NoLeader)),
+        request => member.commit(request),
+    };
+    assert_eq!(member.serve(client, log).await, Error::Unknown);
 }
