@@ -162,6 +162,13 @@ async fn join_full_cluster(world: &Shared, host: u64) {
         world.hosts.values_mut().for_each(|host| host.limit_disk(0));
         world.replace_disk(host);
     }
+    let has_joined = |world: &World| world.hosts[&host].process.as_ref().is_some_and(|it| !it.handle.is_joining());
+    wait_for(world, "the successor has the state", has_joined).await;
+    // A promotion to an even number of voters raises the quorum, so it waits for healthy voters.
+    let raises_quorum = lock(world).member_hosts().len().is_multiple_of(2);
+    if raises_quorum {
+        lock(world).repair();
+    }
     wait_until(world, check_membership).await;
 }
 
