@@ -311,8 +311,9 @@ impl World {
         self.check_state(id, &view);
         self.dial_members(id, generation, members);
         self.spawn(id, run_node(world.clone(), id, generation, data_dir.clone(), node));
-        self.spawn(id, service.clone().lead());
-        self.spawn(id, async move { service.run().await });
+        // The server has two tasks for this. Both wait for changes of the state, and tokio would
+        // wake them in random order.
+        self.spawn(id, async move { ((), ()) = tokio::join!(service.clone().lead(), service.run()) });
         self.spawn(id, check_commits(self.shared(), id, generation, unchecked_commits, checked_commits, view));
         self.spawn(id, write_log(self.shared(), id, log_thread, completed, wal_events));
         self.spawn(id, async move {
