@@ -20,21 +20,18 @@ use raftkv_channels as channel;
 use raftkv_channels::Space;
 use raftkv_cluster::status::WalStatus;
 use raftkv_cluster::{LogPosition, MemberId, quorum};
-use raftkv_transport::{DiskLatency, PeerCheck};
+use raftkv_transport::PeerCheck;
 use raftkv_wal::writer::{WalEvent, Writer};
 use raftkv_wal::{Append, FreeSpace};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 use tracing::{error, info};
 
+use super::latency::DiskMeter;
 use crate::Stopped;
 use crate::core::Core;
 
 /// Log overhead per command, rounded up.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
-
-/// The number of timed appends that make up the disk's latency.
-const LATENCY_SAMPLES: usize = 5;
 
 /// What happens once an append is durable.
 pub enum OnDurable {
@@ -65,54 +62,12 @@ pub struct DurableLog {
     /// The size of the largest failed reservation. It is reset once the log no longer waits for a
     /// segment.
     refused_bytes: u64,
-    pub latency: LatencySampler,
+    pub meter: DiskMeter,
 }
 
 struct InFlight {
     number: u64,
     then: OnDurable,
-}
-
-/// Measures the disk's latency. It times at most one append per tick.
-#[derive(Default)]
-pub struct LatencySampler {
-    /// Whether a tick has passed since the last measurement began.
-    is_due: bool,
-    timed: Option<TimedAppend>,
-    samples_millis: VecDeque<u32>,
-    /// `None` until there are enough samples.
-    pub current: Option<DiskLatency>,
-}
-
-struct TimedAppend {
-    number: u64,
-    queued_at: Instant,
-}
-
-impl LatencySampler {
-    pub fn tick(&mut self) {
-        self.is_due = true;
-    }
-
-    fn on_append(&mut self, number: u64) {
-        if self.timed.is_none() && self.is_due {
-            self.is_due = false;
-            self.timed = Some(TimedAppend { number, queued_at: Instant::now() });
-        }
-    }
-
-    fn on_persisted(&mut self, number: u64) {
-        let Some(timed) = self.timed.take_if(|timed| timed.number <= number) else { return };
-        self.samples_millis.push_back(timed.queued_at.elapsed().as_millis() as u32);
-        if self.samples_millis.len() == LATENCY_SAMPLES {
-            let mut sorted = Vec::from(self.samples_millis.clone());
-            sorted.sort_unstable();
-            let median_millis = sorted[LATENCY_SAMPLES / 2];
-            let slowest_millis = sorted[LATENCY_SAMPLES - 1];
-            self.current = Some(DiskLatency { median_millis, slowest_millis });
-            self.samples_millis.pop_front();
-        }
-    }
 }
 
 impl DurableLog {
@@ -128,12 +83,12 @@ impl DurableLog {
             reserve_bytes,
             staged_bytes: 0,
             refused_bytes: 0,
-            latency: LatencySampler::default(),
+            meter: DiskMeter::default(),
         }
     }
 
     pub fn tick(&mut self) {
-        self.latency.tick();
+        self.meter.tick();
         if !self.awaits_segment() {
             self.refused_bytes = 0;
         } else if self.current_write() == 0 {
@@ -161,7 +116,7 @@ impl DurableLog {
     pub fn on_event(&mut self, event: WalEvent, core: &mut Core) -> Result<(), Stopped> {
         match event {
             WalEvent::Persisted { number } => {
-                self.latency.on_persisted(number);
+                self.meter.on_persisted(number);
                 while let Some(append) = self.in_flight.pop_front_if(|append| append.number <= number) {
                     match append.then {
                         OnDurable::Persisted(disk_write) => core.persisted(disk_write),
@@ -228,7 +183,7 @@ impl DurableLog {
     /// some appends do not come from raft.
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;
-        self.latency.on_append(self.last_number);
+        self.meter.on_append(self.last_number, append.size_bytes());
         if !append.directory_ids.is_empty() {
             self.last_directory_ids_append = self.last_number;
         }
@@ -510,24 +465,5 @@ mod tests {
         sender.send(WalEvent::Failed(error.into())).unwrap();
         let stopped = DurableLog { events, ..log }.close().await.unwrap_err();
         assert!(format!("{stopped:?}").contains("bad sector"), "{stopped}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn latency_covers_the_last_five_timed_appends() {
-        let mut sampler = LatencySampler::default();
-        let mut found = Vec::new();
-        for (number, millis) in (1..).step_by(3).zip([900, 10, 40, 20, 30, 5]) {
-            sampler.tick();
-            sampler.on_append(number);
-            sampler.on_persisted(number - 1);
-            tokio::time::advance(std::time::Duration::from_millis(millis)).await;
-            // Later appends of the same tick are not timed.
-            for later in [number + 1, number + 2] {
-                sampler.on_append(later);
-                sampler.on_persisted(later);
-            }
-            found.push(sampler.current.map(|latency| (latency.median_millis, latency.slowest_millis)));
-        }
-        assert_eq!(found, [None, None, None, None, Some((30, 900)), Some((20, 40))]);
     }
 }

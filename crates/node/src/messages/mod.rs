@@ -70,7 +70,7 @@ impl<A: Send + 'static> Node<A> {
             is_slow: self.succession.is_slow(),
             is_last_resort: self.settings.is_last_resort,
             connected_voters: self.connected_voters,
-            disk_latency: self.wal.latency.current,
+            disk_latency: self.wal.meter.latency,
         }
     }
 
