@@ -49,6 +49,8 @@ pub struct StoredResults {
     by_id: Tree<StoredResult>,
     deadlines: Deadlines,
     bytes: u64,
+    /// The part of `bytes` that belongs to large results.
+    large_bytes: u64,
 }
 
 impl StoredResults {
@@ -59,6 +61,11 @@ impl StoredResults {
     /// Returns the approximate memory usage.
     pub fn size_bytes(&self) -> u64 {
         self.bytes + self.by_id.len() as u64 * OVERHEAD_BYTES
+    }
+
+    /// Returns the size of the results above 4 KiB.
+    pub fn large_bytes(&self) -> u64 {
+        self.large_bytes
     }
 
     pub fn is_full(&self) -> bool {
@@ -86,6 +93,7 @@ impl StoredResults {
     /// Stores a result that already has a deadline, such as one from a snapshot.
     pub fn add(&mut self, id: &[u8], stored: StoredResult) {
         self.bytes += size_bytes(id, &stored);
+        self.large_bytes += large_bytes(id, &stored);
         self.deadlines.add(id, stored.deadline_millis);
         self.by_id.insert(Key::from(id), stored);
     }
@@ -97,6 +105,7 @@ impl StoredResults {
             let stored = self.by_id.remove(&id).expect("a result exists until its deadline");
             self.deadlines.remove(&id, stored.deadline_millis);
             self.bytes -= size_bytes(&id, &stored);
+            self.large_bytes -= large_bytes(&id, &stored);
         }
     }
 
@@ -121,6 +130,11 @@ impl StoredResults {
 
 fn size_bytes(id: &[u8], stored: &StoredResult) -> u64 {
     (id.len() + stored.result.len()) as u64
+}
+
+fn large_bytes(id: &[u8], stored: &StoredResult) -> u64 {
+    let bytes = size_bytes(id, stored);
+    if bytes > LARGE_RESULT_BYTES { bytes } else { 0 }
 }
 
 impl Relocate for StoredResult {
@@ -151,11 +165,12 @@ mod tests {
     #[test]
     fn result_takes_space_until_past_its_deadline() {
         let mut results = StoredResults::default();
-        results.keep(b"one", 0, "first".into(), 0);
-        results.keep(b"two", 0, "other".into(), 1);
+        results.keep(b"one", 0, vec![0; 4997].into(), 0);
+        results.keep(b"two", 0, vec![0; 4997].into(), 1);
         for (late_millis, left) in [(0, 2), (1, 1), (2, 0)] {
             results.expire(KEPT_MILLIS + late_millis, 9);
-            assert_eq!(results.size_bytes(), left * (8 + OVERHEAD_BYTES));
+            assert_eq!(results.size_bytes(), left * (5000 + OVERHEAD_BYTES));
+            assert_eq!(results.large_bytes(), left * 5000);
         }
     }
 }

@@ -20,6 +20,8 @@ pub struct Summary {
     pub size_bytes: u64,
     pub history_memory_bytes: u64,
     pub stored_results_bytes: u64,
+    /// The part of `stored_results_bytes` that belongs to large results.
+    pub large_results_bytes: u64,
     pub journal: JournalExtent,
     pub alarm: Option<MemberId>,
     pub content_hash: u64,
@@ -51,6 +53,7 @@ impl State {
             size_bytes: self.size_bytes(),
             history_memory_bytes: self.history_memory_bytes(),
             stored_results_bytes: self.stored_results_bytes(),
+            large_results_bytes: self.stored_results.large_bytes(),
             journal: self.journal.extent(),
             alarm: self.alarm,
             content_hash: self.content_hash,

@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle, MemberId, Space};
 use tracing::{info, warn};
 
-use crate::command::Command;
+use super::results;
+use crate::command::{Command, Envelope};
 use crate::service::Error;
 use crate::service::sampler::Sampler;
 use crate::settings::{QUOTA_BYTES, UNLIMITED};
-use crate::state::{ApplyError, added_bytes};
+use crate::state::{ApplyError, Summary, added_bytes};
 use crate::state_machine::Store;
 
 /// A store counts as full if its room is below both 2% of the quota and the largest command.
@@ -26,6 +27,11 @@ const MARGIN_BYTES: u64 = 128 << 20;
 /// Results that are stored for retries may use a quarter of the quota, and at least 16 MiB. They
 /// are counted apart from the data, so that a full store still accepts a deletion with an
 /// `Idempotency-Key`.
+///
+/// Writes that can return values get only the first half of that share, so that they cannot lock
+/// out the other writes. A burst of large results can still exceed the whole share between two
+/// checks. So they do not count against the other writes, and only the store's own limit bounds
+/// them.
 const RESULTS_DIVISOR: u64 = 4;
 const RESULTS_BYTES_MIN: u64 = 16 << 20;
 
@@ -38,7 +44,9 @@ pub struct Quota {
     cached_bytes_max: AtomicU64,
     /// The bytes that the writes in flight may add.
     reserved_bytes: AtomicU64,
-    /// Whether the results that are stored for retries exceed their share.
+    /// Whether the results that are stored for retries exceed half of their share.
+    has_too_many_values: AtomicBool,
+    /// Whether they exceed all of it, even without the large ones.
     has_too_many_results: AtomicBool,
 }
 
@@ -109,8 +117,14 @@ impl Quota {
     }
 
     /// Fails if the store has no space for the result of a write with an `Idempotency-Key`.
-    pub fn check_stored_results(&self) -> Result<(), Error> {
-        if self.has_too_many_results.load(Ordering::Relaxed) { Err(ApplyError::TooManyResults.into()) } else { Ok(()) }
+    pub fn check_stored_results(&self, envelope: &Envelope<'_>) -> Result<(), Error> {
+        if self.has_too_many_results.load(Ordering::Relaxed) {
+            Err(ApplyError::TooManyResults.into())
+        } else if self.has_too_many_values.load(Ordering::Relaxed) && results::bytes_max(envelope) > 0 {
+            Err(ApplyError::TooManyLargeResults.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Tracks the size of the store, and logs when it reaches the quota.
@@ -118,13 +132,15 @@ impl Quota {
         let mut sampler = Sampler::new(log);
         let mut was_full = false;
         loop {
-            let bytes = log.read_stale(|store| store.summary().size_bytes);
+            let Summary { size_bytes: bytes, stored_results_bytes, large_results_bytes, .. } =
+                log.read_stale(Store::summary);
             let quota = quota_bytes(log);
             self.cached_bytes_max.store(quota, Ordering::Relaxed);
             self.has_margin.store(bytes + MARGIN_BYTES <= quota, Ordering::Relaxed);
 
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
-            let has_too_many_results = log.read_stale(|store| store.summary().stored_results_bytes) > results_bytes_max;
+            let has_too_many_results = stored_results_bytes - large_results_bytes > results_bytes_max;
+            self.has_too_many_values.store(stored_results_bytes > results_bytes_max / 2, Ordering::Relaxed);
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
 
             // Hysteresis: a store that hovers around its quota must not cause a log line each time.
@@ -146,7 +162,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{Member, caller};
-    use crate::{Block, LeaseOption, Op};
+    use crate::{Block, KeyRange, LeaseOption, Op, Query};
 
     /// Any key of this length fits once.
     const KEY: &[u8] = &[b'k'; 600];
@@ -183,6 +199,52 @@ mod tests {
         for (room_bytes, alarm) in [(1000, None), (100, Some(1))] {
             let bytes = member.service.size_bytes() + room_bytes;
             assert_eq!(member.service.clone().quota(bytes).alarm(), alarm.map(MemberId));
+        }
+    }
+
+    fn get() -> Vec<Block<'static>> {
+        let get = Op::Get(Query::new(KeyRange::One(b"document".into())));
+        vec![Block { then: vec![get], ..Block::default() }]
+    }
+
+    /// Returns a member with a share of 16 MiB. Through another member, a client has just read a
+    /// value `count` times, with the idempotency keys "0", "1" and so on.
+    fn start_with_results(count: u64, value_bytes: usize) -> Member {
+        let mut member = Member::start();
+        member.service = member.service.quota(64 << 20);
+        member.apply(2, Command::Put { key: b"document", value: &vec![0; value_bytes] });
+        for number in 0..count {
+            let id = number.to_string();
+            member.apply(3 + number, Envelope { idempotency_key: Some(id.as_bytes()), ..Command::Txn(get()).into() });
+        }
+        member
+    }
+
+    #[tokio::test]
+    async fn results_with_values_do_not_block_other_writes() {
+        let rejected = |error: ApplyError| Err(Error::from(error));
+        for (count, value_bytes, expected_read, expected_release) in [
+            (160, 50_000, Ok(()), Ok(())),
+            (170, 50_000, rejected(ApplyError::TooManyLargeResults), Ok(())),
+            (600, 50_000, rejected(ApplyError::TooManyLargeResults), Ok(())),
+            (3000, 3000, rejected(ApplyError::TooManyLargeResults), Ok(())),
+            // The share still bounds the memory of smaller results.
+            (6000, 3000, rejected(ApplyError::TooManyResults), rejected(ApplyError::TooManyResults)),
+        ] {
+            let mut member = start_with_results(count, value_bytes);
+            let caller = caller();
+            let service = member.service.clone();
+            let session = service.session(&caller);
+            let client = async {
+                // The member checks its store before it handles this request.
+                session.put(b"key", b"v").await.unwrap();
+                let retry = session.transact(get(), Some(b"0")).await.map(drop);
+                let read = session.transact(get(), Some(b"new")).await.map(drop);
+                let release = session.leave_queue(b"job", 1, Some(b"release")).await.map(drop);
+                [retry, read, release].map(|outcome| outcome.map_err(Error::from))
+            };
+            let outcomes = member.serve(client, Member::commit).await;
+            assert_eq!(outcomes, [Ok(()), expected_read, expected_release], "{count} of {value_bytes} bytes");
         }
     }
 

@@ -300,7 +300,7 @@ impl Service {
     fn reserve_write(&self, envelope: &Envelope<'_>) -> std::result::Result<Reservation<'_>, Error> {
         let reservation = self.reserve_space(&envelope.commands[0])?;
         if envelope.idempotency_key.is_some() {
-            self.quota.check_stored_results()?;
+            self.quota.check_stored_results(envelope)?;
         }
         Ok(reservation)
     }
@@ -364,7 +364,7 @@ fn is_lack_of_space(error: Error) -> bool {
         Error::StoreFull
             | Error::DeletionTooLarge { .. }
             | Error::NotApplied(Rejection::DiskFull { .. })
-            | Error::Apply(ApplyError::TooManyResults)
+            | Error::Apply(ApplyError::TooManyResults | ApplyError::TooManyLargeResults)
     )
 }
 
