@@ -18,7 +18,7 @@ use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::origin::{OriginError, is_from_browser};
 use raftkv_front_end::http::request_body::{RequestBody, Upload};
 use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
-use raftkv_front_end::metrics::{Operation, OutcomeLabel, ProtocolLabel, RequestLabel, Subject};
+use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestLabel, Subject};
 use raftkv_net::ConnectionRejection;
 use raftkv_store::KEY_BYTES_MAX;
 
@@ -170,14 +170,6 @@ pub async fn grpc(
 ) -> HttpResponse {
     let operation = method.map_or(Operation::Other, |method| method.operation);
     let mut measurement = client.api.measure(client.account(), ProtocolLabel::Etcd, operation.into());
-    if client.is_over_limit && !operation.is_administrative() {
-        measurement.conclude(OutcomeLabel::ServerError);
-        let (Parts { method, headers, .. }, mut body) = request.into_parts();
-        Box::pin(body::read_rest(&client.api, &method, &mut body)).await;
-        // A gRPC client takes status 503 as `Unavailable`, and tries another member.
-        let rejection = ApiError::connection_rejected(ConnectionRejection::TooManyConnections);
-        return ResponseBuilder::new(headers).rejection(&rejection);
-    }
     // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
     // fails, because a browser sends `Origin` with every request that has a body.
     let check_host = false;

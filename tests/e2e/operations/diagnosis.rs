@@ -8,8 +8,9 @@ use raftkv_test_support::gateway::must_call;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Node, command, request, run, wait_for, wait_for_or};
+use crate::harness::{Cluster, Node, command, request, run, stdout_of, wait_for, wait_for_or};
 use crate::redis_port;
+use crate::requirements::{require, require_program, succeeds};
 
 fn wait_for_line(node: &Node, parts: &[&str]) {
     let is_logged = || node.log().lines().any(|line| parts.iter().all(|part| line.contains(part)));
@@ -155,4 +156,41 @@ fn full_port_still_serves_the_operator() {
     assert!(!metrics.contains("\nraftkv_client_connections_rejected_total 0"), "{metrics}");
     assert_eq!(node.wait_reported("TooManyConnections"), Some(1));
     assert!(clients(node).1["connections"].as_u64() >= Some(90));
+}
+
+/// A kubelet offers HTTP/2 and HTTP/1.1 if the port has TLS.
+#[test]
+fn full_tls_port_serves_a_probe_over_http1() {
+    if !require("curl with HTTP/2", succeeds("curl --version | grep HTTP2")) {
+        return;
+    }
+    // This flag leaves authentication off, so the port evicts no connection.
+    let mut cluster = Cluster::secured(1, &["--allow-plain"]);
+    cluster.nodes[0].prepare_with(command("env"), "ulimit -n 400");
+    cluster.start_all();
+    let node = &cluster.nodes[0];
+    let url = node.endpoint() + "/livez";
+    let probe = || stdout_of(command("curl").args(["-sSk", "--http2", "-w", "%{http_version}", &url]));
+
+    assert_eq!(probe(), "ok\n2");
+    let _leaked = Vec::from_iter((0..110).map(|_| watch(node)));
+    assert_eq!(probe(), "ok\n1.1");
+    assert!(node.status().is_some(), "the client library gets in");
+}
+
+#[test]
+fn etcdctl_writes_avoid_a_full_member() {
+    if !require_program("etcdctl") {
+        return;
+    }
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[0].prepare_with(command("env"), "ulimit -n 400");
+    cluster.start_all();
+    let leaked = Vec::from_iter((0..110).map(|_| watch(&cluster.nodes[0])));
+    assert_eq!(&leaked[109].1, b"HTTP/1.1 503");
+
+    let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+    for _ in 0..20 {
+        stdout_of(command("etcdctl").args(["--endpoints", &endpoints, "put", "key", "value"]));
+    }
 }

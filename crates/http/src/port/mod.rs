@@ -95,9 +95,12 @@ impl HttpProtocol {
             let Api { availability, limits, .. } = &*client.api;
             let detected = async {
                 let protocol = detect_protocol(&mut connection, limits.header_timeout).await?;
-                // Delays the HTTP/2 handshake until this member has caught up. Meanwhile, the load
-                // balancer of a gRPC client uses the other members.
+                // Without an HTTP/2 handshake, the load balancer of a gRPC client uses the other
+                // members. So a full member refuses the handshake, and a starting one delays it.
                 if protocol == WireProtocol::Http2 {
+                    if is_over_limit {
+                        return None;
+                    }
                     timeout(limits.header_timeout, availability.until_started()).await.ok()?;
                 }
                 Some(protocol)
@@ -126,8 +129,8 @@ impl HttpProtocol {
         }
     }
 
-    /// Briefly serves a connection beyond the limit, so that probes and operators still get in.
-    /// `dispatch` rejects all other requests.
+    /// Briefly serves a connection beyond the limit, so that probes and operators still get in over
+    /// HTTP/1. `dispatch` rejects all other requests.
     async fn serve_over_limit(self, connection: Connection) {
         let closing = CancellationToken::new();
         let linger_timeout = self.api.limits.net.linger_timeout;

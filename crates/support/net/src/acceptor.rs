@@ -56,6 +56,7 @@ impl Acceptor {
         &self,
         socket: Socket,
         is_exempt: bool,
+        prefers_http1: bool,
         protocol: &P,
         stopping: &CancellationToken,
     ) -> Option<(Connection, Option<Counted>)> {
@@ -68,7 +69,7 @@ impl Acceptor {
         }
         // This fails if the client has already disconnected.
         let from = canonical(socket.stream.peer_addr().ok()?);
-        let negotiated = timeout(self.limits.handshake_timeout, self.negotiate(socket, from, protocol));
+        let negotiated = timeout(self.limits.handshake_timeout, self.negotiate::<P>(socket, from, prefers_http1));
         // Boxed, so that the connection's task does not keep the memory of the handshake.
         let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
         let (stream, why) = match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -92,7 +93,12 @@ impl Acceptor {
     }
 
     /// Waits for the client's first byte, and performs the TLS handshake if it begins one.
-    async fn negotiate<P: Protocol>(&self, socket: Socket, from: SocketAddr, protocol: &P) -> io::Result<Negotiated> {
+    async fn negotiate<P: Protocol>(
+        &self,
+        socket: Socket,
+        from: SocketAddr,
+        prefers_http1: bool,
+    ) -> io::Result<Negotiated> {
         let mut first = [0];
         if socket.stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -102,8 +108,7 @@ impl Acceptor {
         }
         let _charge = socket.account.charge(HANDSHAKE_MEMORY_BYTES);
         // Boxed, so that a silent connection takes little memory.
-        let handshake =
-            Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), protocol.prefers_http1()));
+        let handshake = Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), prefers_http1));
         let encrypted = handshake.await?;
         if P::PORT == Port::Peer
             && let Err(why) = Box::pin(self.check_member(&encrypted, from)).await

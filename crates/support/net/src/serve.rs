@@ -154,7 +154,9 @@ impl<P: Protocol> Connections<P> {
         let shutdown = self.shutdown.clone();
         self.tasks.spawn(async move {
             let run = pin!(async {
-                let accepted = acceptor.accept(socket, is_exempt, &protocol, &stopping).await;
+                // A full port does not serve HTTP/2, so a client that offers both gets HTTP/1.1.
+                let prefers_http1 = !is_served || protocol.prefers_http1();
+                let accepted = acceptor.accept(socket, is_exempt, prefers_http1, &protocol, &stopping).await;
                 let Some((connection, _counted)) = accepted else { return };
                 let _tls = account.charge(connection.tls_bytes());
                 if is_served {
