@@ -1,10 +1,10 @@
-//! What the applier, the node and the handles share about the memory and the disk.
+//! What the applier, the node and the handles share about the memory, the disk and the links.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
-use raftkv_cluster::health::DiskSpace;
+use raftkv_cluster::health::{Delays, DiskSpace};
 use raftkv_cluster::settings::{Requirements, SharedSettings};
 
 /// The latest figures of this member. The node reports them in its status.
@@ -20,6 +20,8 @@ pub struct Usage {
     pub disk: Mutex<DiskSpace>,
     /// Whether the disk was hung at the last tick.
     pub is_disk_hung: AtomicBool,
+    /// The recent delays. The node updates them once per second.
+    pub delays: Mutex<Delays>,
 }
 
 impl Usage {

@@ -10,7 +10,7 @@ pub use raftkv_channels::Payload;
 use raftkv_channels::advisor::Advise;
 pub use raftkv_channels::queries::LeaderQuery;
 use raftkv_channels::{Failure, Rejection, Request};
-use raftkv_cluster::health::HealthReports;
+use raftkv_cluster::health::{Delays, HealthReports};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::{Lags, Positions};
 use tokio::sync::{mpsc, oneshot};
@@ -71,6 +71,11 @@ pub fn request_timeout<S: StateMachine>(handle: &Handle<S>) -> Duration {
 /// Returns whether the member's disk is hung. Its writes then wait for the disk.
 pub fn is_disk_hung<S: StateMachine>(handle: &Handle<S>) -> bool {
     handle.view.usage.is_disk_hung.load(Ordering::Relaxed)
+}
+
+/// Returns how long the member's disk, process and links have recently made it wait.
+pub fn delays<S: StateMachine>(handle: &Handle<S>) -> Delays {
+    handle.view.usage.delays.lock().clone()
 }
 
 /// Sets whether clients wait for changes of this member's state. If so, the leader sends each

@@ -52,7 +52,7 @@ impl<A: Send + 'static> Node<A> {
             lags: self.lags(),
             connection_errors: self.connection_errors(),
             problems: self.advisor.problems(self.symptoms()),
-            delays: self.metrics.delays.summary.lock().clone(),
+            delays: Some(self.usage.delays.lock().clone()),
         }
     }
 
@@ -154,6 +154,7 @@ mod tests {
                 stream_in: true,
                 stream_out: true,
                 round_trip_seconds: Some(round_trip),
+                round_trip_count: 1,
                 clock_drift_seconds: Some(*drift),
                 queued_messages: 0,
                 queued_bytes: 0,

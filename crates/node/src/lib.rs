@@ -24,7 +24,7 @@
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `formats` | the log entries other than writes, and the calls between nodes |
 //! | `replay` | reads the log at startup |
-//! | `health` | this member's health report |
+//! | `health`, `delays` | this member's health report, and the delays in it |
 //! | `report`, `stopped` | status requests, and the errors that stop the node |
 //! | `invariants` | what holds between two iterations, which the simulation checks |
 //!
@@ -34,6 +34,7 @@
 
 mod commits;
 pub mod core;
+mod delays;
 mod disk;
 #[cfg(test)]
 mod fixtures;
@@ -74,6 +75,7 @@ use raftkv_channels::{
     ChangeFailure, CommitSender, Failure, Leadership, ProposeReceiver, Rejection, Request, Space, StateCopy,
 };
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
+use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogPosition, MemberId, PeerUrl, Process};
 use raftkv_transport as transport;
 use raftkv_transport::Peers;
@@ -92,6 +94,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::commits::Commits;
 use self::commits::hung_service::{HungService, ServiceProgress};
 use self::core::Core;
+use self::delays::DelayMeter;
 use self::disk::durable_log::DurableLog;
 use self::disk::fetcher::{FetchOutcome, Fetcher};
 use self::disk::hung_disk::HungDisk;
@@ -207,6 +210,7 @@ pub struct Node<A> {
     core: Core,
     peer_table: PeerTable,
     trends: Trends,
+    delays: DelayMeter,
     election: Election,
     succession: Succession,
     members: Members,
@@ -264,6 +268,7 @@ impl<A: Send + 'static> Node<A> {
             core,
             peer_table: PeerTable::new(id, election_ticks as u64),
             trends: Trends::default(),
+            delays: DelayMeter::default(),
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
             succession: Succession::default(),
             members,
@@ -414,7 +419,6 @@ impl<A: Send + 'static> Node<A> {
             self.clock.synchronize(self.peers.system_clocks());
         }
         self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
-        self.metrics.delays.record_tick(self.settings.tick);
         self.backlog.tick(&self.core);
         self.observe_disk();
         self.observe_service();
@@ -425,6 +429,19 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
         self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
+        self.observe_delays(&connections);
+    }
+
+    fn observe_delays(&mut self, connections: &[PeerStatus]) {
+        self.delays.record_tick(self.settings.tick);
+        if let Some(longest) = self.wal.meter.take_longest_fsync() {
+            self.delays.record_fsync(longest);
+        }
+        self.delays.record_round_trips(connections);
+        self.delays.record_acknowledgements(&self.core, &self.peer_table, self.now);
+        if let Some(delays) = self.delays.sample_if_due() {
+            *self.usage.delays.lock() = delays;
+        }
     }
 
     fn observe_disk(&mut self) {

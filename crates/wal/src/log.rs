@@ -489,7 +489,6 @@ impl Wal {
     /// Writes and syncs the frame. After `rotate`, pass the previous segment as `full`: this then
     /// publishes the draft, and closes that segment.
     fn write_frame(&mut self, full: Option<Segment>) -> Result<(), Error> {
-        let write_started = Instant::now();
         self.active.write(&mut self.frame)?;
         let started = Instant::now();
         match full {
@@ -500,7 +499,6 @@ impl Wal {
             }
         }
         self.metrics.wal_fsync_seconds.observe(started.elapsed().as_secs_f64());
-        self.metrics.delays.record_fsync(write_started.elapsed());
 
         if self.frame_resets_log {
             // A snapshot has replaced the log, so no entry from before this frame is needed.

@@ -361,6 +361,7 @@ impl Peers for SimulatedPeers {
             stream_in: connected.contains(&id),
             stream_out: false,
             round_trip_seconds: None,
+            round_trip_count: 0,
             clock_drift_seconds: None,
             queued_messages: 0,
             queued_bytes: 0,

@@ -18,6 +18,10 @@ use raftkv_log::{MemberId, quorum};
 /// A request may wait for this many delays, one after the other.
 const DELAYS_PER_REQUEST: u64 = 4;
 
+/// An entry may wait at a follower for this many fsyncs: the one in progress, and four for a full
+/// window of 16 MiB.
+const FSYNCS_PER_ACKNOWLEDGEMENT: u64 = 5;
+
 /// A pause stretches all that it interrupts, and a late tick shows only a part of it. So a pause
 /// takes the blame for a delay of up to this many times its length.
 const PAUSE_FACTOR: u64 = 3;
@@ -29,6 +33,8 @@ pub enum Part {
     Disk(MemberId),
     /// The link between two members.
     Link(MemberId, MemberId),
+    /// The queue of entries on the link from the leader to a follower.
+    Queue(MemberId, MemberId),
     /// A voter whose delays are unknown.
     Silent(MemberId),
     Election,
@@ -54,8 +60,8 @@ pub struct Evidence {
 }
 
 /// Returns the slow parts of a member, without asking its peers.
-pub fn slow_parts(id: MemberId, delays: &Delays, threshold: Duration) -> Causes {
-    let delays = BTreeMap::from([(id, delays.clone())]);
+pub fn slow_parts(id: MemberId, delays: Delays, threshold: Duration) -> Causes {
+    let delays = BTreeMap::from([(id, delays)]);
     Evidence { id, leader: None, has_lacked_leader: false, voters: Vec::new(), delays, threshold }.own_slow_parts()
 }
 
@@ -91,6 +97,11 @@ impl Evidence {
         for (&peer, &delay) in delays.round_trips.iter().filter(|(peer, _)| matters(**peer)) {
             candidates.push((Part::Link(id, peer), delay, peer));
         }
+        if let Some(leader) = self.leader
+            && let Some(delay) = self.queueing_delay(leader, id)
+        {
+            candidates.push((Part::Queue(leader, id), delay, leader));
+        }
 
         let mut parts = BTreeMap::new();
         for (part, delay, other) in candidates {
@@ -108,6 +119,22 @@ impl Evidence {
             };
         }
         parts
+    }
+
+    /// Returns how much longer the leader has waited for a follower's acknowledgements than the
+    /// round trip and the follower's disk explain. A round trip alone misses a saturated link if
+    /// the entries queue at the leader.
+    fn queueing_delay(&self, leader: MemberId, follower: MemberId) -> Option<Delay> {
+        let at_leader = self.delays.get(&leader)?;
+        let wait = at_leader.acknowledgements.get(&follower)?;
+        let round_trip = at_leader.round_trips.get(&follower).copied().unwrap_or_default();
+        let fsync = self.delays.get(&follower)?.fsync;
+        let excess = |millis: fn(&Delay) -> u64| {
+            let disk_millis = millis(&fsync).saturating_mul(FSYNCS_PER_ACKNOWLEDGEMENT);
+            millis(wait).saturating_sub(millis(&round_trip)).saturating_sub(disk_millis)
+        };
+        let max_millis = excess(|delay| delay.max_millis);
+        Some(Delay { median_millis: excess(|delay| delay.median_millis).min(max_millis), max_millis })
     }
 
     /// Returns the parts of a member without a report. A saturated link may have delayed the report.
@@ -136,6 +163,11 @@ impl Causes {
             Part::Link(id, peer) => {
                 format!("the network between {} and {} took up to {millis}ms per round trip", name(id), name(peer))
             }
+            Part::Queue(leader, id) => format!(
+                "the network from {} to {} seems saturated, because entries queued for up to {millis}ms",
+                name(leader),
+                name(id)
+            ),
             Part::Silent(id) => format!("{} did not report its delays", name(id)),
             Part::Election => "the cluster was electing a leader".to_owned(),
         }
@@ -145,10 +177,7 @@ impl Causes {
 impl fmt::Display for Causes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.millis.is_empty() {
-            return f.write_str(
-                "no disk, network delay or pause explains that, which leaves the commands themselves; see `raftkv \
-                 clients`",
-            );
+            return f.write_str("the cause is unknown; `raftkv clients` shows the load");
         }
         f.write_str(&Vec::from_iter(self.millis.iter().map(|(part, millis)| self.describe(*part, *millis))).join("; "))
     }
@@ -156,7 +185,7 @@ impl fmt::Display for Causes {
 
 #[cfg(test)]
 mod tests {
-    use super::Part::{Disk, Election, Link, Process, Silent};
+    use super::Part::{Disk, Election, Link, Process, Queue, Silent};
     use super::*;
 
     const LEADER: MemberId = MemberId(1);
@@ -180,6 +209,7 @@ mod tests {
                 Process(id) => delays.get_mut(&id).unwrap().pause = delay,
                 Disk(id) => delays.get_mut(&id).unwrap().fsync = delay,
                 Link(id, peer) => delays.get_mut(&id).unwrap().round_trips.extend([(peer, delay)]),
+                Queue(id, peer) => delays.get_mut(&id).unwrap().acknowledgements.extend([(peer, delay)]),
                 Silent(id) => delays.retain(|other, _| *other != id),
                 Election => {}
             }
@@ -210,6 +240,39 @@ mod tests {
         let slow = lasting(2000);
         let saturated = [(Link(LEADER, OTHER), slow), (Silent(OTHER), slow), (Silent(FOLLOWER), slow)];
         assert_eq!(explain(LEADER, &saturated), [Link(LEADER, OTHER), Silent(FOLLOWER), Silent(OTHER)]);
+    }
+
+    /// The round trips stay short, because they do not wait behind the leader's entries.
+    #[test]
+    fn late_acknowledgements_show_a_saturated_link() {
+        let queues = [Queue(LEADER, FOLLOWER), Queue(LEADER, OTHER)];
+        let late = queues.map(|queue| (queue, lasting(600)));
+        assert_eq!(explain(LEADER, &late), queues);
+        assert_eq!(explain(LEADER, &late[..1]), []);
+        assert_eq!(
+            evidence(FOLLOWER, &late[..1]).explain(Duration::from_millis(800)).to_string(),
+            "the network from member 1 to this member seems saturated, because entries queued for up to 600ms"
+        );
+    }
+
+    #[test]
+    fn late_acknowledgement_may_have_another_cause() {
+        let late = (Queue(LEADER, FOLLOWER), lasting(600));
+        for cause in [Disk(FOLLOWER), Process(FOLLOWER), Process(LEADER)] {
+            assert_eq!(explain(FOLLOWER, &[late, (cause, lasting(300))]), [cause]);
+        }
+        let distant = [late, (Link(LEADER, FOLLOWER), lasting(590)), (Link(FOLLOWER, LEADER), lasting(590))];
+        assert_eq!(explain(FOLLOWER, &distant), [Link(FOLLOWER, LEADER)]);
+        // Without their reports, the followers' disks may be the cause.
+        let silent = [late, (Silent(FOLLOWER), once(0)), (Silent(OTHER), once(0))];
+        assert_eq!(explain(LEADER, &silent), [Silent(FOLLOWER), Silent(OTHER)]);
+    }
+
+    /// The link may have narrowed after the last sample.
+    #[test]
+    fn cause_without_evidence_is_unknown() {
+        let line = evidence(LEADER, &[]).explain(Duration::from_millis(800)).to_string();
+        assert!(line.starts_with("the cause is unknown"), "{line}");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 mod causes;
 mod connection_limit;
-mod samples;
+mod elections;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,13 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::counted;
-use raftkv_log::health::Delays;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use self::causes::{Evidence, Part};
 use self::connection_limit::ConnectionLimit;
-use self::samples::Sampler;
+use self::elections::Elections;
 use crate::Api;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +34,7 @@ const PERIOD_SAMPLES: u64 = 5;
 
 /// Runs until the member stops.
 pub async fn run(api: Arc<Api>) {
-    let mut sampler = Sampler::new(api.metrics.log.clone());
+    let mut elections = Elections::new();
     let mut connection_limit = ConnectionLimit::default();
     let mut schedule = Schedule::default();
     let slow_requests = &api.metrics.requests.slow;
@@ -46,12 +45,11 @@ pub async fn run(api: Arc<Api>) {
         }
         connection_limit.check(&api);
 
-        let delays = sampler.sample();
-        *api.metrics.log.delays.summary.lock() = Some(delays.clone());
-        let slow_parts = causes::slow_parts(api.service.id(), &delays, slow_requests.threshold);
+        elections.sample(api.service.leadership());
+        let slow_parts = causes::slow_parts(api.service.id(), api.service.delays(), slow_requests.threshold);
         if schedule.is_due(!slow_requests.is_empty(), slow_parts.parts(), Instant::now()) {
             // The line waits for the other members, which must not delay the samples.
-            tokio::spawn(log(api.clone(), delays, sampler.election.clone()));
+            tokio::spawn(log(api.clone(), elections.last.clone()));
         }
     }
 }
@@ -59,7 +57,7 @@ pub async fn run(api: Arc<Api>) {
 /// Decides when to log a line.
 ///
 /// Slow requests are logged for as long as they occur. A slow part alone is logged only when it
-/// becomes slow, because a distant peer is no news after the first line.
+/// becomes slow, so that a distant peer causes only one line.
 #[derive(Default)]
 struct Schedule {
     slow_parts: BTreeSet<Part>,
@@ -69,9 +67,9 @@ struct Schedule {
 
 impl Schedule {
     fn is_due(&mut self, has_slow_requests: bool, slow_parts: BTreeSet<Part>, now: Instant) -> bool {
-        let has_news = has_slow_requests || !slow_parts.is_subset(&self.slow_parts);
+        let needs_line = has_slow_requests || !slow_parts.is_subset(&self.slow_parts);
         self.slow_parts = slow_parts;
-        if has_news && self.due.is_none() {
+        if needs_line && self.due.is_none() {
             let earliest = self.last_line.map_or(now, |last| last + LOG_INTERVAL);
             self.due = Some(earliest.max(now + SETTLING_TIME));
         }
@@ -84,7 +82,7 @@ impl Schedule {
 }
 
 /// Logs the slow requests with their causes, or else this member's slow parts.
-async fn log(api: Arc<Api>, delays: Delays, election: Option<Range<Instant>>) {
+async fn log(api: Arc<Api>, election: Option<Range<Instant>>) {
     let threshold = api.metrics.requests.slow.threshold;
     let slow_requests = api.metrics.requests.slow.take();
     // These fail only if the member is stopping or overloaded. It then reports what it knows itself.
@@ -103,7 +101,7 @@ async fn log(api: Arc<Api>, delays: Delays, election: Option<Range<Instant>>) {
         leader: api.service.leadership().leader,
         has_lacked_leader,
         voters: members.iter().filter(|member| member.votes).map(|member| member.id).collect(),
-        delays: peers.chain([(id, delays)]).collect(),
+        delays: peers.chain([(id, api.service.delays())]).collect(),
         threshold,
     };
     match slow_requests {

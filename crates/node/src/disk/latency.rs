@@ -29,6 +29,8 @@ pub struct DiskMeter {
     /// The last fsync from which the fixed latency was computed.
     reference: Fsync,
     fixed_latency: Duration,
+    /// The longest fsync since it was last taken.
+    longest_fsync: Option<Duration>,
     /// Whether a tick has passed since the last timed append.
     is_sample_due: bool,
     samples_millis: VecDeque<u32>,
@@ -77,15 +79,27 @@ impl DiskMeter {
         }
 
         let now = Instant::now();
-        let began = self.last_synced_at.replace(now).map_or(first.at, |previous| previous.max(first.at));
-        self.on_fsync(Fsync { bytes, duration: now - began });
+        self.on_fsync(Fsync { bytes, duration: now - self.fsync_start(&first) });
+        self.last_synced_at = Some(now);
         if self.is_sample_due {
             self.is_sample_due = false;
             self.add_sample(now - first.at);
         }
     }
 
+    /// Returns the longest fsync since the last call. An unfinished one counts with its age.
+    pub fn take_longest_fsync(&mut self) -> Option<Duration> {
+        let age = self.queued.front().map(|first| self.fsync_start(first).elapsed());
+        self.longest_fsync.take().max(age)
+    }
+
+    /// Returns when the disk has begun the fsync whose first append is `first`.
+    fn fsync_start(&self, first: &QueuedAppend) -> Instant {
+        self.last_synced_at.map_or(first.at, |previous| previous.max(first.at))
+    }
+
     fn on_fsync(&mut self, fsync: Fsync) {
+        self.longest_fsync = self.longest_fsync.max(Some(fsync.duration));
         if let Some(fixed_latency) = fsync.fixed_latency(self.reference) {
             self.fixed_latency = fixed_latency;
             self.reference = fsync;
@@ -151,6 +165,22 @@ mod tests {
             found.push(meter.latency.map(|latency| (latency.median_millis, latency.slowest_millis)));
         }
         assert_eq!(found, [None, None, None, None, Some((30, 900)), Some((20, 40))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fsync_that_does_not_return_counts_with_its_age() {
+        let mut meter = DiskMeter::default();
+        (1..=3).for_each(|number| meter.on_append(number, 100));
+        for (number, millis) in [(1, 700), (2, 1)] {
+            advance(Duration::from_millis(millis)).await;
+            meter.on_persisted(number);
+        }
+        assert_eq!(meter.take_longest_fsync(), Some(Duration::from_millis(700)));
+        advance(Duration::from_millis(300)).await;
+        assert_eq!(meter.take_longest_fsync(), Some(Duration::from_millis(300)));
+        meter.on_persisted(3);
+        meter.take_longest_fsync();
+        assert_eq!(meter.take_longest_fsync(), None, "the disk is idle");
     }
 
     /// Queues all appends at once, and lets the disk sync them one by one. Each is given by its

@@ -102,6 +102,18 @@ async fn overloaded_leader_accepts_a_transfer() {
     assert_eq!(node.handle.reconfigure(ClusterChange::Lead(MemberId(2))).await, Err(ChangeFailure::Unknown));
 }
 
+/// All members respond to heartbeats, but the entries do not reach member 3.
+#[tokio::test(start_paused = true)]
+async fn leader_measures_the_wait_for_each_follower() {
+    let node = TestNode::leader().await;
+    node.others.state().slow.insert(3, 0);
+    node.handle.write(Bytes::from_static(b"x")).await.unwrap();
+    sleep(25 * TICK).await;
+    let waits = internal::delays(&node.handle).acknowledgements;
+    assert_eq!(waits[&MemberId(2)].max_millis, 0);
+    assert!((1300..=2500).contains(&waits[&MemberId(3)].max_millis), "{waits:?}");
+}
+
 /// Lets ticks with heartbeats pass, and returns how many it takes until the node asks for a read
 /// index.
 async fn ticks_until_read_index(node: &TestNode, leader: &Leader) -> Option<u32> {

@@ -40,7 +40,7 @@ pub struct HealthReport {
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
     /// The problems that it has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
-    /// Its recent delays. `None` if its service does not measure them, as in version 0.4.
+    /// Its recent delays. `None` if it does not measure them, as in version 0.4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delays: Option<Delays>,
 }
@@ -54,6 +54,10 @@ pub struct Delays {
     pub pause: Delay,
     /// The round-trip time to each peer, by the peer's ID.
     pub round_trips: BTreeMap<MemberId, Delay>,
+    /// How long its entries wait until each other voter has stored them, if it leads. Version 0.5
+    /// does not report this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub acknowledgements: BTreeMap<MemberId, Delay>,
 }
 
 /// Summarizes the recent samples of one delay. Both values are 0 without a sample.

@@ -4,8 +4,6 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
@@ -17,7 +15,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::MemberId;
-use crate::health::Delays;
 
 /// The label of a per-peer metric.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -84,35 +81,6 @@ pub struct Metrics {
     pub peer_changes: Mutex<BTreeMap<&'static str, u64>>,
     pub transport_rejected: Family<ReasonLabel, Counter>,
     pub transport_duplicates: Counter,
-
-    /// It is not registered.
-    pub delays: DelayMeter,
-}
-
-/// Passes the longest delays of the WAL and the node to the service, and its summary back.
-#[derive(Debug, Default)]
-pub struct DelayMeter {
-    /// The longest fsync in microseconds. The service resets it to 0 when it takes a sample.
-    pub fsync_micros: AtomicU64,
-    /// The same for the time by which a tick was late.
-    pub pause_micros: AtomicU64,
-    /// The summary of the recent samples, for the health report.
-    pub summary: Mutex<Option<Delays>>,
-    last_tick: Mutex<Option<Instant>>,
-}
-
-impl DelayMeter {
-    /// Records a completed fsync, together with the write before it.
-    pub fn record_fsync(&self, duration: Duration) {
-        self.fsync_micros.fetch_max(duration.as_micros() as u64, Relaxed);
-    }
-
-    /// Records a tick that was due `interval` after the previous one.
-    pub fn record_tick(&self, interval: Duration) {
-        let now = Instant::now();
-        let previous = self.last_tick.lock().replace(now).unwrap_or(now);
-        self.pause_micros.fetch_max((now - previous).saturating_sub(interval).as_micros() as u64, Relaxed);
-    }
 }
 
 impl Metrics {
@@ -168,7 +136,6 @@ impl Metrics {
             peer_changes: Mutex::default(),
             transport_rejected: add(to, "transport_rejected", "Peer connections and messages rejected"),
             transport_duplicates: add(to, "transport_duplicates", "Duplicate peer messages received"),
-            delays: DelayMeter::default(),
         }
     }
 

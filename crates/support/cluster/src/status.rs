@@ -371,6 +371,9 @@ pub struct PeerStatus {
     pub stream_out: bool,
     /// The last round-trip time.
     pub round_trip_seconds: Option<f64>,
+    /// How many round trips have been measured.
+    #[serde(skip)]
+    pub round_trip_count: u64,
     /// The peer's clock minus this member's.
     pub clock_drift_seconds: Option<f64>,
     /// The number of messages waiting to be sent.

@@ -148,6 +148,7 @@ struct ConnectionHealth {
     first_attempt: Option<Instant>,
     log_throttle: LogThrottle,
     round_trip: Option<Duration>,
+    round_trip_count: u64,
     clock_drift_seconds: Option<f64>,
     /// The last reading of the peer's system clock as a Unix time, and the local instant of that
     /// reading.
@@ -479,7 +480,10 @@ impl Peer {
     }
 
     pub fn record_round_trip(&self, round_trip: Duration, metrics: &Metrics) {
-        self.health.lock().round_trip = Some(round_trip);
+        let mut health = self.health.lock();
+        health.round_trip = Some(round_trip);
+        health.round_trip_count += 1;
+        drop(health);
         self.round_trips.observe(round_trip.as_secs_f64());
         // The supervisor deletes the metrics of a removed peer. Do not create them again.
         if !self.stop.is_cancelled() {
@@ -514,6 +518,7 @@ impl Peer {
             stream_in: health.stream == Some(StreamState::Open),
             stream_out: self.outbox.is_attached(),
             round_trip_seconds: health.round_trip.map(|round_trip| round_trip.as_secs_f64()),
+            round_trip_count: health.round_trip_count,
             clock_drift_seconds: health.clock_drift_seconds,
             queued_messages,
             queued_bytes,

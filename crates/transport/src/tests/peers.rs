@@ -151,6 +151,7 @@ async fn probe_measures_round_trip_and_clock_drift() {
         loop {
             let status = one.transport.status().remove(0);
             if let (Some(round_trip), Some(drift)) = (status.round_trip_seconds, status.clock_drift_seconds) {
+                assert!(status.round_trip_count > 0);
                 return (round_trip, drift);
             }
             tokio::task::yield_now().await;

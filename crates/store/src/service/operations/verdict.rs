@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_base::counted;
-use raftkv_log::health::HealthReports;
+use raftkv_log::health::{Delays, HealthReports};
 use raftkv_log::{Handle, MemberId, internal};
 use tokio::time::{Instant, sleep};
 
@@ -84,6 +84,11 @@ impl Service {
         let log = self.log.clone();
         let reports = self.peer_reports.health.run(async move { internal::health_reports(&log).await }).await;
         reports.map_err(Error::NotApplied)
+    }
+
+    /// Returns how long this member's disk, process and links have recently made it wait.
+    pub fn delays(&self) -> Delays {
+        internal::delays(&self.log)
     }
 
     async fn current_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
