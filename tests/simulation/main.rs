@@ -28,6 +28,7 @@
 //! | [`latency`] | The round trips and fsyncs of each kind of request |
 //! | [`short_faults`] | Requests during a fault that is shorter than their timeout |
 //! | [`disk_stalls`] | Leaders and lease renewals while disks stall |
+//! | [`overload`] | Writes beyond the capacity of a link or a disk |
 //! | [`store`] | Property tests of the store alone, without a cluster |
 
 #![warn(clippy::disallowed_types)]
@@ -44,6 +45,8 @@ mod lab;
 #[cfg(test)]
 mod latency;
 mod models;
+#[cfg(test)]
+mod overload;
 mod quiet;
 mod reached;
 mod run;

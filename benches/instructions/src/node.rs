@@ -146,7 +146,7 @@ impl Peers for NoPeers {
         unreachable!("a single-node cluster has no peers");
     }
 
-    fn has_room(&self, _peer: MemberId) -> bool {
+    fn can_send(&self, _peer: MemberId) -> bool {
         false
     }
 

@@ -57,8 +57,6 @@ pub struct Handle<S: StateMachine> {
     pub(crate) tls: Tls,
     /// Shared with the node. See [`crate::internal::report_watchers`].
     pub(crate) has_watchers: Arc<AtomicBool>,
-    pub(crate) in_flight_bytes_max: u64,
-    pub(crate) request_timeout: Duration,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -75,8 +73,6 @@ impl<S: StateMachine> Clone for Handle<S> {
             own_urls: self.own_urls.clone(),
             tls: self.tls.clone(),
             has_watchers: self.has_watchers.clone(),
-            in_flight_bytes_max: self.in_flight_bytes_max,
-            request_timeout: self.request_timeout,
         }
     }
 }

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 pub use raftkv_channels::Payload;
@@ -55,17 +54,6 @@ impl<S: StateMachine> Memory<'_, S> {
     pub fn log_bytes(&self) -> u64 {
         self.0.view.usage.log_bytes.load(Ordering::Relaxed)
     }
-
-    /// Returns the size of the writes in flight above which this member rejects further ones with
-    /// [`Rejection::Busy`].
-    pub fn in_flight_bytes_max(&self) -> u64 {
-        self.0.in_flight_bytes_max
-    }
-}
-
-/// Returns how long the member's reads and writes wait for their outcome.
-pub fn request_timeout<S: StateMachine>(handle: &Handle<S>) -> Duration {
-    handle.request_timeout
 }
 
 /// Returns whether the member's disk is hung. Its writes then wait for the disk.

@@ -194,12 +194,6 @@ impl<'a> Entry<'a> {
         self.payload.stamp().is_some_and(|stamp| stamp.is_transferred)
     }
 
-    /// Returns the size of the entry's encoded commands.
-    #[doc(hidden)]
-    pub fn size_bytes(&self) -> u64 {
-        self.payload.commands().len() as u64
-    }
-
     /// Decodes all commands before the first is applied, so that no entry is partly applied.
     ///
     /// # Errors

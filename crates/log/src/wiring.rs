@@ -171,8 +171,6 @@ pub fn wire<S: StateMachine>(
         own_urls,
         tls,
         has_watchers: Arc::default(),
-        in_flight_bytes_max: replay.policy.in_flight_bytes_max(),
-        request_timeout: settings.request_timeout,
     };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);

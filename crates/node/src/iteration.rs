@@ -18,6 +18,7 @@ use crate::core::Effects;
 use crate::core::memory_log::entry_writes;
 use crate::formats::logged_change::LoggedChange;
 use crate::timer::duration;
+use crate::writes::proposals::Log;
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {
@@ -48,8 +49,14 @@ impl<A: Send + 'static> Node<A> {
         self.note_full_followers();
         self.changes.respond(&self.core);
         // A request that stays here until its deadline is certainly not applied.
-        if !self.hung_disk.hangs() {
-            self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
+        if self.hung_disk.hangs() {
+            // Their senders keep these writes for the next leader.
+            self.proposals.reject_forwarded(Rejection::DiskHung);
+        } else {
+            let mut log = Log { core: &mut self.core, wal: &mut self.wal, members: &self.members };
+            if let Some(forwarded_index) = self.proposals.propose(&mut log, &*self.peers, now) {
+                self.commits.notifier.await_commit(forwarded_index);
+            }
             self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
         }
         self.queries.send(&self.core, &mut self.reads, now);

@@ -116,7 +116,7 @@ use self::snapshots::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
 use self::timer::Tick;
 use self::writes::backlog::UncommittedBacklog;
-use self::writes::proposals::Proposals;
+use self::writes::proposals::{Proposals, WriteLimits};
 pub use self::writes::rules::Rules;
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
@@ -158,8 +158,11 @@ impl Settings {
     /// The wait grows with the election timeout, for distant members. But it at most doubles,
     /// because a client must get the status in time even if a member is frozen.
     fn status_timeout(&self, default: Duration) -> Duration {
-        let election_timeout = timer::duration(self.election_ticks as u64, self.tick);
-        default.mul_f64(election_timeout.as_secs_f64().clamp(1.0, 2.0))
+        default.mul_f64(self.election_timeout().as_secs_f64().clamp(1.0, 2.0))
+    }
+
+    fn election_timeout(&self) -> Duration {
+        timer::duration(self.election_ticks as u64, self.tick)
     }
 }
 
@@ -243,6 +246,12 @@ impl<A: Send + 'static> Node<A> {
         // After a restart, stale reads first wait for a leader to compare this member's log.
         io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
         let metrics = io.metrics;
+        let limits = WriteLimits {
+            batch_bytes: settings.message_bytes_max as usize,
+            in_flight_bytes: replay.policy.in_flight_bytes_max() as usize,
+            request_timeout: settings.request_timeout,
+            tick: settings.tick,
+        };
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
         members.usage = io.usage.clone();
@@ -276,7 +285,7 @@ impl<A: Send + 'static> Node<A> {
             fetcher: Fetcher::new(io.wal.reader()),
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
-            proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
+            proposals: Proposals::new(id, boot, limits, io.rules, io.clock.clone(), metrics.clone()),
             backlog: UncommittedBacklog::new(request_ticks),
             reads: Reads::new(id, boot, election_ticks as u64),
             queries: Queries::new(boot, election_ticks as u64, io.query_channel),
@@ -429,6 +438,7 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
         self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
+        self.proposals.paths.tick(&connections, self.settings.election_timeout());
         self.observe_delays(&connections);
     }
 
@@ -584,7 +594,7 @@ impl<A: Send + 'static> Node<A> {
         match request {
             Request::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
                 Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
-                None => self.proposals.pending.accept(command, reply, deadline),
+                None => self.proposals.accept(command, reply, deadline),
             },
             Request::Read { reply } => match self.member_rejection() {
                 Some(rejection) => channel::respond(reply, Err(rejection)),
@@ -661,14 +671,16 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Returns the size of the writes that this member has not yet stored and applied.
+    /// Returns the size of the writes that this member has not yet stored and applied. Its own
+    /// count only once the window has admitted them.
     fn in_flight_bytes(&self) -> u64 {
         let unapplied = self.commits.backlog_bytes() as u64;
         // A write can be pending, in the log and queued for the disk at the same time. Taking the
         // maximum counts it only once.
         let in_log = self.core.log_memory_bytes_after(self.commits.published());
         let unpublished = in_log.max(self.proposals.pending.bytes() as u64);
-        (unpublished + unapplied).max(self.wal.queued_bytes())
+        let forwarded = self.proposals.forwarded_bytes() as u64;
+        (forwarded + unpublished + unapplied).max(self.wal.queued_bytes())
     }
 
     fn on_fetched(&mut self, outcome: FetchOutcome) {
@@ -766,8 +778,7 @@ impl<A: Send + 'static> Node<A> {
             peers.close().await;
             wal.close().await
         };
-        let election_timeout = self.settings.tick * self.settings.election_ticks as u32;
-        match timeout(election_timeout, closed).await {
+        match timeout(self.settings.election_timeout(), closed).await {
             Ok(closed) => outcome.and(closed),
             Err(_) => {
                 warn!("the disk is not responding: exiting without the last writes, none of which was acknowledged");

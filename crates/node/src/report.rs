@@ -56,8 +56,8 @@ impl<A: Send + 'static> Node<A> {
             snapshot: self.snapshotter.local.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
             queues: Queues {
-                proposals: self.proposals.pending.len(),
-                proposed_bytes: self.proposals.pending.bytes(),
+                proposals: self.proposals.len(),
+                proposed_bytes: self.proposals.bytes(),
                 reads: self.reads.len(),
                 unapplied_bytes: self.commits.backlog_bytes(),
             },

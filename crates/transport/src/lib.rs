@@ -150,9 +150,8 @@ pub trait Peers: Send {
     /// if the message is not a MsgSnapshot or carries data.
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot);
 
-    /// Returns whether the stream to a peer is open, and has no large backlog. A follower forwards
-    /// writes only then.
-    fn has_room(&self, peer: MemberId) -> bool;
+    /// Returns whether the stream to a peer is open. A follower forwards writes only then.
+    fn can_send(&self, peer: MemberId) -> bool;
 
     /// Sends a request to a peer's node, such as a membership change. Returns the response.
     ///
@@ -228,8 +227,8 @@ impl Peers for Transport {
         requests::send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
     }
 
-    fn has_room(&self, peer: MemberId) -> bool {
-        self.supervisor.peer(peer).is_some_and(|peer| peer.outbox.has_room())
+    fn can_send(&self, peer: MemberId) -> bool {
+        self.supervisor.peer(peer).is_some_and(|peer| peer.outbox.is_attached())
     }
 
     fn call(&self, peer: MemberId, body: Bytes) -> ForwardFuture<Bytes> {

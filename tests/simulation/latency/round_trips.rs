@@ -212,8 +212,12 @@ async fn check_bounds(members: u64, stride: usize) {
 
 /// Starts a cluster with fixed delays and the lease 1. `check` returns its failures.
 pub async fn check_cluster(members: u64, check: impl AsyncFnOnce(&Shared) -> Vec<String>) {
-    raftkv_base::blocking::in_place();
     let settings = Settings { snapshot_count: u64::MAX, segment_bytes: 1 << 20, ..Settings::default() };
+    check_cluster_with(members, settings, check).await;
+}
+
+pub async fn check_cluster_with(members: u64, settings: Settings, check: impl AsyncFnOnce(&Shared) -> Vec<String>) {
+    raftkv_base::blocking::in_place();
     let world = World::new(1, settings);
     {
         let mut world = lock(&world);

@@ -87,6 +87,8 @@ pub struct Host {
     /// Minimum and maximum duration of a sync.
     pub sync_millis_min: Millis,
     pub sync_millis: Millis,
+    /// If set, a sync also takes the time to write its bytes.
+    pub disk_bytes_per_second: Option<u64>,
     /// The end of the last sync.
     pub syncs_until: Millis,
     /// The syncs of the log's thread so far. Those of snapshots grow with the state instead.
@@ -188,6 +190,7 @@ impl World {
             tick: Duration::from_millis(100),
             sync_millis_min: 0,
             sync_millis: 1,
+            disk_bytes_per_second: None,
             syncs_until: 0,
             log_syncs: 0,
             hung: watch::Sender::new(false),

@@ -274,7 +274,7 @@ impl Peers for SimulatedPeers {
         self.with(|world| world.send_snapshot(self.id, self.generation, message, snapshot));
     }
 
-    fn has_room(&self, MemberId(peer): MemberId) -> bool {
+    fn can_send(&self, MemberId(peer): MemberId) -> bool {
         let mut is_connected = false;
         self.with(|world| is_connected = world.connected(self.id, peer).is_some());
         is_connected
@@ -349,7 +349,9 @@ impl Peers for SimulatedPeers {
     fn status(&self) -> Vec<PeerStatus> {
         let mut peers = BTreeMap::new();
         let mut connected = BTreeSet::new();
+        let mut round_trip_millis = 0;
         self.with(|world| {
+            round_trip_millis = 2 * world.net.latency;
             peers.clone_from(&world.peer_table(self.id).peers);
             let sends =
                 |peer: &u64| world.connected(self.id, *peer).is_some_and(|peer| world.has_stream(peer.host, self.id));
@@ -360,8 +362,8 @@ impl Peers for SimulatedPeers {
             urls,
             stream_in: connected.contains(&id),
             stream_out: false,
-            round_trip_seconds: None,
             round_trip_count: 0,
+            round_trip_seconds: Some(round_trip_millis as f64 / 1000.0),
             clock_drift_seconds: None,
             queued_messages: 0,
             queued_bytes: 0,

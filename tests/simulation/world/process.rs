@@ -276,7 +276,7 @@ impl World {
         };
         let Wired { handle, node, commit_channel: unchecked_commits, applier } = wired;
         let (checked_commits, store_commits) = channel::commit_channel();
-        let service = Service::new(member, handle.clone(), VALUE_BYTES_MAX);
+        let service = Service::new(member, handle.clone(), settings.value_bytes_max);
         let (view, node) = (applier.view(), node.run(stop.clone()));
         self.host(id).process = Some(Process {
             generation,
@@ -566,13 +566,18 @@ async fn write_log(
             continue;
         }
         // Disk latency, split into the time before and after the write takes effect.
-        let (before, after) = {
+        let (before, mut after) = {
             let mut world = lock(&world);
-            let Host { sync_millis_min, sync_millis, .. } = world.hosts[&id];
+            let Host { sync_millis_min, sync_millis, disk_bytes_per_second, .. } = world.hosts[&id];
             // After the faults, all disks are equally fast.
             let is_steady = world.scripted || world.are_faults_over;
             let total = if is_steady { sync_millis } else { world.rng.u64(sync_millis_min..=sync_millis) };
-            let before = if is_steady { total } else { world.rng.u64(0..=total) };
+            let before = match disk_bytes_per_second {
+                // The duration depends on the batch, which no later append may join.
+                Some(_) => 0,
+                None if is_steady => total,
+                None => world.rng.u64(0..=total),
+            };
             let now = world.now();
             world.host(id).syncs_until = now + total;
             world.process_mut(id).is_writing = true;
@@ -581,7 +586,12 @@ async fn write_log(
         pause(before).await;
         wait_for_disk(&mut hung).await;
         let syncs_before = lock(&world).host(id).disk.syncs();
+        let written_bytes = lock(&world).host(id).metrics.wal_written_bytes.clone();
+        let bytes_before = written_bytes.get();
         let is_open = log_thread.iterate();
+        if let Some(bytes_per_second) = lock(&world).host(id).disk_bytes_per_second {
+            after += (written_bytes.get() - bytes_before) * 1000 / bytes_per_second;
+        }
         let syncs = lock(&world).host(id).disk.syncs() - syncs_before;
         lock(&world).host(id).log_syncs += syncs;
         if is_open {

@@ -12,6 +12,7 @@ use raftkv_store::Store;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 
 use crate::world::faults::pick;
+use crate::world::process::VALUE_BYTES_MAX;
 
 pub const LOG_RESERVE_BYTES: u64 = 1 << 10;
 pub const MESSAGE_BYTES_MAX: u64 = 1 << 10;
@@ -36,6 +37,8 @@ pub struct Settings {
     /// Lengths of two queues, which an operator cannot change.
     pub requests_max: usize,
     pub peer_events_max: usize,
+    pub message_bytes_max: u64,
+    pub value_bytes_max: usize,
 }
 
 impl Default for Settings {
@@ -52,6 +55,8 @@ impl Default for Settings {
             is_last_resort: false,
             requests_max: 256,
             peer_events_max: 256,
+            message_bytes_max: MESSAGE_BYTES_MAX,
+            value_bytes_max: VALUE_BYTES_MAX,
         }
     }
 }
@@ -63,7 +68,7 @@ impl Settings {
         let settings = self.shared.clone();
         let defaults = WireOptions::new(opened, Profile { settings, ..profile }, seed, data_dir.metrics.clone());
         // The sizes are small, like the simulated segments.
-        let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX);
+        let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, self.message_bytes_max);
         let node = node::Settings {
             election_ticks,
             request_timeout,
@@ -89,6 +94,8 @@ impl Settings {
             peer_events_max: pick(rng, &[4, 32, 256]),
             verify_interval: Duration::from_secs(pick(rng, &[2, 10, 30, 1800])),
             is_last_resort: rng.u32(0..3) == 0,
+            message_bytes_max: MESSAGE_BYTES_MAX,
+            value_bytes_max: VALUE_BYTES_MAX,
         }
     }
 

@@ -12,13 +12,20 @@ const QUEUED_BYTES_MAX: u64 = 32 << 10;
 #[derive(Debug, Clone)]
 pub struct SlowLink {
     pub bytes_per_second: u64,
+    queued_bytes_max: u64,
     /// The time at which the queue will be drained.
     is_free_at: Millis,
 }
 
 impl SlowLink {
     pub fn new(bytes_per_second: u64) -> Self {
-        SlowLink { bytes_per_second, is_free_at: 0 }
+        SlowLink { bytes_per_second, queued_bytes_max: QUEUED_BYTES_MAX, is_free_at: 0 }
+    }
+
+    /// Returns a link that drops nothing, for messages of the sizes of production.
+    #[cfg(test)]
+    pub fn unbounded(bytes_per_second: u64) -> Self {
+        SlowLink { queued_bytes_max: u64::MAX, ..SlowLink::new(bytes_per_second) }
     }
 
     /// Queues a message. Returns its transmission delay, or `None` if the queue is full.
@@ -30,7 +37,7 @@ impl SlowLink {
         }
         let start = self.is_free_at.max(now);
         let (queued, size) = ((start - now) * self.bytes_per_second / 1000, u64::from(message.compute_size()));
-        if queued + size > QUEUED_BYTES_MAX {
+        if queued + size > self.queued_bytes_max {
             return None;
         }
         self.is_free_at = start + size * 1000 / self.bytes_per_second;

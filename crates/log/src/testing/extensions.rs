@@ -1,7 +1,6 @@
 //! Constructors and methods of the log's types that only tests need.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftkv_channels::{Leadership, Payload, ProposeSender};
 use raftkv_cluster::settings::{Setting, SharedSettings};
@@ -29,7 +28,6 @@ impl<S: StateMachine> Handle<S> {
         own_urls: Vec<PeerUrl>,
     ) -> Self {
         let (_, settings) = watch::channel(SharedSettings::default());
-        let in_flight_bytes_max = raftkv_node::SnapshotPolicy::default().in_flight_bytes_max();
         Handle {
             is_new_member: false,
             id: MemberId(1),
@@ -42,8 +40,6 @@ impl<S: StateMachine> Handle<S> {
             own_urls: own_urls.into(),
             tls: Tls::default(),
             has_watchers: Arc::default(),
-            in_flight_bytes_max,
-            request_timeout: Duration::from_secs(5),
         }
     }
 

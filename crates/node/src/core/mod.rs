@@ -49,14 +49,6 @@ pub use self::ready::Effects;
 pub use self::tests::bootstrap;
 use crate::formats::notice::Notice;
 
-/// Maximum size of the writes in flight, however much memory the log has. More would only add
-/// latency.
-///
-/// The other limits on writes in flight derive from this constant. Raft uses it for its uncommitted
-/// entries. The pending writes, the WAL's queue, the commit backlog and the service's large writes
-/// use `SnapshotPolicy::in_flight_bytes_max`.
-pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
-
 /// The raft state machine of one node.
 pub struct Core {
     raft: RaftRs,
@@ -171,7 +163,6 @@ impl Core {
             read_only_option: ReadOnlyOption::Safe,
             max_size_per_msg: message_bytes_max,
             max_inflight_msgs: APPENDS_MAX,
-            max_uncommitted_size: IN_FLIGHT_BYTES_MAX,
             max_committed_size_per_ready: 8 << 20,
             skip_bcast_commit: true,
             ..Config::default()
@@ -453,8 +444,8 @@ impl Core {
         });
         let mut message = Message { from: self.raft.id().0, entries: entries.collect(), ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
-        // A leader drops a proposal only if too much is uncommitted. Then it has appended nothing.
-        self.raft.step(message).map_err(|_| Rejection::Busy)?;
+        // If raft drops a proposal, it has appended nothing.
+        self.raft.step(message).map_err(|_| Rejection::NoLeader)?;
         self.sent_commit = self.raft.commit_index();
         Ok(())
     }

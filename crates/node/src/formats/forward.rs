@@ -8,15 +8,20 @@
 //! of the query, and `log_term` is the kind of the message.
 //!
 //! ```text
-//! 0  writes           an entry for each write: `context` is its request ID, `data` its command
-//! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection
+//! 0  writes           an entry for each write: `context` is its request ID, `data` its command;
+//!                     `commit` is the time until the first one times out, in milliseconds, or 0
+//! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection;
+//!                     `reject` is set if the batch has waited for as long as it could
 //! 1  query            `context` is the body
 //! 2  query response   `term` is the leader's; `context` is the body, unless `reject` is set
 //! 3  late disk        no other fields
+//! 4  receipt          `index` is the last one received; `commit` is the disk's fixed latency in
+//!                     milliseconds, and `reject_hint` its bandwidth in bytes per second
 //! ```
 //!
 //! Version 0.4 does not know queries. The store sends them only about open leases, which exist only
-//! after the last member of that version is gone. Versions before 0.6 ignore a late disk.
+//! after the last member of that version is gone. Versions before 0.6 ignore kinds 3 and 4, and
+//! never let a batch wait.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -24,39 +29,46 @@ use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::MemberId;
 
 use super::call::to_json;
+use crate::disk::latency::LateDisk;
+use crate::writes::path::Receipt;
 
 const WRITES: u64 = 0;
 const QUERY: u64 = 1;
 const QUERY_RESPONSE: u64 = 2;
 const LATE_DISK: u64 = 3;
+const RECEIPT: u64 = 4;
 
 /// A message about a batch of forwarded writes, a query, or the sender's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
-    Writes { batch: u64, writes: Vec<(RequestId, Bytes)> },
-    /// Lists the rejected writes of a batch, in its order. The leader has appended the others.
-    Response { batch: u64, rejected: Vec<(RequestId, Rejection)> },
+    Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout_millis: u64 },
+    /// Lists the rejected writes of a batch, oldest first. The leader has appended the others.
+    Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, has_waited: bool },
     /// Asks the leader's service.
     Query { number: u64, body: Bytes },
     /// Has the response of the service, if it gave one, and the term in which the sender led.
     QueryResponse { number: u64, term: u64, body: Option<Bytes> },
     /// Says that the sender's current write has exceeded an election timeout. Each tick repeats it.
     LateDisk,
+    /// Says how much of the log has arrived, before a late disk has stored it.
+    Receipt(Receipt),
 }
 
 impl Forward {
     pub fn into_message(self, from: MemberId, to: MemberId) -> Message {
         let message = Message { msg_type: MessageType::MsgPropose, from: from.0, to: to.0, ..Message::default() };
         match self {
-            Forward::Writes { batch, writes } => {
+            Forward::Writes { batch, writes, timeout_millis } => {
                 let entries = writes.into_iter().map(|(request, command)| {
                     let context = Bytes::copy_from_slice(&request.to_bytes());
                     Entry { context, data: command, ..Entry::default() }
                 });
-                Message { index: batch, entries: entries.collect(), ..message }
+                Message { index: batch, entries: entries.collect(), commit: timeout_millis, ..message }
             }
-            Forward::Response { batch, rejected } => Message { index: batch, context: to_json(&rejected), ..message },
+            Forward::Response { batch, rejected, has_waited } => {
+                Message { index: batch, context: to_json(&rejected), reject: has_waited, ..message }
+            }
             Forward::Query { number, body } => Message { log_term: QUERY, index: number, context: body, ..message },
             Forward::QueryResponse { number, term, body } => {
                 let reject = body.is_none();
@@ -64,6 +76,13 @@ impl Forward {
                 Message { log_term: QUERY_RESPONSE, index: number, term, reject, context, ..message }
             }
             Forward::LateDisk => Message { log_term: LATE_DISK, ..message },
+            Forward::Receipt(Receipt { index, disk }) => Message {
+                log_term: RECEIPT,
+                index,
+                commit: disk.fixed_millis,
+                reject_hint: disk.bytes_per_second,
+                ..message
+            },
         }
     }
 
@@ -81,6 +100,10 @@ impl Forward {
                 Some(Forward::QueryResponse { number, term: message.term, body: (!message.reject).then(body) })
             }
             LATE_DISK => Some(Forward::LateDisk),
+            RECEIPT => {
+                let disk = LateDisk { fixed_millis: message.commit, bytes_per_second: message.reject_hint };
+                Some(Forward::Receipt(Receipt { index: number, disk }))
+            }
             _ => None,
         }
     }
@@ -88,13 +111,14 @@ impl Forward {
     fn read_writes(message: &Message) -> Option<Forward> {
         let batch = message.index;
         if message.entries.is_empty() {
-            return Some(Forward::Response { batch, rejected: serde_json::from_slice(&message.context).ok()? });
+            let rejected = serde_json::from_slice(&message.context).ok()?;
+            return Some(Forward::Response { batch, rejected, has_waited: message.reject });
         }
         let mut writes = Vec::with_capacity(message.entries.len());
         for entry in &message.entries {
             writes.push((RequestId::from_bytes(&entry.context)?, Bytes::copy_from_slice(&entry.data)));
         }
-        Some(Forward::Writes { batch, writes })
+        Some(Forward::Writes { batch, writes, timeout_millis: message.commit })
     }
 }
 
@@ -107,11 +131,18 @@ mod tests {
     /// Any change of these fields needs a new version of the peer protocol.
     #[test]
     fn writes_have_the_documented_format() {
-        let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into())] };
+        let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into())], timeout_millis: 900 };
         let context = [1, 2, 3].map(u64::to_le_bytes).concat().into();
         let entries = vec![Entry { context, data: "a".into(), ..Entry::default() }].into();
-        let message =
-            Message { msg_type: MessageType::MsgPropose, from: 1, to: 2, index: 7, entries, ..Message::default() };
+        let message = Message {
+            msg_type: MessageType::MsgPropose,
+            from: 1,
+            to: 2,
+            index: 7,
+            commit: 900,
+            entries,
+            ..Message::default()
+        };
         assert_eq!(writes.clone().into_message(MemberId(1), MemberId(2)), message);
         assert_eq!(Forward::read(&message), Some(writes));
     }
@@ -119,10 +150,17 @@ mod tests {
     /// Any change of these fields or of the JSON needs a new version of the peer protocol.
     #[test]
     fn response_has_the_documented_format() {
-        let response = Forward::Response { batch: 7, rejected: vec![(REQUEST, Rejection::Busy)] };
+        let response = Forward::Response { batch: 7, rejected: vec![(REQUEST, Rejection::Busy)], has_waited: true };
         let context = r#"[[{"node":1,"boot":2,"counter":3},"Busy"]]"#.into();
-        let message =
-            Message { msg_type: MessageType::MsgPropose, from: 2, to: 1, index: 7, context, ..Message::default() };
+        let message = Message {
+            msg_type: MessageType::MsgPropose,
+            from: 2,
+            to: 1,
+            index: 7,
+            reject: true,
+            context,
+            ..Message::default()
+        };
         assert_eq!(response.clone().into_message(MemberId(2), MemberId(1)), message);
         assert_eq!(Forward::read(&message), Some(response));
     }
@@ -145,16 +183,24 @@ mod tests {
                 Message { log_term: 2, term: 3, reject: true, ..base.clone() },
             ),
             (Forward::LateDisk, Message { log_term: 3, index: 0, ..base.clone() }),
+            (
+                Forward::Receipt(Receipt { index: 7, disk: LateDisk { fixed_millis: 600, bytes_per_second: 9000 } }),
+                Message { log_term: 4, commit: 600, reject_hint: 9000, ..base.clone() },
+            ),
         ] {
             assert_eq!(forward.clone().into_message(MemberId(1), MemberId(2)), message);
             assert_eq!(Forward::read(&message), Some(forward));
         }
-        assert_eq!(Forward::read(&Message { log_term: 4, ..base }), None);
+        assert_eq!(Forward::read(&Message { log_term: 5, ..base }), None);
     }
 
     #[test]
     fn write_without_a_request_id_is_malformed() {
-        let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into()), (REQUEST, Bytes::new())] };
+        let writes = Forward::Writes {
+            batch: 7,
+            writes: vec![(REQUEST, "a".into()), (REQUEST, Bytes::new())],
+            timeout_millis: 0,
+        };
         let mut message = writes.clone().into_message(MemberId(1), MemberId(2));
         assert_eq!(Forward::read(&message), Some(writes));
         message.entries[1].context.truncate(5);

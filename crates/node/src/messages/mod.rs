@@ -11,13 +11,14 @@
 pub mod admit;
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels as channel;
 use raftkv_channels::clock::Timestamp;
-use raftkv_channels::{COMMAND_BYTES_MAX, Payload, Rejection, Request, RequestId, Space};
+use raftkv_channels::{COMMAND_BYTES_MAX, Rejection, Request, Space};
 use raftkv_cluster::metrics::ReasonLabel;
 use raftkv_cluster::{BOOTSTRAP, LogSummary, MemberId, Process};
 use raftkv_transport::{MessageHeader, Packet, PeerCheck, PeerEvent, PeerRejection, ReportedHealth};
@@ -34,6 +35,9 @@ use crate::formats::forward::Forward;
 use crate::integrity::Loss;
 use crate::membership::members::DirectoryCheck;
 use crate::snapshots::Received;
+use crate::timer::ticks;
+use crate::writes::pending::Proposed;
+use crate::writes::queue::ForwardedBatch;
 use crate::{Node, Stopped};
 
 fn is_from_leader(message: &Message) -> bool {
@@ -245,12 +249,14 @@ impl<A: Send + 'static> Node<A> {
     fn on_forward(&mut self, message: &Message) {
         let from = MemberId(message.from);
         match Forward::read(message) {
-            Some(Forward::Writes { batch, writes }) => {
+            Some(Forward::Writes { batch, writes, timeout_millis }) => {
                 self.note_active(from);
-                let response = Forward::Response { batch, rejected: self.append_forwarded(from, &writes) };
-                self.proposals.outbox.push(response.into_message(self.settings.id, from));
+                self.on_forwarded_writes(from, batch, writes, timeout_millis);
             }
-            Some(Forward::Response { batch, rejected }) => self.proposals.on_response(batch, rejected, self.now),
+            Some(Forward::Response { batch, rejected, has_waited }) => {
+                self.proposals.on_response(batch, rejected, has_waited, self.now)
+            }
+            Some(Forward::Receipt(receipt)) => self.proposals.paths.on_receipt(from, receipt),
             Some(Forward::Query { number, body }) => {
                 // A change of leader drops the earlier queries, so it must be noted first.
                 self.note_leadership();
@@ -453,65 +459,47 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Appends forwarded writes if this member is the leader, and returns the rejected ones. The
-    /// sender sees the others when they commit.
-    fn append_forwarded(&mut self, from: MemberId, writes: &[(RequestId, Bytes)]) -> Vec<(RequestId, Rejection)> {
-        let reject_all = |rejection| writes.iter().map(|(request, _)| (*request, rejection)).collect();
+    /// Queues forwarded writes for the log, or rejects them all.
+    fn on_forwarded_writes(&mut self, from: MemberId, number: u64, writes: Vec<Proposed>, timeout_millis: u64) {
+        // A change of leader returns the earlier batches, so it must be noted first.
+        self.note_leadership();
+        let timeout_ticks = match ticks(Duration::from_millis(timeout_millis), self.settings.tick) {
+            // Version 0.5 does not say when its writes time out.
+            0 => self.request_ticks,
+            timeout_ticks => timeout_ticks.min(self.request_ticks),
+        };
+        let mut batch =
+            ForwardedBatch { from, number, writes, rejected: Vec::new(), deadline: self.now + timeout_ticks };
+
         let not_understood = Rejection::NotUnderstood { member: self.settings.id };
+        if let Some(rejection) = self.forward_rejection(&batch) {
+            batch.reject(rejection);
+        }
+        let invalid = batch.writes.extract_if(.., |(_, command)| !(self.rules.is_valid)(command));
+        batch.rejected.extend(invalid.map(|(request, _)| (request, not_understood)));
+        if batch.writes.is_empty() {
+            self.proposals.respond(batch, false);
+        } else {
+            self.proposals.accept_forwarded(batch);
+        }
+    }
+
+    /// Returns why this member rejects a whole forwarded batch, if it does.
+    fn forward_rejection(&self, batch: &ForwardedBatch) -> Option<Rejection> {
         // Every member must be able to store and apply each command in the log.
-        let is_valid =
-            |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
-        if !writes.iter().all(is_valid) {
+        let is_valid = |(request, command): &Proposed| request.node == batch.from && command.len() <= COMMAND_BYTES_MAX;
+        if !batch.writes.iter().all(is_valid) {
             warn!(
-                from = from.0,
+                from = batch.from.0,
                 "rejected writes forwarded by a peer: they are too large, or have another member's request ID; \
                  check that peer's version"
             );
             self.count_rejected("forwarded command");
-            return reject_all(not_understood);
+            return Some(Rejection::NotUnderstood { member: self.settings.id });
         }
-
-        let mut commands = Vec::with_capacity(writes.len());
-        let mut rejected = Vec::new();
-        for (request, command) in writes {
-            let result = if (self.rules.is_valid)(command) {
-                self.rules.check(command, &self.core, &self.members, &self.wal)
-            } else {
-                Err(not_understood)
-            };
-            match result {
-                Ok(()) => commands.push((*request, command.clone())),
-                Err(rejection) => rejected.push((*request, rejection)),
-            }
-        }
-
-        match self.append_commands(&commands) {
-            Ok(()) => rejected,
-            Err(rejection) => reject_all(rejection),
-        }
-    }
-
-    fn append_commands(&mut self, commands: &[(RequestId, Bytes)]) -> Result<(), Rejection> {
-        // If this member has just become the first leader, it must propose the cluster ID first.
-        self.note_leadership();
-        // The sender keeps the writes for the next leader.
-        if self.hung_disk.hangs() {
-            return Err(Rejection::DiskHung);
-        }
-        // `Space::Frees` skips the check for a full disk, which each command has already passed.
-        if let Some(rejection) = self.write_rejection(|| Space::Frees) {
-            return Err(rejection);
-        }
-        if !self.wal.reserve_commands(commands.iter().map(|(_, command)| command.len())) {
-            return Err(if self.wal.is_full() {
-                Rejection::DiskFull { member: self.settings.id }
-            } else {
-                Rejection::Busy
-            });
-        }
-        self.core.propose(Payload::pack(self.clock.stamp(), commands))?;
-        self.commits.notifier.await_commit(self.core.last_index());
-        Ok(())
+        // `Space::Frees` skips the check for a full disk, which each command must still pass.
+        let is_leader = self.core.is_leader();
+        self.write_rejection(|| Space::Frees).or((!is_leader).then_some(Rejection::NoLeader))
     }
 
     /// Persists the directory IDs of peers now known to belong to this cluster. Log writes are

@@ -20,7 +20,9 @@ use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_channels::usage::Usage;
 use raftkv_cluster::health::DiskSpace;
 
-use crate::core::IN_FLIGHT_BYTES_MAX;
+/// Maximum size of the writes in flight, however much memory the log has. More would only add
+/// latency.
+const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
 
 /// A state up to this size is cheap to write.
 pub const SMALL_STATE_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 8 << 10 };

@@ -85,7 +85,8 @@ impl WritesReply {
     pub fn send(self, result: Result<(), Rejection>) {
         let rejected = self.requests.iter().filter_map(|request| Some((*request, result.err()?))).collect();
         self.peers.deliver(
-            Forward::Response { batch: self.batch, rejected }.into_message(MemberId(self.leader), MemberId(1)),
+            Forward::Response { batch: self.batch, rejected, has_waited: false }
+                .into_message(MemberId(self.leader), MemberId(1)),
         );
     }
 
@@ -148,7 +149,7 @@ impl FakePeers {
 
     fn on_forward(&self, message: &Message) {
         match Forward::read(message).unwrap() {
-            Forward::Writes { batch, writes } => {
+            Forward::Writes { batch, writes, .. } => {
                 let requests = writes.iter().map(|(request, _)| *request).collect();
                 let reply = WritesReply { peers: self.clone(), leader: message.to, batch, requests };
                 // The test may have ended.
@@ -156,7 +157,7 @@ impl FakePeers {
             }
             Forward::Response { rejected, .. } => self.state().rejected = Some(rejected),
             Forward::Query { .. } | Forward::QueryResponse { .. } => panic!("these tests send no queries"),
-            Forward::LateDisk => {}
+            Forward::LateDisk | Forward::Receipt(_) => {}
         }
     }
 }
@@ -239,7 +240,7 @@ impl Peers for FakePeers {
         }
     }
 
-    fn has_room(&self, _: MemberId) -> bool {
+    fn can_send(&self, _: MemberId) -> bool {
         !self.state().is_disconnected
     }
 

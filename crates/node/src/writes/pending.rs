@@ -19,15 +19,11 @@ use raftkv_cluster::MemberId;
 use super::attempts::Attempts;
 use crate::timer::Tick;
 
-/// Maximum number of pending writes. Further writes are rejected as busy.
-const WRITES_MAX: usize = 16_384;
-
-/// The writes that this process has accepted but not completed.
+/// The writes that this process has admitted but not completed.
 pub struct Pending<A> {
     node: MemberId,
     boot: u64,
-    /// Sorted by counter, which is also deadline order. Writes almost always complete in that
-    /// order.
+    /// Sorted by counter. Writes almost always complete in that order.
     writes: VecDeque<PendingWrite<A>>,
     last_counter: u64,
     /// Counters of the writes to propose, oldest first. Some may have completed since.
@@ -82,19 +78,13 @@ impl<A> Pending<A> {
         self.waiting.len()
     }
 
-    /// Whether a write of this process is still pending.
-    pub fn contains(&self, request: RequestId) -> bool {
-        position(&self.writes, request.counter).is_some()
+    /// Returns the tick at which a write of this process times out, if it is still pending.
+    pub fn deadline(&self, request: RequestId) -> Option<Tick> {
+        position(&self.writes, request.counter).map(|position| self.writes[position].deadline)
     }
 
-    /// Accepts a write, or rejects it if too many are pending.
-    ///
-    /// Deadlines must not decrease.
+    /// Gives a write its request ID, and queues it for its first attempt.
     pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: Tick) {
-        if self.writes.len() >= WRITES_MAX {
-            channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
-            return;
-        }
         self.last_counter += 1;
         self.bytes += command.len();
         self.waiting.push_back(self.last_counter);
@@ -214,8 +204,9 @@ impl<A> Pending<A> {
     /// `rejection` is the reason for those that reached no log.
     pub fn expire(&mut self, now: Tick, rejection: Rejection) -> Expired {
         let mut expired = Expired { rejected: 0, unknown: 0 };
-        while let Some(write) = self.writes.pop_front_if(|write| write.deadline <= now) {
-            self.bytes -= write.command.len();
+        let overdue = self.writes.iter().filter(|write| write.deadline <= now);
+        for counter in Vec::from_iter(overdue.map(|write| write.counter)) {
+            let write = self.remove(counter).expect("the write is pending");
             let failure = write.attempts.failure(rejection);
             match failure {
                 Failure::Rejected(_) => expired.rejected += 1,
@@ -225,11 +216,7 @@ impl<A> Pending<A> {
         }
 
         // Without a leader, nothing else removes completed writes from `waiting`.
-        while let Some(&counter) = self.waiting.front()
-            && position(&self.writes, counter).is_none()
-        {
-            self.waiting.pop_front();
-        }
+        self.waiting.retain(|counter| position(&self.writes, *counter).is_some());
         expired
     }
 
@@ -415,18 +402,9 @@ mod tests {
     }
 
     #[test]
-    fn writes_beyond_limit_are_rejected() {
-        let mut pending = pending();
-        let responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut pending, "a", Tick(5))).collect();
-        let mut last = responses.into_iter().next_back().unwrap();
-        assert_eq!(last.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
-        assert_eq!(pending.len(), WRITES_MAX);
-    }
-
-    #[test]
     fn expired_writes_release_their_bytes() {
         let mut pending = pending();
-        let _responses = [write(&mut pending, "one", Tick(1)), write(&mut pending, "other", Tick(2))];
+        let _responses = [write(&mut pending, "other", Tick(2)), write(&mut pending, "one", Tick(1))];
         assert_eq!(pending.bytes(), 8);
         assert_eq!(pending.expire(Tick(1), Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
         assert_eq!(pending.bytes(), 5);

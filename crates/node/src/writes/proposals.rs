@@ -1,39 +1,68 @@
 //! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
 //!
-//! `pending` holds the writes and their clients, and `group_commit` decides when a batch leaves.
+//! A write waits in the `queue` of its class until the `window` has room, and `group_commit` decides
+//! when a batch leaves. If too little time is left for its commit, it is rejected instead. A
+//! forwarded write passes the follower's window, and then the leader's.
+//!
 //! The leader's response only says whether it has appended a write. The client gets its result when
 //! its own member applies the entry.
 
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels as channel;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::{Payload, Rejection, RequestId, WriteReply};
+use raftkv_channels::{Failure, Payload, Rejection, RequestId, WriteReply};
 use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_transport::Peers;
 
 use super::group_commit::GroupCommit;
+use super::path::Paths;
 use super::pending::{Expired, Pending, Proposed};
+use super::queue::{ForwardedBatch, OwnWrite, Queue};
+use super::window::{Class, Window};
 use crate::Rules;
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
 use crate::formats::forward::Forward;
 use crate::membership::members::Members;
-use crate::timer::Tick;
+use crate::timer::{Tick, duration, ticks};
 
 /// Maximum number of writes per batch.
 const BATCH_WRITES_MAX: usize = 1024;
 
-/// Maximum number of forwarded batches in flight. Later writes wait and share the next batch.
-const FORWARDS_MAX: usize = 4;
+/// A write is rejected as busy if this many are in flight, or wait in the queue of its class.
+const WRITES_MAX: usize = 16_384;
+
+/// The longest wait for the window. The store keeps the result for an idempotency key four times as
+/// long. A write that outlasted the result of its client's retry would be applied twice.
+const WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// The sizes and times that bound a member's writes.
+#[derive(Clone, Copy)]
+pub struct WriteLimits {
+    /// Maximum batch size, unless the first command is larger.
+    pub batch_bytes: usize,
+    pub in_flight_bytes: usize,
+    pub request_timeout: Duration,
+    pub tick: Duration,
+}
 
 /// The writes that this member accepted and that have no outcome yet.
 pub struct Proposals<A> {
     id: MemberId,
+    limits: WriteLimits,
+    rules: Rules,
+    /// By class.
+    queues: [Queue<A>; Class::ALL.len()],
+    pub window: Window,
+    pub paths: Paths,
     pub pending: Pending<A>,
     /// Decides when to flush a batch.
     pub group_commit: GroupCommit,
@@ -43,24 +72,41 @@ pub struct Proposals<A> {
     forwards: BTreeMap<u64, Vec<Proposed>>,
     /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
     last_batch: u64,
-    /// Maximum batch size, unless the first command is larger.
-    batch_bytes_max: usize,
     /// Whether the leader's last response reported a hung disk. Writes that time out are then
     /// rejected with that reason.
     leader_hangs: bool,
     /// The tick at which a write timed out, unless one has succeeded since. A new leader does not
     /// reset it, because leaders may keep failing at their first large write.
     pub timed_out_at: Option<Tick>,
-    /// After a failed attempt, nothing is proposed before this tick.
+    /// After a failed attempt, no write of this member is proposed before this tick.
     not_before: Tick,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
 }
 
+/// The log to which a leader appends, and the members that must be able to apply it.
+pub struct Log<'a> {
+    pub core: &'a mut Core,
+    pub wal: &'a mut DurableLog,
+    pub members: &'a Members,
+}
+
 impl<A> Proposals<A> {
-    pub fn new(id: MemberId, boot: u64, batch_bytes_max: usize, clock: Arc<Clock>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(
+        id: MemberId,
+        boot: u64,
+        limits: WriteLimits,
+        rules: Rules,
+        clock: Arc<Clock>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         Proposals {
             id,
+            limits,
+            rules,
+            queues: Default::default(),
+            window: Window::new(limits.in_flight_bytes, limits.request_timeout),
+            paths: Paths::default(),
             pending: Pending::new(id, boot),
             group_commit: GroupCommit::default(),
             outbox: Vec::new(),
@@ -68,59 +114,78 @@ impl<A> Proposals<A> {
             last_batch: boot,
             leader_hangs: false,
             timed_out_at: None,
-            batch_bytes_max,
             not_before: Tick::START,
             clock,
             metrics,
         }
     }
 
-    /// Proposes the waiting writes if there is a leader and a group commit is due.
-    pub fn propose(
-        &mut self,
-        core: &mut Core,
-        members: &Members,
-        wal: &mut DurableLog,
-        peers: &dyn Peers,
-        rules: Rules,
-        now: Tick,
-    ) {
-        let Some(leader) = core.status().leader else { return };
-        if !self.may_propose(leader, peers, now) {
-            return;
-        }
-        // Group commit waits for half of the pending writes. If that half exceeds a batch, waiting
-        // would gain nothing.
-        let is_large = self.pending.bytes() > 2 * self.batch_bytes_max;
-        if !is_large && !self.group_commit.is_due(self.pending.waiting(), self.pending.len()) {
-            return;
-        }
+    /// Returns the number of writes whose clients wait at this member.
+    pub fn len(&self) -> usize {
+        self.pending.len() + self.queues.iter().map(Queue::own_len).sum::<usize>()
+    }
 
-        // Rejected writes are handled after the loop. Some return to the front of the queue, where
-        // the loop would take them again and again.
+    /// Returns the size of those writes.
+    pub fn bytes(&self) -> usize {
+        self.pending.bytes() + self.queues.iter().map(Queue::own_bytes).sum::<usize>()
+    }
+
+    /// Returns the size of the followers' writes that wait at this leader.
+    pub fn forwarded_bytes(&self) -> usize {
+        self.queues.iter().map(Queue::forwarded_bytes).sum()
+    }
+
+    /// Queues a write of this member's clients, or rejects it if too many wait.
+    pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: Tick) {
+        let class = Class::of(&command, self.rules);
+        let queue = &mut self.queues[class as usize];
+        if matches!(class, Class::Large | Class::LargeWithoutGrowth) {
+            // Within a tick, clients can send and abandon more than the memory holds.
+            queue.drop_abandoned();
+        }
+        if self.pending.len() + queue.own_len() >= WRITES_MAX {
+            channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
+        } else {
+            queue.push_own(OwnWrite { command, reply, deadline });
+        }
+    }
+
+    /// Queues a follower's batch at this leader.
+    pub fn accept_forwarded(&mut self, batch: ForwardedBatch) {
+        let class = Class::of(&batch.writes[0].1, self.rules);
+        self.queues[class as usize].push_forwarded(batch);
+    }
+
+    /// Proposes as many waiting writes as the window allows, if there is a leader.
+    ///
+    /// Returns the last index of the followers' writes that it has appended, if any.
+    pub fn propose(&mut self, log: &mut Log<'_>, peers: &dyn Peers, now: Tick) -> Option<u64> {
+        let leader = log.core.status().leader?;
+        self.measure(log, leader);
+
+        // Rejected writes are handled after the loops. Some return to the front of the queue, where
+        // the loops would take them again and again.
         let mut rejected = Vec::new();
-        while self.may_propose(leader, peers, now) {
-            let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
-            let Some(last) = batch.last().map(|(request, _)| request.counter) else {
-                // All waiting writes have timed out.
-                break;
-            };
-            if leader != self.id {
-                self.forward(batch, leader);
-            } else {
-                batch.retain(|(request, command)| match rules.check(command, core, members, wal) {
-                    Ok(()) => true,
-                    Err(rejection) => {
-                        rejected.push(((*request, command.clone()), rejection));
-                        false
-                    }
-                });
-                let is_appended = self.append(batch, core, wal, now);
-                if !is_appended {
+        let mut may_propose = self.is_batch_due(leader, peers, now);
+        // Retries have already passed the window once.
+        may_propose = may_propose && self.propose_pending(log, leader, &mut rejected, now);
+        let mut forwarded_index = None;
+        self.window.is_limiting = false;
+        for class in Class::ALL {
+            while !self.queues[class as usize].is_empty() {
+                let room = self.window.room(class);
+                if room == 0 {
+                    self.window.is_limiting = true;
                     break;
                 }
+                let Some(member) = self.queues[class as usize].next_turn(may_propose.then_some(self.id)) else { break };
+                if member == self.id {
+                    self.admit(class, room);
+                    may_propose = self.propose_pending(log, leader, &mut rejected, now);
+                } else {
+                    forwarded_index = self.append_forwarded(log, class, member, room).or(forwarded_index);
+                }
             }
-            self.group_commit.sent(last);
         }
 
         // In reverse, because writes are requeued at the front.
@@ -133,50 +198,170 @@ impl<A> Proposals<A> {
             }
             self.not_before = now + 1;
         }
+        forwarded_index
     }
 
-    fn may_propose(&self, leader: MemberId, peers: &dyn Peers, now: Tick) -> bool {
-        let may_send = || leader == self.id || (self.forwards.len() < FORWARDS_MAX && peers.has_room(leader));
-        self.pending.waiting() > 0 && self.not_before <= now && may_send()
+    /// Tells the window how far its batches have come, or the leader how far its log has.
+    fn measure(&mut self, log: &Log<'_>, leader: MemberId) {
+        let own_disk = log.wal.meter.late;
+        if leader != self.id {
+            self.window.path = self.paths.to_peer(leader);
+            if let Some(receipt) = self.paths.next_receipt(log.core, own_disk) {
+                self.outbox.push(Forward::Receipt(receipt).into_message(self.id, leader));
+            }
+        } else if !self.window.is_empty() {
+            let (path, arrived) = self.paths.to_quorum(log.core, own_disk);
+            self.window.path = path;
+            self.window.on_arrived(..=arrived);
+            self.window.on_finished(..=log.core.commit_index().min(log.core.durable_index()));
+        }
     }
 
-    fn forward(&mut self, writes: Vec<Proposed>, leader: MemberId) {
+    /// Whether this member's own writes may leave now.
+    fn is_batch_due(&mut self, leader: MemberId, peers: &dyn Peers, now: Tick) -> bool {
+        let writes = self.len();
+        let waiting = writes - self.pending.len() + self.pending.waiting();
+        if waiting == 0 || now < self.not_before || (leader != self.id && !peers.can_send(leader)) {
+            return false;
+        }
+        // Group commit waits for half of the writes. If that half exceeds a batch, waiting would gain
+        // nothing.
+        self.bytes() > 2 * self.limits.batch_bytes || self.group_commit.is_due(waiting, writes)
+    }
+
+    /// Moves this member's oldest writes of a class to `pending`, until they fill `room` bytes.
+    fn admit(&mut self, class: Class, mut room: usize) {
+        while room > 0
+            && let Some(OwnWrite { command, reply, deadline }) = self.queues[class as usize].pop_own(Tick::NEVER)
+        {
+            room = room.saturating_sub(command.len());
+            self.pending.accept(command, reply, deadline);
+        }
+    }
+
+    /// Appends or forwards the admitted writes. Returns false if the log cannot take more now.
+    fn propose_pending(
+        &mut self,
+        log: &mut Log<'_>,
+        leader: MemberId,
+        rejected: &mut Vec<(Proposed, Rejection)>,
+        now: Tick,
+    ) -> bool {
+        loop {
+            let mut batch = self.pending.take(BATCH_WRITES_MAX, self.limits.batch_bytes);
+            let Some(last) = batch.last().map(|(request, _)| request.counter) else { return true };
+            if leader != self.id {
+                self.forward(batch, leader, now);
+            } else {
+                self.remove_unacceptable(&mut batch, log, |proposed, why| rejected.push((proposed.clone(), why)));
+                if let Err(rejection) = self.append(&batch, log) {
+                    self.on_append_failed(&batch, rejection, now);
+                    return false;
+                }
+            }
+            self.group_commit.sent(last);
+        }
+    }
+
+    fn forward(&mut self, writes: Vec<Proposed>, leader: MemberId, now: Tick) {
         self.last_batch += 1;
-        let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone() };
+        self.add_to_window(self.last_batch, &writes);
+        let deadline = self.pending.deadline(writes[0].0).expect("the write is pending");
+        let timeout_millis = duration(deadline - now, self.limits.tick).as_millis() as u64;
+        let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone(), timeout_millis };
         self.outbox.push(forward.into_message(self.id, leader));
         self.forwards.insert(self.last_batch, writes);
     }
 
-    /// Appends a batch to the leader's own log. Returns false if the log cannot take it now.
-    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, wal: &mut DurableLog, now: Tick) -> bool {
-        if !wal.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
-            // The next iteration retries.
-            self.pending.not_proposed(&batch);
-            if wal.is_full() {
-                self.pending.reject_waiting(Rejection::DiskFull { member: self.id });
-            }
-            return false;
-        }
-        match core.propose(Payload::pack(self.clock.stamp(), &batch)) {
-            Ok(()) => return true,
-            Err(Rejection::NoLeader) => self.pending.not_proposed(&batch),
-            Err(rejection) => {
-                for proposed in batch.iter().rev() {
-                    self.pending.rejected(proposed, rejection);
-                }
-            }
-        }
-        self.not_before = now + 1;
-        false
+    fn add_to_window(&mut self, number: u64, writes: &[Proposed]) {
+        let Some((_, first)) = writes.first() else { return };
+        let bytes = writes.iter().map(|(_, command)| command.len()).sum();
+        self.window.send(number, Class::of(first, self.rules), bytes);
     }
 
-    /// Handles the leader's response to a forwarded batch.
-    pub fn on_response(&mut self, batch: u64, mut rejected: Vec<(RequestId, Rejection)>, now: Tick) {
+    /// Passes the writes that the rules keep out of the log to `reject`.
+    fn remove_unacceptable(
+        &self,
+        writes: &mut Vec<Proposed>,
+        log: &Log<'_>,
+        mut reject: impl FnMut(&Proposed, Rejection),
+    ) {
+        writes.retain(|proposed| {
+            let checked = self.rules.check(&proposed.1, log.core, log.members, log.wal);
+            checked.map_err(|rejection| reject(proposed, rejection)).is_ok()
+        });
+    }
+
+    /// Appends writes to the leader's own log, all or nothing. `Busy` means that the log is still
+    /// preparing its next segment.
+    fn append(&mut self, writes: &[Proposed], log: &mut Log<'_>) -> Result<(), Rejection> {
+        if !log.wal.reserve_commands(writes.iter().map(|(_, command)| command.len())) {
+            return Err(if log.wal.is_full() { Rejection::DiskFull { member: self.id } } else { Rejection::Busy });
+        }
+        log.core.propose(Payload::pack(self.clock.stamp(), writes))?;
+        self.add_to_window(log.core.last_index(), writes);
+        Ok(())
+    }
+
+    fn on_append_failed(&mut self, batch: &[Proposed], rejection: Rejection, now: Tick) {
+        self.pending.not_proposed(batch);
+        match rejection {
+            // The next iteration retries.
+            Rejection::Busy => {}
+            Rejection::DiskFull { .. } => self.pending.reject_waiting(rejection),
+            _ => self.not_before = now + 1,
+        }
+    }
+
+    /// Appends the oldest writes of a follower, until they fill `room` bytes. Responds if that
+    /// completes their batch. Returns their last index, unless the log has rejected them.
+    fn append_forwarded(&mut self, log: &mut Log<'_>, class: Class, from: MemberId, room: usize) -> Option<u64> {
+        let mut batch = self.queues[class as usize].pop_forwarded(|batch| batch.from == from)?;
+        let mut writes = batch.take(room);
+        self.remove_unacceptable(&mut writes, log, |(request, _), why| batch.rejected.push((*request, why)));
+        let appended = self.append(&writes, log);
+        if let Err(rejection) = appended {
+            batch.writes.append(&mut writes);
+            batch.reject(rejection);
+        }
+        if batch.writes.is_empty() {
+            self.respond(batch, false);
+        } else {
+            self.queues[class as usize].return_forwarded(batch);
+        }
+        appended.ok().map(|()| log.core.last_index())
+    }
+
+    /// Returns all waiting batches to their followers.
+    pub fn reject_forwarded(&mut self, rejection: Rejection) {
+        for class in Class::ALL {
+            while let Some(mut batch) = self.queues[class as usize].pop_forwarded(|_| true) {
+                batch.reject(rejection);
+                self.respond(batch, false);
+            }
+        }
+    }
+
+    /// Tells a follower which writes of its batch this member has rejected.
+    pub fn respond(&mut self, mut batch: ForwardedBatch, has_waited: bool) {
+        batch.rejected.sort_by_key(|(request, _)| request.counter);
+        let response = Forward::Response { batch: batch.number, rejected: batch.rejected, has_waited };
+        self.outbox.push(response.into_message(self.id, batch.from));
+    }
+
+    /// Handles the leader's response to a forwarded batch. If that `has_waited` there, no time is
+    /// left for a retry.
+    pub fn on_response(&mut self, batch: u64, rejected: Vec<(RequestId, Rejection)>, has_waited: bool, now: Tick) {
         let Some(writes) = self.forwards.remove(&batch) else { return };
+        self.window.on_finished(batch..=batch);
         self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
+        let rejected = BTreeMap::from_iter(rejected.into_iter().map(|(request, why)| (request.counter, why)));
         // In reverse, because writes are requeued at the front.
         for proposed in writes.iter().rev() {
-            if let Some((_, rejection)) = rejected.pop_if(|(request, _)| *request == proposed.0) {
+            let Some(&rejection) = rejected.get(&proposed.0.counter) else { continue };
+            if has_waited {
+                self.pending.rejected(proposed, rejection);
+            } else {
                 self.on_rejected_by_leader(proposed, rejection);
                 self.not_before = now + 1;
             }
@@ -185,8 +370,9 @@ impl<A> Proposals<A> {
 
     /// Retries the batches in flight, because they or their responses may be lost.
     pub fn retry_forwards(&mut self, now: Tick) {
-        for writes in mem::take(&mut self.forwards).into_values().rev() {
+        for (batch, writes) in mem::take(&mut self.forwards).into_iter().rev() {
             count_reached("node: forwarded writes have an unknown outcome");
+            self.window.forget(batch..=batch);
             self.pending.lost(&writes);
             self.not_before = now + 1;
         }
@@ -221,7 +407,10 @@ impl<A> Proposals<A> {
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
         // The previous leader may never respond, so the outcome of its batches is unknown.
         self.forwards.clear();
-        // The previous leader's commit latency does not apply to the next.
+        self.reject_forwarded(Rejection::NoLeader);
+        // The previous leader's latency and bandwidth do not apply to the next.
+        self.window.reset();
+        self.paths.leader_changed();
         self.group_commit = GroupCommit::default();
         self.leader_hangs = false;
         if leader.is_some() {
@@ -238,18 +427,61 @@ impl<A> Proposals<A> {
     /// Fails the writes that have timed out. `why` is the reason for those never proposed.
     pub fn expire(&mut self, now: Tick, why: Rejection) {
         let why = if self.leader_hangs { Rejection::DiskHung } else { why };
-        let Expired { rejected, unknown } = self.pending.expire(now, why);
+        let Expired { mut rejected, unknown } = self.pending.expire(now, why);
+        for class in Class::ALL {
+            self.queues[class as usize].drop_abandoned();
+            rejected += self.reject_queued(class, now, why);
+        }
         if rejected + unknown > 0 {
             self.timed_out_at = Some(now);
         }
+        if why == Rejection::Busy {
+            rejected += self.shed_load(now);
+        }
+
         // The response to a batch may be lost without notice.
-        self.forwards.retain(|_, writes| writes.iter().any(|(request, _)| self.pending.contains(*request)));
+        let is_over = |writes: &[Proposed]| writes.iter().all(|(request, _)| self.pending.deadline(*request).is_none());
+        for (batch, _) in self.forwards.extract_if(.., |_, writes| is_over(writes)) {
+            self.window.forget(batch..=batch);
+        }
+        self.window.tick();
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
                 self.metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason }).inc_by(count);
             }
         }
-        self.metrics.proposals_pending.set(self.pending.len() as i64);
+        self.metrics.proposals_pending.set(self.len() as i64);
+    }
+
+    /// Rejects the writes that wait for a full window, and whose commit might come too late. Their
+    /// outcome would otherwise be unknown. Returns how many of its own this member has rejected.
+    fn shed_load(&mut self, now: Tick) -> u64 {
+        let timeout = self.limits.request_timeout;
+        let commit_time = (timeout * 2 / 5).max(self.window.latency * 3 / 2).max(timeout.saturating_sub(WAIT_MAX));
+        let latest_deadline = now + ticks(commit_time, self.limits.tick);
+        let mut rejected = 0;
+        for class in Class::ALL {
+            if self.window.room(class) == 0 {
+                rejected += self.reject_queued(class, latest_deadline, Rejection::Busy);
+            }
+        }
+        rejected
+    }
+
+    /// Rejects the queued writes that time out by `latest_deadline`. Returns how many of them are
+    /// this member's own.
+    fn reject_queued(&mut self, class: Class, latest_deadline: Tick, why: Rejection) -> u64 {
+        while let Some(mut batch) = self.queues[class as usize].pop_forwarded(|batch| batch.deadline <= latest_deadline)
+        {
+            batch.reject(why);
+            self.respond(batch, true);
+        }
+        let mut rejected = 0;
+        while let Some(write) = self.queues[class as usize].pop_own(latest_deadline) {
+            channel::respond(write.reply, Err(Failure::Rejected(why)));
+            rejected += 1;
+        }
+        rejected
     }
 }
 
@@ -268,16 +500,14 @@ mod tests {
 
     fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.pending.accept(vec![0; bytes].into(), reply, Tick(5));
+        proposals.accept(vec![0; bytes].into(), reply, Tick(5));
         response
     }
 
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: Tick) {
-        let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
-        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
-        let members = Members::new(MemberId(1), &Meta::default(), BTreeMap::new(), false);
-        proposals.propose(core, &members, wal, &FakePeers::new().0, rules, now);
+        let members = &Members::new(MemberId(1), &Meta::default(), BTreeMap::new(), false);
+        proposals.propose(&mut Log { core, wal, members }, &FakePeers::new().0, now);
     }
 
     fn leader(voters: &[u64]) -> (Proposals<()>, Core) {
@@ -285,7 +515,11 @@ mod tests {
         core.campaign();
         settle(&mut core, voters);
         assert!(core.is_leader());
-        (Proposals::new(MemberId(1), 7, 1 << 20, Arc::default(), Arc::default()), core)
+        let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
+        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
+        let (request_timeout, tick) = (Duration::from_secs(5), Duration::from_millis(100));
+        let limits = WriteLimits { batch_bytes: 1 << 20, in_flight_bytes: 64 << 20, request_timeout, tick };
+        (Proposals::new(MemberId(1), 7, limits, rules, Arc::default(), Arc::default()), core)
     }
 
     /// The log is still preparing its next segment, or the disk is full.
@@ -316,7 +550,7 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
-        proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, Tick(5));
+        proposals.accept([&[0; 5000][..], b"free"].concat().into(), reply, Tick(5));
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     }
@@ -328,8 +562,8 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         let last = core.status().last;
         let (reply, _held) = oneshot::channel();
-        proposals.batch_bytes_max = 100;
-        proposals.pending.accept(vec![1].into(), reply, Tick(5));
+        proposals.limits.batch_bytes = 100;
+        proposals.accept(vec![1].into(), reply, Tick(5));
         let _response = write(&mut proposals, 100);
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));
@@ -348,16 +582,23 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_rejected_if_too_much_is_uncommitted() {
-        let (mut proposals, mut core) = leader(&[1, 2]);
-        let (mut wal, _disk) = new_log(8 << 10, 0);
-        let request = RequestId { node: MemberId(2), boot: 1, counter: 1 };
-        let large = Payload::one(request, vec![7; 4 << 20].into());
-        while core.propose(vec![large.clone()]).is_ok() {}
-        let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];
-        propose(&mut proposals, &mut core, &mut wal, Tick(0));
-        for mut response in responses {
-            assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+    fn writes_beyond_limit_are_rejected() {
+        let (mut proposals, _) = leader(&[1]);
+        let mut responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut proposals, 1)).collect();
+        assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        let (reply, _response) = oneshot::channel();
+        proposals.accept(Bytes::from_static(b"free"), reply, Tick(5));
+        assert_eq!(proposals.len(), WRITES_MAX + 1, "another class still gets in");
+    }
+
+    #[test]
+    fn abandoned_writes_leave_the_queue() {
+        let (mut proposals, _) = leader(&[1]);
+        for bytes in [10, 1 << 20, 1 << 20] {
+            drop(write(&mut proposals, bytes));
         }
+        assert_eq!(proposals.bytes(), 10 + (1 << 20), "a large write makes room at once");
+        proposals.expire(Tick(1), Rejection::NoLeader);
+        assert_eq!((proposals.len(), proposals.bytes()), (0, 0));
     }
 }

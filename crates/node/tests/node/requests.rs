@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 use raftkv_cluster::MemberId;
 use raftkv_cluster::status::ProgressState;
-use raftkv_log::internal::Memory;
 use tokio::runtime;
 
 use super::*;
@@ -379,18 +378,22 @@ async fn stopping_leader_votes_for_its_successor() {
     assert_eq!((vote.get_msg_type(), vote.reject), (MessageType::MsgRequestVoteResponse, false));
 }
 
-/// Without a leader, all writes stay in flight until they time out.
+/// The followers acknowledge nothing, and one of them forwards more than its window would allow.
 #[tokio::test(start_paused = true)]
 async fn limit_on_writes_in_flight_follows_the_memory() {
     let command = Bytes::from(vec![7; 1 << 20]);
     for (memory_mib, limit_mib) in [(8, 8), (32, 32), (1024, 64)] {
         let policy = SnapshotPolicy { memory_bytes_max: memory_mib << 20, ..SnapshotPolicy::default() };
         let node = TestNode::start(&MemoryDisk::new(), 3, policy);
-        assert_eq!(Memory(&node.handle).in_flight_bytes_max(), limit_mib << 20);
-        let write = || timeout(Duration::from_millis(1), node.handle.write(command.clone()));
-        for _ in 0..=limit_mib {
-            write().await.expect_err("the write waits for a leader");
+        node.lead().await;
+        node.others.state().up.clear();
+        let small_write = || timeout(Duration::from_millis(1), node.handle.write(Bytes::from_static(b"x")));
+        for counter in 1..=limit_mib {
+            small_write().await.expect_err("the write waits for its commit");
+            let writes = vec![(RequestId { node: MemberId(2), boot: 1, counter }, command.clone())];
+            let forward = Forward::Writes { batch: counter, writes, timeout_millis: 5000 };
+            node.others.deliver(forward.into_message(MemberId(2), MemberId(1)));
         }
-        assert_eq!(write().await, Ok(Err(Failure::Rejected(Rejection::Busy))));
+        assert_eq!(small_write().await, Ok(Err(Failure::Rejected(Rejection::Busy))));
     }
 }

@@ -56,7 +56,6 @@ pub use self::auth::policy::{Hasher, LoginPolicy, TokenTtl};
 pub use self::auth::users::AuthStatus;
 pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
-use self::limits::large_writes::LargeWrites;
 pub use self::limits::memory::{DataMemory, HEADROOM_DIVISOR};
 use self::limits::quota::{self, AlarmCause, Quota};
 pub use self::operations::backup::{Backup, BackupEncoder};
@@ -137,7 +136,6 @@ pub struct Service {
     server_problems: Arc<ServerProblems>,
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
-    large_writes: Arc<LargeWrites>,
     downloads: Arc<Semaphore>,
     scheduler: Arc<operations::script::ScriptScheduler>,
 }
@@ -153,7 +151,6 @@ impl Service {
     /// [`Service::lead`]. Otherwise watches do not wake and leases do not expire.
     pub fn new(id: MemberId, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
-        let large_writes = Arc::new(LargeWrites::new(log.clone()));
         Service {
             id,
             server_problems: ServerProblems::attach(id, &log),
@@ -172,7 +169,6 @@ impl Service {
             peer_reports: Arc::default(),
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
-            large_writes,
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             scheduler: Arc::default(),
         }

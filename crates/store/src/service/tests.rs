@@ -1,7 +1,6 @@
 //! The operations of a session, as a front end calls them.
 
 mod after_failure;
-mod bulk_load;
 mod loading;
 
 use std::time::Duration;

@@ -42,8 +42,6 @@ pub struct Store {
     /// When the leader must next write an entry to advance the clock: [`State::next_tick_millis`].
     /// Receivers wake only when that time becomes earlier.
     pub(crate) next_tick: watch::Sender<Option<u64>>,
-    /// The total size of the commands that this store has applied, from all members.
-    pub(crate) applied_bytes: u64,
 }
 
 impl From<State> for Store {
@@ -56,7 +54,6 @@ impl From<State> for Store {
             copies: Arc::default(),
             claims: Arc::default(),
             next_tick,
-            applied_bytes: 0,
         }
     }
 }
@@ -155,7 +152,6 @@ impl StateMachine for Store {
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {
-        self.applied_bytes += entry.size_bytes();
         let (state, observer) = self.for_apply();
         state.before_entry(entry, envelopes, &observer);
     }

@@ -23,8 +23,6 @@ use crate::protocol::header::Packet;
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
 /// The size limit of all queued messages. The connection holds up to one more batch.
 pub const QUEUED_BYTES_MAX: usize = 32 << 20;
-/// With this backlog, further writes wait in the follower's node, where they can time out unsent.
-const BACKLOG_BYTES: usize = 4 << 20;
 /// A stream dequeues messages until its batch reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
 
@@ -206,12 +204,6 @@ impl Outbox {
         self.queues.lock().stream.is_some()
     }
 
-    /// Returns whether the peer has a stream open, and less than [`BACKLOG_BYTES`] are queued.
-    pub fn has_room(&self) -> bool {
-        let queues = self.queues.lock();
-        queues.stream.is_some() && queues.bytes < BACKLOG_BYTES
-    }
-
     /// Returns the number of queued messages and their size in bytes.
     pub fn queued(&self) -> (usize, usize) {
         let queues = self.queues.lock();
@@ -302,15 +294,10 @@ mod tests {
     }
 
     #[test]
-    fn forwarded_writes_wait_and_have_a_limit() {
+    fn forwarded_writes_wait_for_urgent_messages() {
         let outbox = Outbox::default();
-        assert!(!outbox.has_room(), "there is no stream");
         let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
-        for _ in 0..4 {
-            assert!(outbox.has_room());
-            outbox.push([message(MessageType::MsgPropose, BACKLOG_BYTES / 4)].into_iter());
-        }
-        assert!(!outbox.has_room());
+        outbox.push([message(MessageType::MsgPropose, 100)].into_iter());
         outbox.push([message(MessageType::MsgHeartbeatResponse, 0)].into_iter());
         let expected = [MessageType::MsgHeartbeatResponse, MessageType::MsgPropose];
         assert_eq!(types(outbox.take(stream, Waker::noop())), expected);

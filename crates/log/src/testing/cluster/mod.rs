@@ -369,7 +369,7 @@ impl Peers for MemoryPeers {
         network.deliver(self.id, self.id, PeerEvent::SnapshotSent { peer, delivered });
     }
 
-    fn has_room(&self, peer: MemberId) -> bool {
+    fn can_send(&self, peer: MemberId) -> bool {
         self.network.lock().port(self.id, peer).is_some()
     }
 

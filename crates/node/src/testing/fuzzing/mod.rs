@@ -519,10 +519,14 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let reports = [Report::Loading { directory_id: 7, boot: 1 }, Report::Empty(empty), Report::Member(view)];
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
     let forwards = [
-        Forward::Writes { batch: 1, writes: vec![(request, "command".into())] },
+        Forward::Writes { batch: 1, writes: vec![(request, "command".into())], timeout_millis: 5000 },
         Forward::Query { number: 1, body: "query".into() },
         Forward::QueryResponse { number: 1, term: 2, body: Some("response".into()) },
-        Forward::Response { batch: 1, rejected: vec![(request, Rejection::NotUnderstood { member: MemberId(3) })] },
+        Forward::Response {
+            batch: 1,
+            rejected: vec![(request, Rejection::NotUnderstood { member: MemberId(3) })],
+            has_waited: false,
+        },
     ];
     changes.extend(
         forwards.map(|forward| forward.into_message(MemberId(2), MemberId(ID)).write_to_bytes().expect("plain data")),

@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::rare_paths::count_reached;
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, MemberId, Rejection, Space};
 use raftkv_memory_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
@@ -36,9 +36,6 @@ use crate::state::{
 /// Size limit of an encoded command. It leaves space for the envelope, so the limit does not depend
 /// on the client's name or its `Idempotency-Key`.
 pub(crate) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
-
-/// An envelope of this size counts toward the limit on large writes in flight.
-const LARGE_WRITE_BYTES: Threshold = Threshold { normal: 16 << 10, tiny: 64 };
 
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
@@ -205,10 +202,7 @@ impl Session<'_> {
         }
 
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
-        if is_large(&encoded) {
-            return Box::pin(self.service.large_writes.clone().write(encoded, envelope.space(), None)).await;
-        }
-        // The common route: a small write with a small result.
+        // The common route: a write with a small result.
         Ok(self.service.log.write(encoded).await?)
     }
 
@@ -233,9 +227,9 @@ impl Session<'_> {
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
 
         if runs_alone || is_audited(envelope) {
-            return self.propose_detached(encoded, envelope.space(), callers, reservation, permit).await;
+            return self.propose_detached(encoded, callers, reservation, permit).await;
         }
-        self.service.write_reserved(encoded, envelope.space(), reservation).await
+        self.service.write_reserved(encoded, reservation).await
     }
 
     /// Waits until this member's earlier long envelopes are applied.
@@ -254,7 +248,6 @@ impl Session<'_> {
     async fn propose_detached(
         &self,
         encoded: Bytes,
-        space: Space,
         callers: &[&Caller],
         reservation: Charge,
         permit: Option<OwnedSemaphorePermit>,
@@ -264,7 +257,7 @@ impl Session<'_> {
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {
-            let proposed = service.write_reserved(encoded.clone(), space, reservation).await;
+            let proposed = service.write_reserved(encoded.clone(), reservation).await;
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
             let envelope = Envelope::decode(&encoded).expect("it was encoded above");
@@ -285,10 +278,7 @@ type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Writes an envelope to the log, and attaches the reservation to its results.
-    async fn write_reserved(&self, encoded: Bytes, space: Space, reservation: Charge) -> ProposalResult {
-        if is_large(&encoded) {
-            return self.large_writes.clone().write(encoded, space, Some(reservation)).await;
-        }
+    async fn write_reserved(&self, encoded: Bytes, reservation: Charge) -> ProposalResult {
         // If this future is dropped, the log drops the results as soon as they are built.
         let mut applied = self.log.write(encoded).await?;
         results::attach(reservation, &mut applied.output);
@@ -403,11 +393,6 @@ pub(crate) fn txn_result(output: Output) -> TxnResult {
 /// Panics, because the store has returned the result of another kind of command.
 pub(crate) fn unexpected(output: &Output) -> ! {
     unreachable!("the result belongs to another command: {output:?}")
-}
-
-#[inline]
-fn is_large(encoded: &[u8]) -> bool {
-    encoded.len() >= LARGE_WRITE_BYTES.get()
 }
 
 fn is_batch_of_scripts(envelope: &Envelope<'_>) -> bool {

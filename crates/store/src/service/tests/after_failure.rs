@@ -20,27 +20,9 @@ fn fail_barrier(_: &Member, request: Request<Results>) {
     respond(reply, Err(Rejection::NoLeader));
 }
 
-/// Writes a value that fills the window for large writes.
 async fn put_large(session: Session<'_>) -> Result<(), Error> {
     let value = vec![0; 300_000];
     session.write(Command::Put { key: b"k", value: &value }, None).await.map(drop).map_err(Error::from)
-}
-
-/// The second write already waits for the window when the first one fails.
-#[tokio::test(start_paused = true)]
-async fn large_write_succeeds_behind_a_failed_one() {
-    for (failure, error) in FAILURES {
-        let mut member = Member::start();
-        let (service, caller) = (member.service.clone(), caller());
-        let session = service.session(&caller);
-        let mut failure = Some(failure);
-        let writes = async { tokio::join!(put_large(session), put_large(session)) };
-        let outcomes = member.serve(writes, |member, request| match failure.take() {
-            Some(failure) => fail(request, failure),
-            None => member.commit(request),
-        });
-        assert_eq!(outcomes.await, (Err(error), Ok(())));
-    }
 }
 
 /// The quota has room for only one such write.
