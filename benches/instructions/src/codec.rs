@@ -43,7 +43,7 @@ fn append(entries: u64) -> Message {
 
 /// The encoder consumes its frame, so the count includes a copy of the message.
 pub fn encode_message(entries: u64) -> Run {
-    let frame = PeerFrame { boot: 1, sequence: 1, packet: append(entries).into() };
+    let frame = PeerFrame { boot: 1, sequence: 1, other_sequence: 0, packet: append(entries).into() };
     let mut encoder = FrameEncoder::new(*VERSIONS.end());
     let mut buffer = BytesMut::new();
     Box::new(move || {
@@ -55,7 +55,7 @@ pub fn encode_message(entries: u64) -> Run {
 
 pub fn decode_message(entries: u64) -> Run {
     let mut buffer = BytesMut::new();
-    let frame = PeerFrame { boot: 1, sequence: 1, packet: append(entries).into() };
+    let frame = PeerFrame { boot: 1, sequence: 1, other_sequence: 0, packet: append(entries).into() };
     FrameEncoder::new(*VERSIONS.end()).encode(&mut buffer, frame);
     let bytes = buffer.freeze();
     Box::new(move || {

@@ -5,8 +5,8 @@
 //! [`PeerEvent`]s.
 //!
 //! ```text
-//! node ──Peers::send──▶ outbox ──▶ stream ──▶ peer
-//! node ◀─Event::Message─────────── stream ◀── peer
+//! node ──Peers::send──▶ outbox ──▶ streams ──▶ peer
+//! node ◀─Event::Message─────────── streams ◀── peer
 //! state ──▶ send_snapshot ──▶ receive_snapshot ──▶ snapshot file
 //! ```
 //!
@@ -16,7 +16,8 @@
 //!   once.
 //! - Messages can be lost and reordered. The transport reports a peer that loses messages as
 //!   [`PeerEvent::Unreachable`]. Raft retransmits them.
-//! - Heartbeats, votes and acknowledgements overtake log entries and forwarded writes.
+//! - Appends and forwarded writes have their own stream, so other messages do not wait behind them.
+//!   If either stream stalls, the other one stops too.
 //! - A snapshot arrives whole or not at all.
 //! - A call is sent at most once. An error says whether the peer may have received it.
 //! - Two members exchange everything if either of them can dial the other.
@@ -71,6 +72,7 @@ pub use self::protocol::frame;
 pub use self::protocol::handshake::VERSIONS;
 pub use self::protocol::header::{DiskLatency, Hashes, MessageHeader, Packet, ReportedHealth};
 pub use self::protocol::rejection::PeerRejection;
+pub use self::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
 pub use self::protocol::versioned_report::VersionedReport;
 pub use self::requests::startup_port::{StartupPort, record_inbound_peer};
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};

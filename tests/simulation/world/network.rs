@@ -5,7 +5,8 @@
 //! outgoing message to the oracle, because other nodes may rely on it.
 //!
 //! Links and streams connect hosts, but a process knows its peers by member ID. It dials their URLs,
-//! where any process may respond.
+//! where any process may respond. The control stream and the entry stream of a link open and close
+//! together, so they count as one, except where messages overtake each other or stall.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -20,7 +21,7 @@ use raftkv_log::status::PeerStatus;
 use raftkv_transport::frame::PeerFrame;
 use raftkv_transport::{
     ForwardError, ForwardFuture, FrameDecoder, FrameEncoder, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers,
-    VERSIONS, find_duplicate, possible_urls,
+    STREAM_SILENCE_MAX, StreamKind, VERSIONS, find_duplicate, possible_urls,
 };
 use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
@@ -28,7 +29,7 @@ use tokio::sync::oneshot;
 
 use crate::startup;
 use crate::world::observer::Observation;
-use crate::world::slow_link::{SlowLink, is_bulk};
+use crate::world::slow_link::SlowLink;
 use crate::world::{Millis, Shared, World, lock};
 
 /// Size of the deduplication window for reordered frames.
@@ -96,7 +97,15 @@ struct Queued {
     /// The last millisecond in the outbox. A stream takes a message only after the node's
     /// iteration, and later on a slow link.
     until: Millis,
-    is_bulk: bool,
+    kind: StreamKind,
+}
+
+/// A stream that is stuck behind a lost message.
+#[derive(Debug, Clone, Copy)]
+struct Stall {
+    kind: StreamKind,
+    /// From this time on, the receiver also holds back the messages of the other stream.
+    stops_other_at: Millis,
 }
 
 /// The state of the network. Probabilities are per mille.
@@ -117,7 +126,9 @@ pub struct Network {
     /// Open streams.
     streams: BTreeMap<Link, Generations>,
     /// The streams that are stuck behind a lost message, until the transport closes them.
-    stalled: BTreeSet<Link>,
+    stalled: BTreeMap<Link, Stall>,
+    /// When each stream last took a message that did not stall.
+    advanced_at: BTreeMap<(Link, StreamKind), Millis>,
     /// When each link last lost a message or failed a snapshot transfer. Members back off for a few
     /// seconds before they retry.
     lost_at: BTreeMap<Link, Millis>,
@@ -141,7 +152,8 @@ impl Default for Network {
             slow: BTreeMap::new(),
             slow_outbound: BTreeMap::new(),
             streams: BTreeMap::new(),
-            stalled: BTreeSet::new(),
+            stalled: BTreeMap::new(),
+            advanced_at: BTreeMap::new(),
             lost_at: BTreeMap::new(),
             discarded: BTreeSet::new(),
             snapshots_lost: false,
@@ -178,7 +190,7 @@ impl Network {
     /// Whether the link between two hosts currently carries no heartbeats in one of its directions.
     pub fn is_blocked(&self, one: u64, other: u64) -> bool {
         let links = [Link { from: one, to: other }, Link { from: other, to: one }];
-        links.iter().any(|link| !self.carries(*link, 0) || self.stalled.contains(link))
+        links.iter().any(|link| !self.carries(*link, 0) || self.stalled.contains_key(link))
     }
 
     /// Whether the bandwidth to a host or from it is limited.
@@ -216,10 +228,10 @@ pub struct PeerTable {
     log: Option<LogSummary>,
     /// How often a peer was dropped.
     dropped: u64,
-    /// The newest boot of each peer, and the frames received from it.
-    received: BTreeMap<u64, (u64, Window)>,
-    /// Both ends of the stream from each peer.
-    codecs: BTreeMap<u64, (FrameEncoder, FrameDecoder)>,
+    /// The newest boot of each peer, and the frames received on each of its streams.
+    received: BTreeMap<u64, (u64, [Window; 2])>,
+    /// Both ends of each stream from each peer.
+    codecs: BTreeMap<(u64, StreamKind), (FrameEncoder, FrameDecoder)>,
     /// The number of frames sent to each peer.
     sent: BTreeMap<u64, u64>,
     /// The outboxes of all peers.
@@ -239,9 +251,10 @@ impl PeerTable {
 
     /// Records the boot of a peer. Rejects a boot that is older than a known one.
     fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRejection> {
-        let received = self.received.entry(peer).or_insert_with(|| (boot, Window::new(WINDOW_FRAMES)));
+        let windows = || StreamKind::ALL.map(|_| Window::new(WINDOW_FRAMES));
+        let received = self.received.entry(peer).or_insert_with(|| (boot, windows()));
         if boot > received.0 {
-            *received = (boot, Window::new(WINDOW_FRAMES));
+            *received = (boot, windows());
         }
         (boot < received.0).then_some(PeerRejection::Superseded)
     }
@@ -290,7 +303,7 @@ impl Peers for SimulatedPeers {
         self.with(|world| {
             world.peer_table(self.id).leader = leader;
             if leader != Some(MemberId(self.member)) {
-                world.discard_queued(self.id, |queued| queued.is_bulk);
+                world.discard_queued(self.id, |queued| queued.kind == StreamKind::Entries);
             }
         });
     }
@@ -565,7 +578,8 @@ impl World {
             return self.trace(message, true);
         }
         let size_bytes = message.compute_size() as usize;
-        if self.stalls(Link { from, to }, size_bytes) {
+        let kind = StreamKind::of(message);
+        if self.stalls(Link { from, to }, message) {
             return self.trace(message, true);
         }
         let lost = self.is_lost(from, to, size_bytes) || self.message_rules.loses_kind(message);
@@ -585,7 +599,7 @@ impl World {
         let frame = FrameId { link: Link { from, to }, generation, peer, sequence: *sent };
         let outbox = &mut self.peer_table(from).outbox;
         outbox.retain(|queued| now <= queued.until);
-        outbox.push(Queued { frame, until: now + sends, is_bulk: is_bulk(message) });
+        outbox.push(Queued { frame, until: now + sends, kind });
         let sender = self.process_id(from).expect("the sender is running");
         let boot = self.process(from, generation).expect("the sender is running").process.boot;
         let duplicates = self.net.duplicates;
@@ -596,16 +610,39 @@ impl World {
         }
     }
 
-    /// Whether a message gets stuck in its stream. TCP delivers nothing after a packet that it
-    /// retransmits in vain, so the receiver hears nothing, and closes the stream.
-    fn stalls(&mut self, link: Link, size_bytes: usize) -> bool {
-        let is_too_large = self.net.carries(link, 0) && !self.net.carries(link, size_bytes);
-        if is_too_large && self.net.stalled.insert(link) {
+    /// Returns the protocol version of a link.
+    fn version(&self, Link { from, to }: Link) -> u64 {
+        let has_old_host = [from, to].iter().any(|id| self.hosts.get(id).is_some_and(|host| host.is_old));
+        if has_old_host { *VERSIONS.start() } else { *VERSIONS.end() }
+    }
+
+    /// Returns the stream that carries a message. The oldest version has only one.
+    fn stream_of(&self, link: Link, message: &Message) -> StreamKind {
+        if self.version(link) == *VERSIONS.start() { StreamKind::Control } else { StreamKind::of(message) }
+    }
+
+    /// Whether a message gets stuck. TCP delivers nothing after a packet that it retransmits in
+    /// vain. Once that stream has been silent for [`STREAM_SILENCE_MAX`], the receiver holds back
+    /// the other one, too. So it hears nothing, and closes both.
+    fn stalls(&mut self, link: Link, message: &Message) -> bool {
+        let (kind, now) = (self.stream_of(link, message), self.now());
+        let is_too_large = self.net.carries(link, 0) && !self.net.carries(link, message.compute_size() as usize);
+        if is_too_large && !self.net.stalled.contains_key(&link) {
+            let advanced_at = self.net.advanced_at.get(&(link, kind));
+            let stops_other_at = advanced_at.map_or(now, |at| at + STREAM_SILENCE_MAX.as_millis() as Millis);
+            self.net.stalled.insert(link, Stall { kind, stops_other_at });
             self.after(STALLED_MILLIS, move |world| world.close_stalled(link));
         }
-        let is_stalled = self.net.stalled.contains(&link);
+        let Some(stall) = self.net.stalled.get_mut(&link) else {
+            self.net.advanced_at.insert((link, kind), now);
+            return false;
+        };
+        if is_too_large && kind != stall.kind {
+            stall.stops_other_at = now;
+        }
+        let is_stalled = kind == stall.kind || now >= stall.stops_other_at;
         if is_stalled {
-            self.net.lost_at.insert(link, self.now());
+            self.net.lost_at.insert(link, now);
         }
         is_stalled
     }
@@ -632,8 +669,9 @@ impl World {
             return self.observe(|| Observation::Dropped { message: Box::new(message.clone()) });
         }
         // Drop duplicates and messages from an earlier boot.
-        let Some((newest, window)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
-        if *newest != boot || window.insert(frame.sequence) != Seen::New {
+        let stream = self.stream_of(frame.link, message);
+        let Some((newest, windows)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
+        if *newest != boot || windows[stream as usize].insert(frame.sequence) != Seen::New {
             return;
         }
         let kind = message.get_msg_type() as u64;
@@ -648,17 +686,17 @@ impl World {
         ]);
         let now = self.now();
         self.digest_numbers(&[now]);
-        let mut packet = self.encode_and_decode(sender, to, PeerFrame { boot, sequence: frame.sequence, packet });
+        let frame = PeerFrame { boot, sequence: frame.sequence, other_sequence: 0, packet };
+        let mut packet = self.encode_and_decode(sender, to, stream, frame);
         self.hosts[&to].directory.pretend_newer_version(&mut packet);
         self.send_event(to, receiver.generation, PeerEvent::Message(packet));
     }
 
     /// Passes a frame through the codec of its stream, in the protocol version that both hosts
     /// speak. This happens on arrival, because a real stream neither loses nor reorders frames.
-    fn encode_and_decode(&mut self, sender: ProcessId, to: u64, frame: PeerFrame) -> Packet {
-        let has_old_host = self.hosts[&sender.host].is_old || self.hosts[&to].is_old;
-        let version = if has_old_host { *VERSIONS.start() } else { *VERSIONS.end() };
-        let codec = self.peer_table(to).codecs.entry(sender.member);
+    fn encode_and_decode(&mut self, sender: ProcessId, to: u64, stream: StreamKind, frame: PeerFrame) -> Packet {
+        let version = self.version(Link { from: sender.host, to });
+        let codec = self.peer_table(to).codecs.entry((sender.member, stream));
         let (encoder, decoder) = codec.or_insert_with(|| (FrameEncoder::new(version), FrameDecoder::new(version)));
         let mut bytes = BytesMut::new();
         encoder.encode(&mut bytes, frame.clone());
@@ -806,7 +844,7 @@ impl World {
             PeerEvent::StreamOpened { peer: MemberId(receiver.member) },
         ) {
             self.digest_numbers(&[1, receiver.host, sender.host]);
-            self.peer_table(receiver.host).codecs.remove(&sender.member);
+            self.peer_table(receiver.host).codecs.retain(|(member, _), _| *member != sender.member);
             let generations = Generations { sender: sender.generation, receiver: receiver.generation };
             self.net.streams.insert(Link { from: sender.host, to: receiver.host }, generations);
         }

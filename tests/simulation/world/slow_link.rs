@@ -1,7 +1,8 @@
 //! A link with limited bandwidth.
 
 use protobuf::Message as _;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::Message;
+use raftkv_transport::StreamKind;
 
 use crate::world::Millis;
 
@@ -30,9 +31,9 @@ impl SlowLink {
 
     /// Queues a message. Returns its transmission delay, or `None` if the queue is full.
     ///
-    /// Small messages overtake entries and forwarded writes, as in the transport.
+    /// The control stream does not wait for entries and forwarded writes.
     pub fn queue(&mut self, message: &Message, now: Millis) -> Option<Millis> {
-        if !is_bulk(message) {
+        if StreamKind::of(message) == StreamKind::Control {
             return Some(0);
         }
         let start = self.is_free_at.max(now);
@@ -43,10 +44,4 @@ impl SlowLink {
         self.is_free_at = start + size * 1000 / self.bytes_per_second;
         Some(self.is_free_at - now)
     }
-}
-
-/// Whether a message is an append or has forwarded writes.
-pub fn is_bulk(message: &Message) -> bool {
-    let is_forwarded = message.msg_type == MessageType::MsgPropose && !message.entries.is_empty();
-    message.msg_type == MessageType::MsgAppend || is_forwarded
 }

@@ -1,7 +1,7 @@
 //! The messages with which a follower forwards writes and queries, and the leader responds. Unlike
 //! raft's messages, they never wait for a disk, so a follower also reports a late disk this way.
 //!
-//! They share the stream of raft's messages. So a link that stalls the writes of a follower also
+//! They share the streams of raft's messages. So a link that stalls the writes of a follower also
 //! stalls its heartbeat responses, and a leader that loses a quorum this way steps down.
 //!
 //! All have the type `MsgPropose`, but raft never sees them. `index` is the number of the batch or

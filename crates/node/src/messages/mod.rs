@@ -223,9 +223,9 @@ impl<A: Send + 'static> Node<A> {
     /// Treats a part of the leader's message as a heartbeat, and a part of a follower's message as
     /// the response to one.
     ///
-    /// On a slow link, heartbeats queue behind a large message for longer than the election
-    /// timeout. The follower must not campaign then, and it must respond, or the leader would lose
-    /// its quorum.
+    /// On a slow link, a large message fills the router's queue, which delays or drops heartbeats.
+    /// The follower must not campaign then, and it must respond, or the leader would lose its
+    /// quorum.
     fn on_partial_message(&mut self, peer: MemberId) -> Result<(), Stopped> {
         let status = self.core.status();
         if Some(peer) != status.leader {
@@ -237,7 +237,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Counts a follower toward this leader's quorum while its forwarded writes keep arriving. On a
-    /// slow link, its heartbeat responses queue behind them.
+    /// slow link, they delay its heartbeat responses.
     fn note_active(&mut self, follower: MemberId) {
         if self.core.is_leader() && self.core.is_member(follower) {
             self.core.mark_active(follower);

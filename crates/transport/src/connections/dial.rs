@@ -46,11 +46,18 @@ fn connect_timeout(tls: &Tls) -> Duration {
 pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     match peer.route() {
         None => dial(tls, peer).await,
-        Some(PeerRoute::Direct(address)) => match dial_address(tls, peer, address).await {
+        Some(route) => connect_on(tls, peer, route).await,
+    }
+}
+
+/// Opens another connection on a route that has worked.
+pub async fn connect_on(tls: &Tls, peer: &Peer, route: PeerRoute) -> io::Result<Connection> {
+    match route {
+        PeerRoute::Direct(address) => match dial_address(tls, peer, address).await {
             Ok(connection) => Ok(connection),
             Err(error) => peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)),
         },
-        Some(PeerRoute::Reverse) => {
+        PeerRoute::Reverse => {
             let connection = timeout(connect_timeout(tls), peer.reverse_slot.next()).await;
             connection.map_err(|_| {
                 io::Error::other("no connection to or from the peer; check that it is running, and check the firewall")

@@ -19,6 +19,8 @@ pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
 pub struct PeerFrame {
     pub boot: u64,
     pub sequence: u64,
+    /// The sequence number of the last earlier message on the sender's other stream, or 0.
+    pub other_sequence: u64,
     pub packet: Packet,
 }
 

@@ -27,11 +27,12 @@ use super::rejection::{PeerRejection, RequestError};
 /// encoding of forwarded writes.
 ///
 /// Each request and response names its own version, and the newest that its sender speaks. The
-/// versions differ only in their frames. So a request without a frame names the oldest version, and
-/// its response the newest that both members speak.
+/// versions differ only in their frames and streams. So a request without a frame names the oldest
+/// version, and its response the newest that both members speak.
 pub const VERSIONS: RangeInclusive<u64> = 7..=8;
 
 pub const STREAM: &str = "/raft/stream/message";
+pub const ENTRY_STREAM: &str = "/raft/stream/entries";
 pub const REVERSE: &str = "/raft/reverse";
 pub const SNAPSHOT: &str = "/raft/snapshot";
 pub const CALL: &str = "/raft/call";

@@ -1,6 +1,6 @@
 //! What a member needs only for a peer of raftkv 0.5, which speaks version 7 of the protocol.
 //!
-//! Its frames carry every field each time:
+//! Such a peer has no entry stream. Its frames carry every field each time:
 //!
 //! ```text
 //! 0        length    u64   bytes that follow; 0 is a keep-alive, which ends here
@@ -21,6 +21,7 @@ use protobuf::Message as _;
 use super::frame::{FRAME_BYTES_MAX, FrameError, PeerFrame, parse_message, put_message};
 use super::handshake::common_version;
 use super::header::Packet;
+use super::stream_kind::StreamKind;
 
 pub const VERSION: u64 = 7;
 /// Sent on an idle stream, so that the reader knows that the sender is alive.
@@ -37,6 +38,13 @@ pub(crate) const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
 /// starts, its responses name no version at all.
 pub fn may_be_responder(headers: &HeaderMap) -> bool {
     common_version(headers) == VERSION
+}
+
+/// Returns the stream that carries the messages of `kind` to a peer of `version`.
+///
+/// In this version, the control stream also carries the entries, when it has nothing else to send.
+pub fn carrier(kind: StreamKind, version: u64) -> StreamKind {
+    if version == VERSION { StreamKind::Control } else { kind }
 }
 
 /// Appends one frame to `buffer`.
@@ -95,7 +103,7 @@ pub(crate) fn decode_body(frame: Bytes) -> Result<PeerFrame, FrameError> {
 
     let header = bincode::deserialize_from(&mut message).map_err(|_| FrameError::Undecodable)?;
     let message = parse_message(&frame.slice_ref(message))?;
-    Ok(PeerFrame { boot, sequence, packet: Packet { header, message } })
+    Ok(PeerFrame { boot, sequence, other_sequence: 0, packet: Packet { header, message } })
 }
 
 #[cfg(test)]
@@ -145,7 +153,10 @@ mod tests {
         assert_eq!(bytes[28..47], [0; EMPTY_HEADER_BYTES]);
         assert_eq!(bytes[47..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
         assert_eq!(bytes[24..28], crc32c::crc32c(&[&bytes[8..24], &bytes[28..]].concat()).to_be_bytes());
-        assert_eq!(decode_one(&bytes).unwrap(), PeerFrame { boot: 7, sequence: 9, packet: message.into() });
+        assert_eq!(
+            decode_one(&bytes).unwrap(),
+            PeerFrame { boot: 7, sequence: 9, other_sequence: 0, packet: message.into() }
+        );
     }
 
     #[test]
@@ -249,7 +260,7 @@ mod tests {
                 bytes.put_slice(&KEEP_ALIVE);
                 let packet = Packet::from(append(count, b"some data"));
                 encode(&mut bytes, 7, sequence, &packet);
-                sent.push(PeerFrame { boot: 7, sequence, packet });
+                sent.push(PeerFrame { boot: 7, sequence, other_sequence: 0, packet });
             }
             let mut bytes = bytes.freeze();
             let mut decoder = FrameDecoder::new(VERSION);

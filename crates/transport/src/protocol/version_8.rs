@@ -39,7 +39,7 @@ const MESSAGE_TYPES: usize = MessageType::MsgRequestPreVoteResponse as usize + 1
 
 /// The numbers that describe the sender. Those that change often come first, where their bits fit
 /// one byte.
-type SenderFields = [u64; 15];
+type SenderFields = [u64; 16];
 /// The numbers that depend on the type of the message, in the same kind of order.
 type MessageFields = [u64; 9];
 
@@ -165,6 +165,7 @@ fn take_fields(frame: &mut PeerFrame) -> (SenderFields, MessageFields) {
         hashes.map_or(0, |hashes| hashes.index),
         hashes.map_or(0, |hashes| hashes.log),
         hashes.map_or(0, |hashes| hashes.state),
+        frame.other_sequence,
         health.disk_latency.map_or(0, |latency| latency.slowest_millis.into()),
         health.disk_latency.map_or(0, |latency| latency.median_millis.into()),
         pack_flags([is_hung, is_full, has_apply_backlog, is_corrupt, is_slow, is_last_resort]),
@@ -192,8 +193,8 @@ fn take_fields(frame: &mut PeerFrame) -> (SenderFields, MessageFields) {
 
 /// Reverses [`take_fields`]. Returns `None` if a number is out of range.
 fn restore_fields(sender: SenderFields, fields: MessageFields, mut message: Message) -> Option<PeerFrame> {
-    let [sequence, clock_millis, unix_millis, applied, log, state, slowest, median, rest @ ..] = sender;
-    let [health_flags, connected_voters, term_hash, sender_term, boot, from, to] = rest;
+    let [sequence, clock_millis, unix_millis, applied, log, state, other_sequence, rest @ ..] = sender;
+    let [slowest, median, health_flags, connected_voters, term_hash, sender_term, boot, from, to] = rest;
     let [index, commit, previous_log_hash, present, counter, log_term, term, read_node, read_boot] = fields;
     let [has_time, has_hashes, has_latency, has_previous_log_hash, has_read] = unpack_flags(present);
     let [is_hung, is_full, has_apply_backlog, is_corrupt, is_slow, is_last_resort] = unpack_flags(health_flags);
@@ -221,7 +222,7 @@ fn restore_fields(sender: SenderFields, fields: MessageFields, mut message: Mess
         message.context = Bytes::copy_from_slice(&read.to_bytes());
     }
     let message = Message { from, to, index, commit, log_term, term, ..message };
-    Some(PeerFrame { boot, sequence, packet: Packet { header, message } })
+    Some(PeerFrame { boot, sequence, other_sequence, packet: Packet { header, message } })
 }
 
 /// Appends the differences between `known` and `fields`, and updates `known`.

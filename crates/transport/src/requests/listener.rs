@@ -31,10 +31,11 @@ use crate::connections::reverse;
 use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
 use crate::protocol::handshake::{
-    CALL, DISCOVERY, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version, common_version,
-    has_omitted_profile, omit_profile, set_version,
+    CALL, DISCOVERY, ENTRY_STREAM, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
+    common_version, has_omitted_profile, omit_profile, set_version,
 };
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
+use crate::protocol::stream_kind::StreamKind;
 use crate::protocol::versioned_report::VersionedReport;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
@@ -45,8 +46,8 @@ use crate::supervisor::PeerSupervisor;
 const FIRST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The header timeout of later requests, which also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size of a connection's read and write buffers. They are small, because a heartbeat cannot
-/// overtake the entries that are already in a buffer.
+/// The size of a connection's read and write buffers. They are small, because entries in a buffer
+/// can no longer be dropped, and in version 7 no heartbeat can overtake them.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of inbound peer connections.
 const CONNECTIONS_MAX: usize = 256;
@@ -198,7 +199,7 @@ async fn route(
     let path = request.uri().path();
     let allowed = match path {
         SNAPSHOT | CALL | JOIN => Method::POST,
-        STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
+        STREAM | ENTRY_STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
         _ => return Err(RequestError::NotFound { client_url: shared.client_url.clone() }),
     };
     if *request.method() != allowed {
@@ -223,8 +224,13 @@ async fn route(
 
     let requester = shared.identity.check_request(request.headers())?;
     let peer = supervisor.accept_peer(requester).await?;
+    let version = common_version(request.headers());
     match path {
-        STREAM => Ok(open_stream(shared, peer, common_version(request.headers()), connection).await),
+        STREAM => Ok(open_stream(shared, peer, version, connection).await),
+        ENTRY_STREAM => {
+            let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Entries, version, connection);
+            Ok(Response::new(Either::Right(stream)))
+        }
         CALL => call(shared, request.into_body()).await,
         SNAPSHOT => {
             receive_snapshot(shared, &peer, request).await?;
@@ -240,7 +246,7 @@ async fn route(
     }
 }
 
-/// Returns the endless response from which the peer reads this member's raft messages.
+/// Returns the endless response that is this member's control stream to the peer.
 async fn open_stream(
     shared: &Arc<Shared>,
     peer: Arc<Peer>,
@@ -249,7 +255,7 @@ async fn open_stream(
 ) -> Response<PeerResponseBody> {
     peer.wake();
     let id = peer.id;
-    let stream = MessageStream::attach(shared.clone(), peer, version, connection);
+    let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Control, version, connection);
     shared.events.send(PeerEvent::StreamOpened { peer: id }).await;
     Response::new(Either::Right(stream))
 }

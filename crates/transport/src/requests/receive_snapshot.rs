@@ -24,6 +24,7 @@ use crate::protocol::frame::PeerFrame;
 use crate::protocol::handshake::version;
 use crate::protocol::header::Packet;
 use crate::protocol::rejection::RequestError;
+use crate::protocol::stream_kind::StreamKind;
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{
     BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT,
@@ -88,7 +89,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
 
 /// Checks that a frame holds a new `MsgSnapshot` without data, and returns that message.
 fn check_message(shared: &Shared, peer: &Peer, frame: PeerFrame) -> Result<Message, RequestError> {
-    let Some(Packet { message, .. }) = shared.check_frame(peer, frame)? else {
+    let Some(Packet { message, .. }) = shared.check_frame(peer, StreamKind::Control, frame)? else {
         return Err(RequestError::Malformed("the snapshot request is a duplicate"));
     };
     if message.get_msg_type() != MessageType::MsgSnapshot || message.get_snapshot().get_metadata().index == 0 {

@@ -110,7 +110,8 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let mut frame = BytesMut::new();
     let version = *peer.version.lock();
     let (boot, sequence) = (shared.identity.boot(), peer.outbox.next_sequence());
-    FrameEncoder::new(version).encode(&mut frame, PeerFrame { boot, sequence, packet: message.clone().into() });
+    let packet = message.clone().into();
+    FrameEncoder::new(version).encode(&mut frame, PeerFrame { boot, sequence, other_sequence: 0, packet });
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {
         return Err(format!("the message has {} bytes, but the limit is {MESSAGE_FRAME_BYTES_MAX}", frame.len()));
     }

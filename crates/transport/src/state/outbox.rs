@@ -1,27 +1,25 @@
 //! The queue of outgoing messages for one peer.
 //!
-//! The node enqueues messages without waiting. The *stream*, a long-lived HTTP response to the
-//! peer, dequeues them. An outbox that is full or has no stream drops new messages, and raft
-//! retransmits those that still matter.
-//!
-//! Heartbeats, votes and acknowledgements overtake log entries and forwarded writes. Otherwise a
-//! busy leader could lose its leadership.
+//! The node enqueues messages without waiting. Each of the two *streams*, long-lived HTTP responses
+//! to the peer, dequeues those of its kind. An outbox that is full or has no control stream drops
+//! new messages, and raft retransmits those that still matter.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft::eraftpb::MessageType;
 use raftkv_base::Preemptible;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::protocol::header::Packet;
+use crate::protocol::stream_kind::StreamKind::{self, Control, Entries};
+use crate::protocol::version_7;
 
 /// The queue length limit.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
-/// The size limit of all queued messages. The connection holds up to one more batch.
+/// The size limit of all queued messages. Each connection holds up to one more batch.
 pub const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// A stream dequeues messages until its batch reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
@@ -34,16 +32,16 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct OutboxQueues {
-    /// Heartbeats, votes, acknowledgements and all other small messages.
-    urgent: VecDeque<Packet>,
-    /// Messages with entries or a snapshot. They wait until no urgent one is left.
-    bulk: VecDeque<Packet>,
+    /// The messages of each kind.
+    queues: [VecDeque<Packet>; 2],
     bytes: usize,
     /// The last sequence number that was used. The first message has number 1.
     sequence: u64,
-    /// The number of the newest stream. Older streams get no messages.
+    /// The number of the newest control stream and its entry stream. Older ones get no messages.
     generation: u64,
-    stream: Option<AttachedStream>,
+    /// The protocol version of that generation.
+    version: u64,
+    streams: [Option<AttachedStream>; 2],
     is_closed: bool,
 }
 
@@ -56,12 +54,22 @@ struct AttachedStream {
     last_progress: Instant,
     /// The stream is closed if messages wait this long without progress.
     stall_timeout: Duration,
+    /// The sequence number of the last message that the stream took, or 0.
+    last_sequence: u64,
+}
+
+/// Identifies a stream that was attached to an outbox.
+#[derive(Clone, Copy)]
+pub struct StreamId {
+    pub kind: StreamKind,
+    generation: u64,
 }
 
 /// The result of [`Outbox::take`].
 pub enum TakenMessages {
-    /// The first message has this sequence number. The others follow without gaps.
-    Messages { sequence: u64, messages: Vec<Packet> },
+    /// The first message has the number `sequence`. The others follow without gaps.
+    /// `other_sequence` is the number of the last message that the other stream took, or 0.
+    Messages { sequence: u64, other_sequence: u64, messages: Vec<Packet> },
     /// The queue is empty. The next message wakes the stream.
     Nothing,
     /// A newer stream has replaced this one, or the peer was removed.
@@ -69,105 +77,113 @@ pub enum TakenMessages {
 }
 
 impl Outbox {
-    /// Adds messages and wakes the stream. Returns the number of dropped messages.
+    /// Adds messages and wakes their streams. Returns the number of dropped messages.
     pub fn push(&self, messages: impl Iterator<Item = Packet>) -> usize {
         let mut queues = self.queues.lock();
-        let was_empty = queues.is_empty();
+        let had_messages = StreamKind::ALL.map(|kind| queues.has_messages(kind));
         let mut dropped = 0;
         for packet in messages {
             let size = memory_size(&packet);
             let is_full = queues.len() >= QUEUED_MESSAGES_MAX || queues.bytes + size > QUEUED_BYTES_MAX;
-            if is_full || queues.stream.is_none() {
+            if is_full || !queues.is_attached() {
                 dropped += 1;
                 continue;
             }
             queues.bytes += size;
-            match packet.message.msg_type {
-                MessageType::MsgAppend | MessageType::MsgSnapshot => queues.bulk.push_back(packet),
-                MessageType::MsgPropose if !packet.message.entries.is_empty() => queues.bulk.push_back(packet),
-                _ => queues.urgent.push_back(packet),
+            queues.queues[StreamKind::of(&packet.message) as usize].push_back(packet);
+        }
+
+        let wakers = StreamKind::ALL.map(|kind| {
+            let has_messages = queues.has_messages(kind);
+            let stream = queues.streams[kind as usize].as_mut().filter(|_| has_messages)?;
+            // An idle stream is not stalled, so the timeout starts with the first queued message.
+            if !had_messages[kind as usize] {
+                stream.last_progress = Instant::now();
+            } else if stream.last_progress.elapsed() > stream.stall_timeout {
+                // The peer has stopped reading, or its host is gone without closing the connection.
+                // TCP would wait much longer.
+                stream.connection.cancel();
             }
-        }
-
-        let Some(stream) = &mut queues.stream else { return dropped };
-        // An idle stream is not stalled, so the timeout starts with the first queued message.
-        if was_empty {
-            stream.last_progress = Instant::now();
-        } else if stream.last_progress.elapsed() > stream.stall_timeout {
-            // The peer has stopped reading, or its host is gone without closing the connection. TCP
-            // would wait much longer.
-            stream.connection.cancel();
-        }
-
-        let waker = stream.waker.take();
+            stream.waker.take()
+        });
         drop(queues);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        wakers.into_iter().flatten().for_each(Waker::wake);
         dropped
     }
 
-    /// Adds a new stream and closes the peer's earlier one. Returns the generation of the new one.
-    pub fn attach(&self, connection: CancellationToken, stall_timeout: Duration) -> u64 {
+    /// Adds a stream. A control stream closes the peer's earlier streams.
+    ///
+    /// Closes the new stream instead if the peer is removed, or if it is an entry stream for which
+    /// no control stream waits.
+    pub fn attach(
+        &self,
+        kind: StreamKind,
+        version: u64,
+        connection: CancellationToken,
+        stall_timeout: Duration,
+    ) -> StreamId {
         let mut queues = self.queues.lock();
-        queues.generation += 1;
-        let stream = AttachedStream { waker: None, connection, last_progress: Instant::now(), stall_timeout };
-        if queues.is_closed {
-            stream.connection.cancel();
-        } else if let Some(old) = queues.stream.replace(stream) {
-            old.connection.cancel();
+        if kind == Control {
+            queues.close_streams();
+            queues.generation += 1;
+            queues.version = version;
         }
-        queues.generation
+        let is_expected = kind == Control || (queues.is_attached() && queues.streams[kind as usize].is_none());
+        if queues.is_closed || !is_expected {
+            connection.cancel();
+            // Generations start at 1.
+            return StreamId { kind, generation: 0 };
+        }
+        let last_progress = Instant::now();
+        queues.streams[kind as usize] =
+            Some(AttachedStream { waker: None, connection, last_progress, stall_timeout, last_sequence: 0 });
+        StreamId { kind, generation: queues.generation }
     }
 
-    /// Removes a stream that has ended. Returns `None` if a newer one has replaced it.
+    /// Removes a stream that has ended, and closes the other one. Returns `None` if it is no longer
+    /// attached.
     ///
     /// Drops the queued messages and returns their count. They could be stale by the time the peer
-    /// opens the next stream.
-    pub fn detach(&self, generation: u64) -> Option<usize> {
+    /// opens the next streams.
+    pub fn detach(&self, id: StreamId) -> Option<usize> {
         let mut queues = self.queues.lock();
-        if queues.generation != generation || queues.stream.is_none() {
-            return None;
-        }
-        queues.stream = None;
+        queues.stream(id)?;
+        queues.close_streams();
         Some(queues.clear())
     }
 
-    /// Dequeues a batch for the stream of `generation`. Registers the waker if the queue is empty.
-    pub fn take(&self, generation: u64, waker: &Waker) -> TakenMessages {
+    /// Dequeues a batch for a stream. Registers the waker if there is no message for it.
+    pub fn take(&self, id: StreamId, waker: &Waker) -> TakenMessages {
         let mut queues = self.queues.lock();
-        if queues.generation != generation {
-            return TakenMessages::Detached;
-        }
-        let is_empty = queues.is_empty();
-        let Some(stream) = &mut queues.stream else { return TakenMessages::Detached };
-        stream.last_progress = Instant::now();
-        if is_empty {
-            stream.waker = Some(waker.clone());
-            return TakenMessages::Nothing;
-        }
-
         // This is the first message's number. Each `pop` advances the counter.
         let sequence = queues.sequence + 1;
-        let mut messages = Vec::with_capacity(queues.len().min(64));
+        let mut messages = Vec::new();
         let mut bytes = 0;
         while bytes < BATCH_BYTES
-            && let Some((message, size)) = queues.pop()
+            && queues.stream(id).is_some()
+            && let Some((message, size)) = queues.pop(id.kind)
         {
             bytes += size;
             messages.push(message);
         }
-        TakenMessages::Messages { sequence, messages }
+
+        let last_sequence = queues.sequence;
+        let other_sequence = queues.streams[id.kind.other() as usize].as_ref().map_or(0, |other| other.last_sequence);
+        let Some(stream) = queues.stream(id) else { return TakenMessages::Detached };
+        stream.last_progress = Instant::now();
+        if messages.is_empty() {
+            stream.waker = Some(waker.clone());
+            return TakenMessages::Nothing;
+        }
+        stream.last_sequence = last_sequence;
+        TakenMessages::Messages { sequence, other_sequence, messages }
     }
 
-    /// Records that the stream of `generation` is making progress on its last batch.
+    /// Records that a stream is making progress on its last batch.
     /// Returns false if that stream has been replaced, or the peer was removed.
-    pub fn record_progress(&self, generation: u64) -> bool {
+    pub fn record_progress(&self, id: StreamId) -> bool {
         let mut queues = self.queues.lock();
-        if queues.generation != generation {
-            return false;
-        }
-        let Some(stream) = &mut queues.stream else { return false };
+        let Some(stream) = queues.stream(id) else { return false };
         stream.last_progress = Instant::now();
         true
     }
@@ -182,26 +198,24 @@ impl Outbox {
     /// Drops the queued appends and forwarded writes.
     pub fn drop_entries(&self) {
         let mut queues = self.queues.lock();
-        while let Some(packet) = queues.bulk.pop_front() {
+        while let Some(packet) = queues.queues[Entries as usize].pop_front() {
             queues.bytes -= memory_size(&packet);
         }
     }
 
-    /// Drops all messages and closes the stream, because the peer is removed.
+    /// Drops all messages and closes the streams, because the peer is removed.
     ///
     /// The outbox accepts no further messages.
     pub fn close(&self) {
         let mut queues = self.queues.lock();
         queues.is_closed = true;
         queues.clear();
-        if let Some(stream) = queues.stream.take() {
-            stream.connection.cancel();
-        }
+        queues.close_streams();
     }
 
     /// Returns whether the peer has a stream open.
     pub fn is_attached(&self) -> bool {
-        self.queues.lock().stream.is_some()
+        self.queues.lock().is_attached()
     }
 
     /// Returns the number of queued messages and their size in bytes.
@@ -213,16 +227,38 @@ impl Outbox {
 
 impl OutboxQueues {
     fn len(&self) -> usize {
-        self.urgent.len() + self.bulk.len()
+        self.queues.iter().map(VecDeque::len).sum()
     }
 
-    fn is_empty(&self) -> bool {
-        self.len() == 0
+    fn is_attached(&self) -> bool {
+        self.streams[Control as usize].is_some()
     }
 
-    /// Removes the next message. Returns it with its size.
-    fn pop(&mut self) -> Option<(Packet, usize)> {
-        let message = self.urgent.pop_front().or_else(|| self.bulk.pop_front())?;
+    /// Returns a stream, unless it is no longer attached.
+    fn stream(&mut self, id: StreamId) -> Option<&mut AttachedStream> {
+        self.streams[id.kind as usize].as_mut().filter(|_| id.generation == self.generation)
+    }
+
+    fn close_streams(&mut self) {
+        for stream in self.streams.iter_mut().filter_map(Option::take) {
+            stream.connection.cancel();
+        }
+    }
+
+    /// Returns the kind of the next message for `stream`, if there is one.
+    fn next_kind(&self, stream: StreamKind) -> Option<StreamKind> {
+        let is_carried = |kind: &StreamKind| version_7::carrier(*kind, self.version) == stream;
+        StreamKind::ALL.into_iter().filter(is_carried).find(|kind| !self.queues[*kind as usize].is_empty())
+    }
+
+    fn has_messages(&self, stream: StreamKind) -> bool {
+        self.next_kind(stream).is_some()
+    }
+
+    /// Removes the next message for `stream`. Returns it with its size.
+    fn pop(&mut self, stream: StreamKind) -> Option<(Packet, usize)> {
+        let kind = self.next_kind(stream)?;
+        let message = self.queues[kind as usize].pop_front()?;
         let size = memory_size(&message);
         self.bytes -= size;
         self.sequence += 1;
@@ -232,8 +268,7 @@ impl OutboxQueues {
     /// Drops all messages. Returns their count.
     fn clear(&mut self) -> usize {
         let dropped = self.len();
-        self.urgent = VecDeque::new();
-        self.bulk = VecDeque::new();
+        self.queues = Default::default();
         self.bytes = 0;
         dropped
     }
@@ -255,7 +290,7 @@ mod tests {
     use std::sync::Arc;
     use std::task::Poll;
 
-    use raft::eraftpb::{Entry, Message};
+    use raft::eraftpb::{Entry, Message, MessageType};
     use raftkv_interleavings::{block_on, explore, spawn};
 
     use super::*;
@@ -280,9 +315,9 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_overtakes_waiting_appends() {
+    fn heartbeat_of_version_7_overtakes_appends() {
         let outbox = Outbox::default();
-        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
         outbox.push((0..3).map(|_| append(BATCH_BYTES)));
         assert_eq!(types(outbox.take(stream, Waker::noop())), [MessageType::MsgAppend], "an append fills a batch");
         outbox.push([message(MessageType::MsgHeartbeat, 0)].into_iter());
@@ -296,7 +331,7 @@ mod tests {
     #[test]
     fn forwarded_writes_wait_for_urgent_messages() {
         let outbox = Outbox::default();
-        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
         outbox.push([message(MessageType::MsgPropose, 100)].into_iter());
         outbox.push([message(MessageType::MsgHeartbeatResponse, 0)].into_iter());
         let expected = [MessageType::MsgHeartbeatResponse, MessageType::MsgPropose];
@@ -307,7 +342,7 @@ mod tests {
     #[test]
     fn empty_append_waits_for_earlier_ones() {
         let outbox = Outbox::default();
-        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
         let empty = Message { msg_type: MessageType::MsgAppend, ..Message::default() };
         outbox.push([append(1), empty.into()].into_iter());
         let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
@@ -318,10 +353,10 @@ mod tests {
     fn full_outbox_drops_new_messages() {
         let outbox = Outbox::default();
         assert_eq!(outbox.push((0..70).map(|_| append(1))), 70, "there is no stream");
-        let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
         assert_eq!(outbox.push((0..5000).map(|_| append(1))), 5000 - QUEUED_MESSAGES_MAX);
         assert_eq!(outbox.detach(stream), Some(QUEUED_MESSAGES_MAX));
-        outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+        outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
         assert_eq!(
             outbox.push((0..33).map(|_| append(1 << 20))),
             2,
@@ -334,7 +369,7 @@ mod tests {
     async fn stream_closes_only_when_stalled() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
-        let generation = outbox.attach(connection.clone(), IO_TIMEOUT);
+        let generation = outbox.attach(Control, 7, connection.clone(), IO_TIMEOUT);
         outbox.push((0..9).map(|_| append(BATCH_BYTES)));
         for _ in 0..4 {
             tokio::time::advance(IO_TIMEOUT * 2 / 3).await;
@@ -351,9 +386,9 @@ mod tests {
     fn newer_stream_takes_over_waiting_messages() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
-        let old = outbox.attach(connection.clone(), IO_TIMEOUT);
+        let old = outbox.attach(Control, 7, connection.clone(), IO_TIMEOUT);
         outbox.push([append(1)].into_iter());
-        let new = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+        let new = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
         assert!(connection.is_cancelled());
         assert!(matches!(outbox.take(old, Waker::noop()), TakenMessages::Detached));
         assert!(!outbox.record_progress(old));
@@ -363,11 +398,45 @@ mod tests {
     }
 
     #[test]
+    fn each_stream_names_the_last_message_of_the_other() {
+        let outbox = Outbox::default();
+        let [control, entries] =
+            StreamKind::ALL.map(|kind| outbox.attach(kind, 8, CancellationToken::new(), IO_TIMEOUT));
+        let take = |stream| match outbox.take(stream, Waker::noop()) {
+            TakenMessages::Messages { sequence, other_sequence, messages } => {
+                (sequence, other_sequence, messages.len())
+            }
+            TakenMessages::Nothing | TakenMessages::Detached => panic!("no messages"),
+        };
+        outbox
+            .push([append(1), message(MessageType::MsgHeartbeat, 0), message(MessageType::MsgPropose, 1)].into_iter());
+        assert_eq!([take(entries), take(control)], [(1, 0, 2), (3, 2, 1)]);
+        outbox.push([append(1)].into_iter());
+        assert_eq!(take(entries), (4, 3, 1));
+    }
+
+    #[test]
+    fn end_of_either_stream_closes_the_other() {
+        for kind in StreamKind::ALL {
+            let outbox = Outbox::default();
+            let connections = StreamKind::ALL.map(|_| CancellationToken::new());
+            let streams =
+                StreamKind::ALL.map(|kind| outbox.attach(kind, 8, connections[kind as usize].clone(), IO_TIMEOUT));
+            assert_eq!(outbox.detach(streams[kind as usize]), Some(0));
+            assert!(connections[kind.other() as usize].is_cancelled() && !outbox.is_attached());
+
+            let late = CancellationToken::new();
+            outbox.attach(Entries, 8, late.clone(), IO_TIMEOUT);
+            assert!(late.is_cancelled(), "an entry stream needs a control stream");
+        }
+    }
+
+    #[test]
     fn stream_of_removed_peer_is_closed() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
         outbox.close();
-        outbox.attach(connection.clone(), IO_TIMEOUT);
+        outbox.attach(Control, 7, connection.clone(), IO_TIMEOUT);
         assert!(connection.is_cancelled());
         assert!(!outbox.is_attached());
     }
@@ -376,7 +445,7 @@ mod tests {
     fn race_with_waiting_stream_loses_no_wake_up() {
         explore(|| {
             let outbox = Arc::<Outbox>::default();
-            let stream = outbox.attach(CancellationToken::new(), IO_TIMEOUT);
+            let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
             let of_node = outbox.clone();
             spawn(move || of_node.push([append(0)].into_iter()));
             block_on(poll_fn(|cx| {

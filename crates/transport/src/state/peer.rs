@@ -1,8 +1,9 @@
 //! One peer: its addresses, its outbox and its connection state.
 //!
-//! All tasks that talk to the peer share this state. The peer's *stream* is the long-lived
-//! connection on which its raft messages arrive. An *incarnation* is one run of its process. A peer
-//! is *listed* if this member's log has it as a member; a lagging log may lack a new one.
+//! All tasks that talk to the peer share this state. The peer's raft messages arrive on two
+//! *streams*, which open and close together, and count as one here. An *incarnation* is one run of
+//! its process. A peer is *listed* if this member's log has it as a member; a lagging log may lack a
+//! new one.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -31,6 +32,7 @@ use super::timings::Timings;
 use crate::protocol::frame::FrameError;
 use crate::protocol::handshake::{Incarnation, VERSIONS, omit_profile, set_host};
 use crate::protocol::rejection::PeerRejection;
+use crate::protocol::stream_kind::StreamKind;
 use crate::protocol::version_7;
 use crate::snapshot::progress::Transfers;
 
@@ -129,12 +131,13 @@ pub struct LogThrottles {
 /// The newest incarnation of the peer, and the frames received from it.
 struct ReceivedFrames {
     incarnation: Incarnation,
-    window: Window,
+    /// A window for each stream, because one may be far ahead of the other.
+    windows: [Window; 2],
 }
 
 impl ReceivedFrames {
     fn new(incarnation: Incarnation) -> Self {
-        ReceivedFrames { incarnation, window: Window::new(WINDOW_FRAMES) }
+        ReceivedFrames { incarnation, windows: StreamKind::ALL.map(|_| Window::new(WINDOW_FRAMES)) }
     }
 }
 
@@ -423,7 +426,7 @@ impl Peer {
     }
 
     /// Records a frame as received. Returns `true` if it is new, `false` if it is a duplicate.
-    pub fn check_sequence(&self, boot: u64, sequence: u64) -> Result<bool, FrameError> {
+    pub fn check_sequence(&self, kind: StreamKind, boot: u64, sequence: u64) -> Result<bool, FrameError> {
         let mut received = self.received.lock();
         if boot < received.incarnation.boot {
             return Err(FrameError::OldBoot(boot));
@@ -433,7 +436,7 @@ impl Peer {
         }
         // A frame below the window counts as a duplicate: raft tolerates every lost message, but
         // not every duplicate.
-        Ok(received.window.insert(sequence) == Seen::New)
+        Ok(received.windows[kind as usize].insert(sequence) == Seen::New)
     }
 
     /// Records the state of the stream, and logs it if it has changed.
@@ -533,6 +536,7 @@ impl Peer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::StreamKind::{Control, Entries};
 
     fn unlisted_peer() -> Peer {
         let urls = ["http://a:1", "http://b:2"].map(|url| PeerUrl::parse(url).unwrap());
@@ -542,21 +546,36 @@ mod tests {
     #[test]
     fn duplicate_or_old_boot_frame_is_not_new() {
         let peer = unlisted_peer();
-        assert_eq!(peer.check_sequence(5, 1), Ok(true));
-        assert_eq!(peer.check_sequence(5, 1), Ok(false));
-        assert_eq!(peer.check_sequence(6, 1), Ok(true), "each boot has its own sequence numbers");
-        assert_eq!(peer.check_sequence(5, 2), Err(FrameError::OldBoot(5)));
+        assert_eq!(peer.check_sequence(Control, 5, 1), Ok(true));
+        assert_eq!(peer.check_sequence(Control, 5, 1), Ok(false));
+        assert_eq!(peer.check_sequence(Control, 6, 1), Ok(true), "each boot has its own sequence numbers");
+        assert_eq!(peer.check_sequence(Control, 5, 2), Err(FrameError::OldBoot(5)));
+    }
+
+    #[test]
+    fn entry_far_behind_the_control_stream_is_new() {
+        let peer = unlisted_peer();
+        assert_eq!(peer.check_sequence(Control, 5, 100_000), Ok(true));
+        assert_eq!(peer.check_sequence(Entries, 5, 1), Ok(true));
     }
 
     #[test]
     fn older_boot_on_same_directory_is_rejected() {
         let (peer, incarnation) = (unlisted_peer(), |directory_id, boot| Incarnation { directory_id, boot });
         assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
-        assert_eq!(peer.check_sequence(5, 1), Ok(true));
+        assert_eq!(peer.check_sequence(Control, 5, 1), Ok(true));
         assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
-        assert_eq!(peer.check_sequence(5, 1), Ok(false), "a second handshake keeps the received sequence numbers");
+        assert_eq!(
+            peer.check_sequence(Control, 5, 1),
+            Ok(false),
+            "a second handshake keeps the received sequence numbers"
+        );
         assert_eq!(peer.check_incarnation(incarnation(1, 6)), Ok(()));
-        assert_eq!(peer.check_sequence(5, 2), Err(FrameError::OldBoot(5)), "open streams of the older boot end");
+        assert_eq!(
+            peer.check_sequence(Control, 5, 2),
+            Err(FrameError::OldBoot(5)),
+            "open streams of the older boot end"
+        );
         assert_eq!(peer.check_incarnation(incarnation(1, 5)), Err(PeerRejection::Superseded));
         assert_eq!(peer.check_incarnation(incarnation(2, 1)), Ok(()), "the node decides between directories");
     }

@@ -22,6 +22,7 @@ use crate::events::{EventSender, PeerEvent};
 use crate::protocol::frame::{FrameError, PeerFrame};
 use crate::protocol::handshake::LocalIdentity;
 use crate::protocol::header::Packet;
+use crate::protocol::stream_kind::StreamKind;
 use crate::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
 use crate::{IO_TIMEOUT, Settings};
 
@@ -119,8 +120,8 @@ impl Shared {
     /// Sends the message in a peer's frame to the node, unless it is a duplicate.
     ///
     /// Waits while the node's channel is full.
-    pub async fn deliver(&self, peer: &Peer, frame: PeerFrame) -> Result<(), FrameError> {
-        if let Some(packet) = self.check_frame(peer, frame)? {
+    pub async fn deliver(&self, peer: &Peer, kind: StreamKind, frame: PeerFrame) -> Result<(), FrameError> {
+        if let Some(packet) = self.check_frame(peer, kind, frame)? {
             self.events.send(PeerEvent::Message(packet)).await;
         }
         Ok(())
@@ -129,8 +130,8 @@ impl Shared {
     /// Checks sender, receiver and sequence number of a peer's frame.
     ///
     /// Returns its message, or `None` for a duplicate.
-    pub fn check_frame(&self, peer: &Peer, frame: PeerFrame) -> Result<Option<Packet>, FrameError> {
-        let PeerFrame { boot, sequence, packet } = frame;
+    pub fn check_frame(&self, peer: &Peer, kind: StreamKind, frame: PeerFrame) -> Result<Option<Packet>, FrameError> {
+        let PeerFrame { boot, sequence, packet, .. } = frame;
         let message = &packet.message;
         if MemberId(message.from) != peer.id {
             return Err(FrameError::WrongSender(message.from));
@@ -138,7 +139,7 @@ impl Shared {
         if MemberId(message.to) != self.identity.id {
             return Err(FrameError::WrongReceiver(message.to));
         }
-        let is_new = peer.check_sequence(boot, sequence)?;
+        let is_new = peer.check_sequence(kind, boot, sequence)?;
         if !is_new {
             self.metrics.transport_duplicates.inc();
             return Ok(None);

@@ -51,7 +51,12 @@ fn sample() -> [PeerFrame; 3] {
     };
     let append = Message { commit: 17, log_term: 19, term: 20, ..append(14, 15, 16, 3) };
     let later = Some(Timestamp { clock_millis: 102, unix_millis: 2 });
-    let frame = |sequence, header, message| PeerFrame { boot: 13, sequence, packet: Packet { header, message } };
+    let frame = |sequence, header, message| PeerFrame {
+        boot: 13,
+        sequence,
+        other_sequence: 24,
+        packet: Packet { header, message },
+    };
     [
         frame(1, MessageHeader { previous_log_hash: Some(18), ..header }, append),
         frame(2, header, read(21)),
@@ -66,7 +71,7 @@ fn frames_have_the_documented_bytes() {
     sample().into_iter().for_each(|frame| encoder.encode(&mut bytes, frame));
     encoder.encode_timing(&mut bytes, Timing { sent_micros: 1, echo_micros: 2, probe_digest: 3 });
 
-    let sender = [0xff, 0xff, 0x01, 2, 4, 6, 8, 10, 12, 14, 16, 4, 20, 22, 24, 26, 28, 30];
+    let sender = [0xff, 0xff, 0x03, 2, 4, 6, 8, 10, 12, 48, 14, 16, 4, 20, 22, 24, 26, 28, 30];
     let entry = [0x3a, 9, 0x10, 1, 0x18, 17, 0x22, 3, 7, 7, 7];
     let contents = [
         [&[3][..], &sender, &[0x6f, 32, 34, 36, 30, 38, 40], &entry].concat(),
@@ -96,7 +101,7 @@ fn health_flags_have_the_documented_order() {
         ReportedHealth { is_last_resort: true, ..none },
     ];
     for (bit, health) in flags.into_iter().enumerate() {
-        let frames = decode(&frame_with(&[8, 0x80, 0x02, 2 << bit, 0]), 100).unwrap();
+        let frames = decode(&frame_with(&[8, 0x80, 0x04, 2 << bit, 0]), 100).unwrap();
         assert_eq!(frames[0].packet.header.health, health);
     }
 }
@@ -130,7 +135,7 @@ fn invalid_frame_is_rejected_with_its_reason() {
         // An unknown type, a missing difference, 256 connected voters, and invalid protobuf.
         (frame_with(&[19, 0, 0]), FrameError::Undecodable),
         (frame_with(&[8, 0, 1]), FrameError::Undecodable),
-        (frame_with(&[8, 0x80, 0x04, 0x80, 0x04, 0]), FrameError::Undecodable),
+        (frame_with(&[8, 0x80, 0x08, 0x80, 0x04, 0]), FrameError::Undecodable),
         (frame_with(&[8, 0, 0, 0xff]), FrameError::Undecodable),
     ] {
         assert_eq!(decode(&bytes, 100), Err(error), "{bytes:?}");
@@ -174,7 +179,7 @@ prop_compose! {
             msg_type, term: n[12], log_term: n[13], commit: n[14], reject: is[10], reject_hint: n[15], context, entries,
             ..heartbeat(n[16], n[17], n[11])
         };
-        PeerFrame { boot: n[18], sequence: n[19], packet: Packet { header, message } }
+        PeerFrame { boot: n[18], sequence: n[19], other_sequence: n[20], packet: Packet { header, message } }
     }
 }
 

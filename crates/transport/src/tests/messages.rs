@@ -1,7 +1,10 @@
 //! Tests of messages between members.
 
 use super::*;
+use crate::StreamKind::{Control, Entries};
 use crate::connections::stream;
+use crate::connections::stream::progress::StreamProgress;
+use crate::protocol::frame::PeerFrame;
 use crate::state::peer;
 
 #[tokio::test]
@@ -40,14 +43,15 @@ async fn appends_arrive_in_order_and_once() {
 
 /// The reader of the stream stalls, so that appends wait in the outbox when the heartbeat is sent.
 #[tokio::test]
-async fn heartbeat_overtakes_appends_on_the_stream() {
+async fn heartbeat_overtakes_appends_in_version_7() {
     let mut one = Node::alone(1);
-    let two = identity(2, &dead_url());
-    let mut body = call(&one.url, two.request(Method::GET, STREAM, MemberId(1), Bytes::new())).await.into_body();
+    let mut request = identity(2, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
+    request.headers_mut().insert("x-raft-newest-version", 7.into());
+    let mut body = call(&one.url, request).await.into_body();
     one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: MemberId(2) }).then_some(())).await;
     one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.send(vec![heartbeat(1, 2, 0)]);
-    let (mut decoder, mut types) = (FrameDecoder::new(8), Vec::new());
+    let (mut decoder, mut types) = (FrameDecoder::new(7), Vec::new());
     while types.len() < 26 {
         let chunk = timeout(DEADLINE, body.frame()).await.unwrap().unwrap().unwrap();
         decoder.push(chunk.into_data().unwrap());
@@ -59,6 +63,75 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
     assert!(appends < 20, "the heartbeat arrived after {appends} appends");
 }
 
+/// The peer reads only the start of the entry stream.
+#[tokio::test]
+async fn heartbeat_does_not_wait_behind_sent_appends() {
+    let one = Node::alone(1);
+    let two = identity(2, &dead_url());
+    let mut control = call(&one.url, two.request(Method::GET, STREAM, MemberId(1), Bytes::new())).await;
+    let mut entries = call(&one.url, two.request(Method::GET, ENTRY_STREAM, MemberId(1), Bytes::new())).await;
+    one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
+    while timeout(DEADLINE, entries.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap().len() < 100 {}
+    one.send(vec![heartbeat(1, 2, 0)]);
+    let mut decoder = FrameDecoder::new(8);
+    let first = loop {
+        decoder.push(timeout(DEADLINE, control.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap());
+        if let Some(frame) = decoder.next().unwrap() {
+            break frame;
+        }
+    };
+    assert_eq!(first.packet.message, heartbeat(1, 2, 0));
+    assert_eq!(first.other_sequence, first.sequence - 1);
+}
+
+/// A long message arrives in parts on one stream, and later messages on the other.
+#[tokio::test(start_paused = true)]
+async fn stalled_stream_stops_the_other() {
+    for slow in StreamKind::ALL {
+        let (events, mut received) = mpsc::channel(100);
+        let reader = Shared::new(settings(2, 1, &dead_url(), Arc::new(NoSnapshots)), events, CancellationToken::new());
+        let (sender, progress) = (quiet_peer(1), StreamProgress::new(STREAM_SILENCE_MAX));
+        let (mut slow_link, slow_body) = http_body_util::Channel::<Bytes>::new(1);
+        let (mut fast_link, fast_body) = http_body_util::Channel::<Bytes>::new(1);
+        let read = async |kind, body| {
+            let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
+            stream::receive::read_frames(&reader, &sender, kind, 8, &progress, body, connection).await
+        };
+        let encode = |encoder: &mut FrameEncoder, sequence, other_sequence| {
+            let (mut bytes, packet) = (bytes::BytesMut::new(), append(1, 2, sequence, 100).into());
+            encoder.encode(&mut bytes, PeerFrame { boot: 1, sequence, other_sequence, packet });
+            bytes.freeze()
+        };
+        let mut delivered_within = async |time| {
+            tokio::time::sleep(time).await;
+            let index = |event| if let PeerEvent::Message(packet) = event { Some(packet.message.index) } else { None };
+            Vec::from_iter(std::iter::from_fn(|| received.try_recv().ok()).filter_map(index))
+        };
+        let story = async {
+            let (mut long, mut encoder) = (encode(&mut FrameEncoder::new(8), 1, 0), FrameEncoder::new(8));
+            let (moment, second) = (Duration::from_millis(1), Duration::from_secs(1));
+            fast_link.send_data(encode(&mut encoder, 2, 1)).await.unwrap();
+            assert_eq!(delivered_within(second).await, [0; 0], "no byte of message 1 has arrived");
+            slow_link.send_data(long.split_to(10)).await.unwrap();
+            assert_eq!(delivered_within(STREAM_SILENCE_MAX / 2).await, [2]);
+            fast_link.send_data(encode(&mut encoder, 3, 1)).await.unwrap();
+            assert_eq!(delivered_within(STREAM_SILENCE_MAX / 2).await, [3], "the other stream advances");
+            fast_link.send_data(encode(&mut encoder, 4, 1)).await.unwrap();
+            assert_eq!(delivered_within(second).await, [0; 0], "it has stalled again");
+            slow_link.send_data(long).await.unwrap();
+            assert_eq!(delivered_within(second).await, [1, 4]);
+            fast_link.send_data(encode(&mut encoder, 5, 1)).await.unwrap();
+            assert_eq!(delivered_within(moment).await, [5], "it is idle");
+        };
+        tokio::select! {
+            biased;
+            why = read(slow, slow_body) => panic!("{why}"),
+            why = read(slow.other(), fast_body) => panic!("{why}"),
+            () = story => {}
+        }
+    }
+}
+
 /// The test shares the transport's thread, so the messages stay queued until it awaits.
 #[tokio::test]
 async fn former_leader_drops_its_queued_appends() {
@@ -67,9 +140,9 @@ async fn former_leader_drops_its_queued_appends() {
         one.send(vec![append(1, 2, index, 100), heartbeat(1, 2, index)]);
         one.transport.set_leader(MemberId::from_optional(leader));
     }
-    for expected in [heartbeat(1, 2, 1), heartbeat(1, 2, 2), heartbeat(1, 2, 3), append(1, 2, 3, 100)] {
-        assert_eq!(two.message().await, expected);
-    }
+    let mut received = [two.message().await, two.message().await, two.message().await, two.message().await];
+    received.sort_by_key(StreamKind::of);
+    assert_eq!(received, [heartbeat(1, 2, 1), heartbeat(1, 2, 2), heartbeat(1, 2, 3), append(1, 2, 3, 100)]);
     assert_eq!(one.transport.supervisor.peer(MemberId(2)).unwrap().outbox.queued(), (0, 0));
 }
 
@@ -167,7 +240,19 @@ fn shared(id: u64) -> Arc<Shared> {
 
 /// Returns what member `id` sends to `peer`.
 fn stream_of(id: u64, peer: &Arc<peer::Peer>) -> stream::send::MessageStream {
-    stream::send::MessageStream::attach(shared(id), peer.clone(), 8, CancellationToken::new())
+    stream::send::MessageStream::attach(shared(id), peer.clone(), Control, 8, CancellationToken::new())
+}
+
+/// Reads a control stream that has no entry stream beside it.
+async fn read_alone(
+    reader: &Shared,
+    peer: &peer::Peer,
+    version: u64,
+    body: impl hyper::body::Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
+) -> String {
+    let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
+    let progress = StreamProgress::new(STREAM_SILENCE_MAX);
+    stream::receive::read_frames(reader, peer, Control, version, &progress, body, connection).await
 }
 
 fn quiet_peer(id: u64) -> Arc<peer::Peer> {
@@ -196,13 +281,14 @@ async fn silent_stream_sends_keep_alives() {
 #[tokio::test(start_paused = true)]
 async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
-    let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), 8, connection.clone());
+    let _control = stream_of(1, &peer);
+    let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), Entries, 8, connection.clone());
     peer.outbox.push(std::iter::once(append(1, 2, 7, 1 << 20).into()));
     let (mut decoder, start) = (FrameDecoder::new(8), tokio::time::Instant::now());
     while decoder.next().unwrap().is_none() {
         decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
         tokio::time::advance(Duration::from_secs(2)).await;
-        peer.outbox.push(std::iter::once(heartbeat(1, 2, 1).into()));
+        peer.outbox.push(std::iter::once(append(1, 2, 8, 1).into()));
     }
     assert!(start.elapsed() > Duration::from_secs(30) && !connection.is_cancelled());
 }
@@ -221,9 +307,8 @@ async fn slowly_arriving_message_is_reported() {
             link.send_data(vec![*byte].into()).await.unwrap();
         }
     };
-    let (sender, connection) =
-        (quiet_peer(1), std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>())));
-    tokio::join!(sending, stream::receive::read_frames(&reader, &sender, 7, body, connection));
+    let sender = quiet_peer(1);
+    tokio::join!(sending, read_alone(&reader, &sender, 7, body));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
     assert_eq!(
         reports.filter(|event| matches!(event, PeerEvent::PartialMessage { peer: MemberId(1) })).count(),
@@ -236,9 +321,8 @@ async fn slowly_arriving_message_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn stream_without_messages_stays_open() {
     let (one, two) = (quiet_peer(1), quiet_peer(2));
-    let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
     let reader = shared(2);
-    let reading = stream::receive::read_frames(&reader, &one, 8, stream_of(1, &two), connection);
+    let reading = read_alone(&reader, &one, 8, stream_of(1, &two));
     assert!(timeout(Duration::from_secs(3600), reading).await.is_err(), "the reader closed the stream");
 }
 
@@ -249,9 +333,8 @@ async fn silence_timeout_grows_with_election_timeout() {
         settings.tls.timeout_scale = raftkv_net::TimeoutScale::new(Duration::from_millis(election_millis));
         let reader = Shared::new(settings, mpsc::channel(1).0, CancellationToken::new());
         let (_link, body) = http_body_util::Channel::<Bytes>::new(1);
-        let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
         let start = tokio::time::Instant::now();
-        stream::receive::read_frames(&reader, &quiet_peer(1), 8, body, connection).await;
+        read_alone(&reader, &quiet_peer(1), 8, body).await;
         assert_eq!(start.elapsed().as_secs(), seconds);
     }
 }
@@ -276,10 +359,14 @@ async fn busy_stream_sends_a_timing_each_second() {
 async fn keep_alives_measure_the_round_trip() {
     let read =
         async |reader: &Arc<Shared>, of_reader: &peer::Peer, writer: &Arc<Shared>, of_writer: &Arc<peer::Peer>| {
-            let body =
-                stream::send::MessageStream::attach(writer.clone(), of_writer.clone(), 8, CancellationToken::new());
-            let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
-            stream::receive::read_frames(reader, of_reader, 8, body, connection).await
+            let body = stream::send::MessageStream::attach(
+                writer.clone(),
+                of_writer.clone(),
+                Control,
+                8,
+                CancellationToken::new(),
+            );
+            read_alone(reader, of_reader, 8, body).await
         };
     let (one, two, of_one, of_two) = (shared(1), shared(2), quiet_peer(2), quiet_peer(1));
     let both = async { tokio::join!(read(&one, &of_one, &two, &of_two), read(&two, &of_two, &one, &of_one)) };

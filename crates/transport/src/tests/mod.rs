@@ -27,7 +27,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::protocol::handshake::{CALL, DISCOVERY, Incarnation, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM};
+use crate::protocol::handshake::{
+    CALL, DISCOVERY, ENTRY_STREAM, Incarnation, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM,
+};
 use crate::protocol::version_7::encode;
 use crate::requests::call::CALL_BYTES_MAX;
 

@@ -56,6 +56,43 @@ async fn peer_of_version_7_gets_the_fixed_host() {
     }
 }
 
+const VERSION_8: &str = "200 OK\r\nX-Raft-Version: 8\r\nX-Raft-Newest-Version: 8\r\nX-Raft-Profile: {}";
+
+fn heartbeat_frame(index: u64) -> bytes::BytesMut {
+    let (mut bytes, packet) = (bytes::BytesMut::new(), heartbeat(2, 1, index).into());
+    FrameEncoder::new(8).encode(&mut bytes, frame::PeerFrame { boot: 1, sequence: index, other_sequence: 0, packet });
+    bytes
+}
+
+/// A proxy passes only one path at first. The member must not follow a leader without its entries.
+#[tokio::test]
+async fn control_stream_alone_delivers_nothing() {
+    let (listener, url) = listen();
+    let mut one = Node::alone(1);
+    one.set_peers(vec![member(2, &url)]);
+    let mut connections = Vec::new();
+    for (index, status) in [(1, "404 Not Found"), (2, VERSION_8)] {
+        let (mut control, _) = respond(&listener, "GET /raft/stream/message", VERSION_8).await;
+        control.write_all(&heartbeat_frame(index)).await.unwrap();
+        let (entries, host) = respond(&listener, "GET /raft/stream/entries", status).await;
+        assert_eq!(host, url.authority());
+        connections.extend([control, entries]);
+    }
+    assert_eq!(one.message().await.index, 2);
+}
+
+/// The peer has stopped, and the end of its control stream arrives first.
+#[tokio::test]
+async fn last_message_on_the_other_stream_arrives() {
+    let (listener, url) = listen();
+    let mut one = Node::alone(1);
+    one.set_peers(vec![member(2, &url)]);
+    drop(respond(&listener, "GET /raft/stream/message", VERSION_8).await);
+    let (mut entries, _) = respond(&listener, "GET /raft/stream/entries", VERSION_8).await;
+    entries.write_all(&heartbeat_frame(1)).await.unwrap();
+    assert_eq!(one.message().await.index, 1);
+}
+
 #[tokio::test]
 async fn invitation_falls_back_to_the_fixed_host() {
     let (listener, url) = listen();

@@ -1,4 +1,4 @@
-//! The receiving end of a stream: a task that keeps it open and reads the peer's messages.
+//! The receiving end of the streams: a task that keeps both open and reads the peer's messages.
 //!
 //! A *stream* is an endless HTTP response with a peer's raft messages, one per frame. The
 //! supervisor runs [`keep_open`] for each peer.
@@ -10,23 +10,29 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::{Fuse, FutureExt, TryFutureExt};
-use http_body_util::BodyExt;
-use hyper::body::Body;
+use futures_util::future::{Fuse, FutureExt, TryFutureExt, select};
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Incoming};
+use hyper::client::conn::http1;
 use hyper::{Method, Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use raftkv_cluster::MemberId;
 use raftkv_net::{Connection, Port};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::progress::StreamProgress;
 use super::reconnect::Reconnect;
-use crate::connections::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
+use crate::connections::dial::{
+    connect_on, describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure,
+};
 use crate::connections::exchange::{trusted_rejection, verify_response};
 use crate::connections::reverse;
 use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::{STREAM, set_host, version};
+use crate::protocol::handshake::{set_host, version};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
+use crate::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
 use crate::protocol::version_7;
 use crate::state::peer::{HostHeader, Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
@@ -38,7 +44,7 @@ const PARTIAL_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// A peer that the log does not list is dropped after this time without a stream.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Keeps the stream of a peer's messages open.
+/// Keeps the streams of a peer's messages open.
 ///
 /// Returns only to give up on a peer that the log does not list: its stream has been closed for
 /// [`UNLISTED_TIMEOUT`], and it does not read this member's stream either.
@@ -132,7 +138,68 @@ async fn dial_and_read(shared: &Shared, peer: &Peer, host: HostHeader) -> Ended 
     }
 }
 
-/// Requests the peer's stream on `connection`, and reads it until it ends.
+/// A stream that the peer has accepted.
+struct OpenStream {
+    body: Incoming,
+    /// The reading task drives the connection itself. With a task for the connection, each message
+    /// would wake two tasks.
+    connection: Pin<Box<Fuse<http1::Connection<TokioIo<Connection>, Full<Bytes>>>>>,
+    version: u64,
+    /// The peer's leader, if it knows one.
+    leader: Option<MemberId>,
+}
+
+/// Requests one of the peer's streams on `connection`.
+async fn open(
+    shared: &Shared,
+    peer: &Peer,
+    kind: StreamKind,
+    connection: Connection,
+    host: HostHeader,
+) -> Result<OpenStream, Ended> {
+    let not_opened = |error: &str| Ended::NotOpened(format!("cannot open the raft stream: {error}"));
+    let (mut sender, connection) = handshake(connection).await.map_err(|error| not_opened(&error.to_string()))?;
+    let mut connection = Box::pin(connection.fuse());
+    let mut request = shared.identity.request(Method::GET, kind.path(), peer.id, Bytes::new());
+    if host == HostHeader::Url
+        && let Some(url) = peer.url()
+    {
+        set_host(request.headers_mut(), &url);
+    }
+    let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
+    let response = timeout(shared.io_timeout(), peer.unless_restarted(opening)).await;
+    let response = response.map_err(|_| not_opened("timed out"))?.flatten().map_err(|error| not_opened(&error))?;
+
+    let may_reject_host = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
+    if host == HostHeader::Url && may_reject_host && version_7::may_be_responder(response.headers()) {
+        return Err(Ended::MayNeedFixedHost);
+    }
+    let leader = check_stream_response(shared, peer, &response).await?;
+    Ok(OpenStream { version: version(response.headers()), body: response.into_body(), connection, leader })
+}
+
+/// Opens the control stream on `connection`, and then the entry stream on the same route, unless
+/// the peer's version has none.
+async fn open_both(
+    shared: &Shared,
+    peer: &Peer,
+    connection: Connection,
+    route: PeerRoute,
+    host: HostHeader,
+) -> Result<(OpenStream, Option<OpenStream>), Ended> {
+    let control = open(shared, peer, StreamKind::Control, connection, host).await?;
+    if control.version == version_7::VERSION {
+        return Ok((control, None));
+    }
+    let connection = connect_on(&shared.tls, peer, route).await;
+    let connection = connection.map_err(|error| Ended::NotOpened(format!("cannot open the entry stream: {error}")))?;
+    Ok((control, Some(open(shared, peer, StreamKind::Entries, connection, host).await?)))
+}
+
+/// Opens the peer's streams, and reads them until one ends.
+///
+/// The node gets no message until both are open. Otherwise it could follow a leader whose entries
+/// it cannot receive.
 async fn open_and_read(
     shared: &Shared,
     peer: &Peer,
@@ -140,41 +207,17 @@ async fn open_and_read(
     route: PeerRoute,
     host: HostHeader,
 ) -> Ended {
-    let (mut sender, connection) = match handshake(connection).await {
-        Ok(connected) => connected,
-        Err(error) => return Ended::NotOpened(error.to_string()),
-    };
-    // This task drives the connection itself. With a task for the connection, each message would
-    // wake two tasks.
-    let mut connection = pin!(connection.fuse());
-    let mut request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
-    if host == HostHeader::Url
-        && let Some(url) = peer.url()
-    {
-        set_host(request.headers_mut(), &url);
-    }
-    let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
-    let response = match timeout(shared.io_timeout(), peer.unless_restarted(opening)).await.map(Result::flatten) {
-        Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Ended::NotOpened(format!("cannot open the raft stream: {error}")),
-        Err(_) => return Ended::NotOpened("cannot open the raft stream: timed out".to_owned()),
-    };
-
-    let may_reject_host = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
-    if host == HostHeader::Url && may_reject_host && version_7::may_be_responder(response.headers()) {
-        return Ended::MayNeedFixedHost;
-    }
-    let leader = match check_stream_response(shared, peer, &response).await {
-        Ok(leader) => leader,
+    // Without the boxes, this task's future would overflow the stack of a debug build.
+    let (control, entries) = match Box::pin(open_both(shared, peer, connection, route, host)).await {
+        Ok(streams) => streams,
         Err(ended) => return ended,
     };
-
     peer.set_host(host);
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
-    shared.events.send(PeerEvent::Accepted { peer: peer.id, leader }).await;
+    shared.events.send(PeerEvent::Accepted { peer: peer.id, leader: control.leader }).await;
 
-    let reading = read_frames(shared, peer, version(response.headers()), response.into_body(), connection);
+    let reading = Box::pin(read_both(shared, peer, control, entries));
     let reading = peer.unless_restarted(reading).map(|(Ok(why) | Err(why))| why);
     // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
     Ended::Broken(match route {
@@ -192,6 +235,22 @@ async fn open_and_read(
             reading.await
         }
     })
+}
+
+/// Reads the open streams of a peer. Returns why the first one ended.
+async fn read_both(shared: &Shared, peer: &Peer, control: OpenStream, entries: Option<OpenStream>) -> String {
+    let silence_max = shared.tls.timeout_scale.apply(STREAM_SILENCE_MAX);
+    let progress = &StreamProgress::new(silence_max);
+    let read = |kind, OpenStream { body, mut connection, version, .. }| async move {
+        read_frames(shared, peer, kind, version, progress, body, connection.as_mut()).await
+    };
+    let control = pin!(read(StreamKind::Control, control));
+    let Some(entries) = entries else { return control.await };
+    let entries = pin!(read(StreamKind::Entries, entries));
+    let (why, other) = select(control, entries).await.factor_first();
+    // A peer that stops closes both streams, and its last messages may be on the other one.
+    drop(timeout(silence_max, other).await);
+    why
 }
 
 /// Checks that the expected peer has accepted the stream request. Returns the ID of the peer's
@@ -234,7 +293,9 @@ async fn check_stream_response<T>(
 pub async fn read_frames(
     shared: &Shared,
     peer: &Peer,
+    kind: StreamKind,
     version: u64,
+    progress: &StreamProgress,
     body: impl Body<Data = Bytes, Error: Display> + Unpin,
     mut connection: Pin<&mut Fuse<impl Future>>,
 ) -> String {
@@ -243,6 +304,7 @@ pub async fn read_frames(
     let io_timeout = shared.io_timeout();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
+    let mut sequence = 0;
     let mut deadline = pin!(sleep_until(last_read + io_timeout));
     loop {
         let part = tokio::select! {
@@ -268,11 +330,22 @@ pub async fn read_frames(
 
         peer.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);
-        if let Err(error) = deliver_frames(shared, peer, &mut decoder, &mut last_event).await {
+        progress.record(kind, sequence);
+        let delivering = async {
+            while let Some(frame) = decoder.next()? {
+                progress.wait_while_stalled(kind.other(), frame.other_sequence).await;
+                sequence = frame.sequence;
+                shared.deliver(peer, kind, frame).await?;
+                progress.record(kind, sequence);
+                last_event = Instant::now();
+            }
+            Ok::<_, FrameError>(())
+        };
+        if let Err(error) = delivering.await {
             shared.count_rejected(error.code());
             return format!("closed the raft stream: {error}");
         }
-        if let Some(timing) = decoder.take_timing() {
+        if let Some(timing) = decoder.take_timing().filter(|_| kind == StreamKind::Control) {
             let round_trip = peer.timings.lock().receive(timing, shared.uptime());
             if let Some(round_trip) = round_trip {
                 peer.record_round_trip(round_trip, &shared.metrics);
@@ -286,18 +359,4 @@ pub async fn read_frames(
         // Set after delivery, so that a slow node does not make the peer time out.
         last_read = Instant::now();
     }
-}
-
-/// Delivers the complete frames in the decoder, and sets `last_event` after each.
-async fn deliver_frames(
-    shared: &Shared,
-    peer: &Peer,
-    decoder: &mut FrameDecoder,
-    last_event: &mut Instant,
-) -> Result<(), FrameError> {
-    while let Some(frame) = decoder.next()? {
-        shared.deliver(peer, frame).await?;
-        *last_event = Instant::now();
-    }
-    Ok(())
 }

@@ -17,14 +17,16 @@ use tokio_util::sync::CancellationToken;
 use crate::connections::probe;
 use crate::protocol::codec::FrameEncoder;
 use crate::protocol::frame::PeerFrame;
-use crate::state::outbox::TakenMessages;
+use crate::protocol::stream_kind::StreamKind;
+use crate::protocol::version_8::Timing;
+use crate::state::outbox::{StreamId, TakenMessages};
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
 /// An idle stream sends a keep-alive at this interval. The reader times out after at least 5 s,
 /// so it tolerates two late ones.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1500);
-/// A busy stream sends a timing frame with its next messages after this time.
+/// A busy control stream sends a timing frame with its next messages after this time.
 const TIMING_INTERVAL: Duration = Duration::from_secs(1);
 /// Frames are sent in chunks of at most this size, so that the outbox can distinguish a slow
 /// connection from a stalled one.
@@ -34,8 +36,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub struct MessageStream {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
-    /// The stream's number in the outbox, which serves only the newest.
-    generation: u64,
+    id: StreamId,
     encoder: FrameEncoder,
     /// Encoded frames that are not sent yet.
     buffer: BytesMut,
@@ -45,40 +46,46 @@ pub struct MessageStream {
 }
 
 impl MessageStream {
-    /// Creates the stream for a peer's messages, and closes the peer's earlier stream.
+    /// Creates a stream for a peer's messages. A control stream closes the peer's earlier streams.
     ///
     /// Cancelling `connection` closes the connection that carries the stream.
-    pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, version: u64, connection: CancellationToken) -> Self {
+    pub fn attach(
+        shared: Arc<Shared>,
+        peer: Arc<Peer>,
+        kind: StreamKind,
+        version: u64,
+        connection: CancellationToken,
+    ) -> Self {
         *peer.version.lock() = version;
-        let generation = peer.outbox.attach(connection, shared.io_timeout());
+        let id = peer.outbox.attach(kind, version, connection, shared.io_timeout());
         let buffer = BytesMut::with_capacity(BLOCK_BYTES);
         let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
         let encoder = FrameEncoder::new(version);
         let now = Instant::now();
-        MessageStream { shared, peer, generation, encoder, buffer, last_write: now, last_timing: now, keep_alive }
+        MessageStream { shared, peer, id, encoder, buffer, last_write: now, last_timing: now, keep_alive }
     }
 
     /// Returns the next bytes to send, or `None` if the outbox no longer serves this stream.
     fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.buffer.is_empty() {
-            match self.peer.outbox.take(self.generation, context.waker()) {
+            match self.peer.outbox.take(self.id, context.waker()) {
                 TakenMessages::Detached => return Poll::Ready(None),
                 TakenMessages::Nothing => {
                     ready!(self.poll_keep_alive(context));
                     self.encode_timing();
                 }
-                TakenMessages::Messages { sequence, messages } => {
-                    if self.last_timing.elapsed() >= TIMING_INTERVAL {
+                TakenMessages::Messages { sequence, other_sequence, messages } => {
+                    if self.id.kind == StreamKind::Control && self.last_timing.elapsed() >= TIMING_INTERVAL {
                         self.encode_timing();
                     }
                     let boot = self.shared.identity.boot();
                     for (sequence, packet) in (sequence..).zip(messages) {
-                        self.encoder.encode(&mut self.buffer, PeerFrame { boot, sequence, packet });
+                        self.encoder.encode(&mut self.buffer, PeerFrame { boot, sequence, other_sequence, packet });
                     }
                 }
             }
         } else {
-            let is_attached = self.peer.outbox.record_progress(self.generation);
+            let is_attached = self.peer.outbox.record_progress(self.id);
             if !is_attached {
                 return Poll::Ready(None);
             }
@@ -89,7 +96,11 @@ impl MessageStream {
 
     fn encode_timing(&mut self) {
         self.last_timing = Instant::now();
-        let timing = self.peer.timings.lock().next(self.shared.uptime(), probe::digest(&self.shared));
+        let timing = match self.id.kind {
+            StreamKind::Control => self.peer.timings.lock().next(self.shared.uptime(), probe::digest(&self.shared)),
+            // Only a keep-alive. A round trip would include the wait behind entries.
+            StreamKind::Entries => Timing::default(),
+        };
         self.encoder.encode_timing(&mut self.buffer, timing);
     }
 
@@ -122,7 +133,7 @@ impl Body for MessageStream {
 
 impl Drop for MessageStream {
     fn drop(&mut self) {
-        if let Some(dropped) = self.peer.outbox.detach(self.generation) {
+        if let Some(dropped) = self.peer.outbox.detach(self.id) {
             self.shared.record_dropped(&self.peer, dropped);
             // Messages that left the outbox may be lost in the connection. Report that even if none
             // was dropped here.
