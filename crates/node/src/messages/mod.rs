@@ -56,6 +56,10 @@ impl<A: Send + 'static> Node<A> {
             if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {
                 raft_rs::tag_watchers(&mut message);
             }
+            // The receiver would ignore the time and the hashes.
+            if message.get_msg_type() == MessageType::MsgPropose {
+                return Packet { header: MessageHeader { time: None, hashes: None, ..header }, message };
+            }
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
             let previous_log_hash = if is_append { self.core.previous_log_hash(&message) } else { None };

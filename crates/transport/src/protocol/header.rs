@@ -65,7 +65,7 @@ pub struct DiskLatency {
 }
 
 /// The hashes of a member's log and state after the applied entry at `index`.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Hashes {
     pub index: u64,
     pub log: u64,

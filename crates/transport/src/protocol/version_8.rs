@@ -69,6 +69,9 @@ pub struct StreamHistory {
     timing: [u64; 3],
     sender: SenderFields,
     messages: [MessageFields; MESSAGE_TYPES],
+    /// The encoder's last time and hashes. A frame without them repeats these, which costs nothing.
+    time: Timestamp,
+    hashes: Hashes,
     /// The encoder's buffer for the type and the changes of a frame.
     changes: Vec<u8>,
 }
@@ -79,7 +82,7 @@ impl StreamHistory {
     /// Panics if the message is too large. The node limits the size of its messages.
     pub fn encode(&mut self, buffer: &mut BytesMut, mut frame: PeerFrame) {
         let msg_type = mem::take(&mut frame.packet.message.msg_type);
-        let (sender, message) = take_fields(&mut frame);
+        let (sender, message) = take_fields(&mut frame, &mut self.time, &mut self.hashes);
         self.changes.push(msg_type as u8);
         put_changes(&mut self.changes, &mut self.sender, sender);
         put_changes(&mut self.changes, &mut self.messages[msg_type as usize], message);
@@ -149,28 +152,36 @@ pub fn read_length(bytes: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
 }
 
 /// Returns the numbers of a frame, and clears them in its message, so that protobuf omits them.
-fn take_fields(frame: &mut PeerFrame) -> (SenderFields, MessageFields) {
+fn take_fields(
+    frame: &mut PeerFrame,
+    last_time: &mut Timestamp,
+    last_hashes: &mut Hashes,
+) -> (SenderFields, MessageFields) {
     let Packet { header: MessageHeader { term, time, health, hashes, previous_log_hash }, message } = &mut frame.packet;
     let ReportedHealth { is_hung, is_full, has_apply_backlog, is_corrupt, is_slow, is_last_resort, .. } = *health;
-    // The context of a read is a request ID, of which usually only the counter changes.
-    let read = RequestId::from_bytes(&message.context);
-    if read.is_some() {
-        message.context = Bytes::new();
+    *last_time = time.unwrap_or(*last_time);
+    *last_hashes = hashes.unwrap_or(*last_hashes);
+    // The context of a read or of a forwarded write is a request ID, of which usually only the
+    // counter changes.
+    let context = first_context(message);
+    let request = RequestId::from_bytes(context);
+    if request.is_some() {
+        *context = Bytes::new();
     }
 
     let sender = [
         frame.sequence,
-        time.map_or(0, |time| time.clock_millis),
-        time.map_or(0, |time| time.unix_millis),
-        hashes.map_or(0, |hashes| hashes.index),
-        hashes.map_or(0, |hashes| hashes.log),
-        hashes.map_or(0, |hashes| hashes.state),
+        last_time.clock_millis,
+        last_time.unix_millis,
+        last_hashes.index,
+        last_hashes.log,
+        last_hashes.state,
         frame.other_sequence,
         health.disk_latency.map_or(0, |latency| latency.slowest_millis.into()),
         health.disk_latency.map_or(0, |latency| latency.median_millis.into()),
         pack_flags([is_hung, is_full, has_apply_backlog, is_corrupt, is_slow, is_last_resort]),
         health.connected_voters.into(),
-        hashes.map_or(0, |hashes| hashes.term),
+        last_hashes.term,
         *term,
         frame.boot,
         mem::take(&mut message.from),
@@ -181,22 +192,27 @@ fn take_fields(frame: &mut PeerFrame) -> (SenderFields, MessageFields) {
         mem::take(&mut message.index),
         mem::take(&mut message.commit),
         previous_log_hash.unwrap_or(0),
-        pack_flags([time.is_some(), hashes.is_some(), has_latency, previous_log_hash.is_some(), read.is_some()]),
-        read.map_or(0, |read| read.counter),
+        pack_flags([time.is_some(), hashes.is_some(), has_latency, previous_log_hash.is_some(), request.is_some()]),
+        request.map_or(0, |request| request.counter),
         mem::take(&mut message.log_term),
         mem::take(&mut message.term),
-        read.map_or(0, |read| read.node.0),
-        read.map_or(0, |read| read.boot),
+        request.map_or(0, |request| request.node.0),
+        request.map_or(0, |request| request.boot),
     ];
     (sender, fields)
+}
+
+/// Returns the context of a message's first entry, or its own if it has no entries.
+fn first_context(message: &mut Message) -> &mut Bytes {
+    message.entries.first_mut().map_or(&mut message.context, |entry| &mut entry.context)
 }
 
 /// Reverses [`take_fields`]. Returns `None` if a number is out of range.
 fn restore_fields(sender: SenderFields, fields: MessageFields, mut message: Message) -> Option<PeerFrame> {
     let [sequence, clock_millis, unix_millis, applied, log, state, other_sequence, rest @ ..] = sender;
     let [slowest, median, health_flags, connected_voters, term_hash, sender_term, boot, from, to] = rest;
-    let [index, commit, previous_log_hash, present, counter, log_term, term, read_node, read_boot] = fields;
-    let [has_time, has_hashes, has_latency, has_previous_log_hash, has_read] = unpack_flags(present);
+    let [index, commit, previous_log_hash, present, counter, log_term, term, request_node, request_boot] = fields;
+    let [has_time, has_hashes, has_latency, has_previous_log_hash, has_request] = unpack_flags(present);
     let [is_hung, is_full, has_apply_backlog, is_corrupt, is_slow, is_last_resort] = unpack_flags(health_flags);
 
     let latency = DiskLatency { median_millis: median.try_into().ok()?, slowest_millis: slowest.try_into().ok()? };
@@ -217,9 +233,9 @@ fn restore_fields(sender: SenderFields, fields: MessageFields, mut message: Mess
         hashes: has_hashes.then_some(Hashes { index: applied, log, state, term: term_hash }),
         previous_log_hash: has_previous_log_hash.then_some(previous_log_hash),
     };
-    if has_read {
-        let read = RequestId { node: MemberId(read_node), boot: read_boot, counter };
-        message.context = Bytes::copy_from_slice(&read.to_bytes());
+    if has_request {
+        let request = RequestId { node: MemberId(request_node), boot: request_boot, counter };
+        *first_context(&mut message) = Bytes::copy_from_slice(&request.to_bytes());
     }
     let message = Message { from, to, index, commit, log_term, term, ..message };
     Some(PeerFrame { boot, sequence, other_sequence, packet: Packet { header, message } })

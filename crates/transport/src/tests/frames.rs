@@ -89,6 +89,24 @@ fn frames_have_the_documented_bytes() {
     assert_eq!(decode(&expected, 1), Ok(sample().to_vec()));
 }
 
+/// It has neither time nor hashes, and only the counter of its request ID changes.
+#[test]
+fn forwarded_write_adds_little_to_its_command() {
+    let [_, heartbeat, _] = sample();
+    let forwarded = |counter: u64| {
+        let mut frame = heartbeat.clone();
+        (frame.packet.header.time, frame.packet.header.hashes) = (None, None);
+        frame.packet.message = Message { msg_type: MessageType::MsgPropose, ..append(14, 15, 0, 0) };
+        frame.packet.message.entries[0] =
+            Entry { context: [22, 23, counter].map(u64::to_le_bytes).concat().into(), ..Entry::default() };
+        frame
+    };
+    let frames = [forwarded(1), heartbeat.clone(), forwarded(2)];
+    let encoded = encode_each(&frames);
+    assert_eq!(encoded[2][5..], [2, 0, 0x10, 2, 0x3a, 0], "type, no changes, the counter, and an empty entry");
+    assert_eq!(decode(&encoded.concat(), 100), Ok(frames.to_vec()));
+}
+
 #[test]
 fn health_flags_have_the_documented_order() {
     let none = ReportedHealth::default();
@@ -173,8 +191,9 @@ prop_compose! {
             hashes: is[8].then_some(Hashes { index: n[6], log: n[7], state: n[8], term: n[9] }),
             previous_log_hash: is[9].then_some(n[10]),
         };
-        let context = Vec::from_iter(n[20..].iter().flat_map(|n| n.to_le_bytes()).take(context_bytes)).into();
-        let entries = vec![Entry { index: n[11], data: vec![7; 100].into(), ..Entry::default() }; entries].into();
+        let context: Bytes = Vec::from_iter(n[20..].iter().flat_map(|n| n.to_le_bytes()).take(context_bytes)).into();
+        let entry = Entry { index: n[11], context: context.clone(), data: vec![7; 100].into(), ..Entry::default() };
+        let entries = vec![entry; entries].into();
         let message = Message {
             msg_type, term: n[12], log_term: n[13], commit: n[14], reject: is[10], reject_hint: n[15], context, entries,
             ..heartbeat(n[16], n[17], n[11])
