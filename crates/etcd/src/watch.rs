@@ -339,7 +339,8 @@ impl WatchStream {
     }
 
     /// Reads a watcher's next events. All events of a revision come in one response, or in
-    /// consecutive fragments if the client accepts them.
+    /// consecutive fragments if the client accepts them. As in etcd, revisions share a response only
+    /// if the watcher has fallen behind, because some clients read only the first event.
     async fn read(&mut self, id: i64) -> Result<Option<WatchResponse>, Status> {
         let watch = self.watches.get_mut(&id).expect("the caller has found it");
         let was_fragmented = self.fragmented.take().is_some();
@@ -358,7 +359,7 @@ impl WatchStream {
         let mut bytes = 0;
         loop {
             watch.watcher.wait_for_turn().await;
-            let found = match watch.watcher.read_until(revision_max) {
+            let found = match watch.watcher.read_revision(revision_max) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
                 Err(ApplyError::Denied(denial @ (Denial::NoCredentials | Denial::InvalidCredentials))) => {

@@ -48,6 +48,9 @@ const CHANGES_MAX: Threshold = Threshold { normal: 1000, tiny: 3 };
 /// A read stops once the total size of its events reaches this limit.
 const EVENTS_BYTES_MAX: Threshold = Threshold { normal: 64 << 10, tiny: 8 };
 
+/// A watcher has fallen behind if this many revisions follow its next event.
+const BEHIND_REVISIONS: u64 = 1000;
+
 /// The pacer's cost for reading one change, which takes about as long as sending this many bytes.
 const CHANGE_BYTES: usize = 64;
 
@@ -583,6 +586,16 @@ impl Watcher {
 
     /// Like [`Watcher::read`], but returns no events after revision `last`.
     pub fn read_until(&mut self, last: u64) -> Result<Events, ApplyError> {
+        self.read_changes(last, false)
+    }
+
+    /// Like [`Watcher::read_until`], but returns the events of only one revision, unless the watcher
+    /// has fallen behind.
+    pub fn read_revision(&mut self, last: u64) -> Result<Events, ApplyError> {
+        self.read_changes(last, true)
+    }
+
+    fn read_changes(&mut self, mut last: u64, is_one_revision: bool) -> Result<Events, ApplyError> {
         self.check_start()?;
         self.skip_unrelated_changes();
 
@@ -591,6 +604,7 @@ impl Watcher {
         let mut read = 0;
         let (scan, revision) = self.log.read_stale(|store| {
             self.caller.authorize_at(store, Requirement::Read(&self.keys))?;
+            let newest = store.summary().revision;
             let mut scan = scan(store, &mut self.next, |change, number| {
                 if read >= CHANGES_MAX.get() || bytes >= EVENTS_BYTES_MAX.get() || change.revision > last {
                     return false;
@@ -600,6 +614,9 @@ impl Watcher {
                     let event = event(change, number);
                     bytes += event.size_bytes();
                     events.push(event);
+                    if is_one_revision && change.revision + BEHIND_REVISIONS > newest {
+                        last = change.revision;
+                    }
                 }
                 true
             });
@@ -612,7 +629,7 @@ impl Watcher {
                 }
                 self.next = next;
             }
-            Ok::<_, ApplyError>((scan, store.summary().revision))
+            Ok::<_, ApplyError>((scan, newest))
         })?;
 
         let examined = if scan == ScanEnd::Gap { CHANGES_MAX.get() } else { read };
