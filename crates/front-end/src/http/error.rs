@@ -220,14 +220,14 @@ impl ApiError {
     pub fn raw(&self) -> String {
         let line = self.line();
         let mut raw = format!(
-            "HTTP/1.1 {}\r\ncontent-type: text/plain; charset=utf-8\r\nx-content-type-options: nosniff\r\n\
-             cache-control: no-store\r\nconnection: close\r\ncontent-length: {}\r\n{X_ERROR_CODE}: {}\r\n",
+            "HTTP/1.1 {}\r\nContent-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\n\
+             Cache-Control: no-store\r\nConnection: close\r\nContent-Length: {}\r\nX-Error-Code: {}\r\n",
             self.status,
             line.len(),
             self.code()
         );
         if self.retries {
-            raw += "retry-after: 1\r\n";
+            raw += "Retry-After: 1\r\n";
         }
         raw + "\r\n" + &line
     }

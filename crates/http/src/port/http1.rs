@@ -131,6 +131,8 @@ fn hyper_settings(header_timeout: Duration) -> Builder {
         .keep_alive(true)
         // A client that half-closes after its request (`nc`, HTTP/1.0) still gets the response.
         .half_close(true)
+        // Some clients of etcd recognize `Content-Length` only in this spelling.
+        .title_case_headers(true)
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout)
         .max_header_size(HEAD_BYTES_MAX)

@@ -42,6 +42,7 @@ impl Protocol for MetricsPort {
         });
         let served = Builder::new()
             .half_close(true)
+            .title_case_headers(true)
             .timer(TokioTimer::new())
             .header_read_timeout(api.limits.header_timeout)
             .max_buf_size(BUFFER_BYTES_MAX)

@@ -37,7 +37,7 @@ impl Protocol for Starting {
         match timeout(REQUEST_TIMEOUT, connection.read_ahead()).await {
             // A supervisor must not restart a member that is only waiting.
             Ok(Ok(request)) if request.starts_with(b"GET /livez") => {
-                connection.finish(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 3\r\n\r\nok\n").await;
+                connection.finish(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 3\r\n\r\nok\n").await;
             }
             // Without a handshake, a gRPC balancer skips this member.
             Ok(Ok(first)) if WireProtocol::of(first) == Some(WireProtocol::Http2) => {
@@ -46,7 +46,7 @@ impl Protocol for Starting {
             // A browser's `EventSource` would never reconnect after a 503.
             Ok(Ok(request)) if String::from_utf8_lossy(request).contains(": text/event-stream\r\n") => {
                 let head =
-                    "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream; charset=utf-8\r\n\r\n";
+                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: text/event-stream; charset=utf-8\r\n\r\n";
                 connection.finish([head, RECONNECT].concat().as_bytes()).await;
             }
             _ => {

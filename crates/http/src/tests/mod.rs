@@ -422,8 +422,12 @@ pub struct Received {
 }
 
 impl Received {
+    /// Returns a header's value. Like some clients of etcd, it finds `content-length` only if the
+    /// server spells it `Content-Length`.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+        let words = name.split('-').map(|word| word[..1].to_uppercase() + &word[1..]);
+        let name = Vec::from_iter(words).join("-");
+        self.headers.iter().find_map(|line| line.strip_prefix(&name)?.strip_prefix(": "))
     }
 
     pub fn text(&self) -> &str {

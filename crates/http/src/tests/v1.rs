@@ -220,7 +220,7 @@ async fn pages_show_one_revision() {
     client.send(request_with("GET", "kv?keys_only", "accept: application/x-ndjson\r\n", "")).await;
     let lines = client.read_until("\r\n0\r\n\r\n").await;
     assert_eq!(lines.matches("{\"key").count(), 5, "{lines}");
-    for header in ["x-accel-buffering: no", "cache-control: no-store, no-transform", "transfer-encoding: chunked"] {
+    for header in ["X-Accel-Buffering: no", "Cache-Control: no-store, no-transform", "Transfer-Encoding: chunked"] {
         assert!(lines.contains(header), "{lines}");
     }
     assert_eq!(client.json("GET", "kv?start=b&end=d&count_only", "").await["count"], 2);

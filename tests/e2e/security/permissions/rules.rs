@@ -75,7 +75,7 @@ fn every_http_route_has_an_access_rule() {
         let (method, path) = route.split_once(' ').unwrap();
         secured.client(0, user).stream(method, &format!("{path}{query}"), body).head
     };
-    let is_challenge = |head: String| head.starts_with("HTTP/1.1 401") && head.contains("www-authenticate: Basic");
+    let is_challenge = |head: String| head.starts_with("HTTP/1.1 401") && head.contains("Www-Authenticate: Basic");
     assert_eq!(usable(&routes, |route| is_challenge(status(User::Anonymous, route))), ANONYMOUS.into());
     let for_users = usable(&routes, |route| status(NOBODY, route).starts_with("HTTP/1.1 403"));
     assert_eq!(for_users, BTreeSet::from_iter(ANONYMOUS.into_iter().chain(ANY_USER)));
