@@ -9,7 +9,7 @@ use std::pin::pin;
 
 use async_stream::{stream, try_stream};
 use bytes::Bytes;
-use futures_util::stream::{Stream, StreamExt, empty};
+use futures_util::stream::{Stream, StreamExt, TryStreamExt, empty};
 use prost::Message as _;
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_front_end::http::body::BufferedBody;
@@ -50,7 +50,11 @@ pub enum CallInput<'a> {
 /// The encoded result of a call.
 pub enum CallResponse {
     Response(Bytes),
-    /// A stream of responses, or the chunks of one long response.
+    /// One response of `size_bytes`, whose parts are encoded as the client reads them.
+    Long {
+        size_bytes: u64,
+        parts: Messages<Bytes>,
+    },
     Stream(Messages<Bytes>),
 }
 
@@ -89,10 +93,10 @@ impl GrpcCall<'_> {
             RangeResult { first, rest: None } => {
                 self.encoding.encode(&account, &first, false).map(CallResponse::Response)
             }
-            RangeResult { first, rest: Some(rest) } => Ok(CallResponse::Stream(match self.encoding {
-                Encoding::Grpc => long_grpc_range(first, rest).await?,
-                Encoding::Json => long_json_range(first, rest, account).boxed(),
-            })),
+            RangeResult { first, rest: Some(rest) } => match self.encoding {
+                Encoding::Grpc => long_grpc_range(first, rest).await,
+                Encoding::Json => long_json_range(first, rest, account).await,
+            },
         }
     }
 
@@ -198,9 +202,9 @@ async fn next_part(rest: &mut ListParts) -> Option<Result<RangeResponse, Status>
     Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
 }
 
-/// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their
+/// Returns one gRPC message in parts. Concatenated protobuf messages decode as one, with their
 /// lists joined. The length comes first, so the range is read twice.
-async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<Messages<Bytes>, Status> {
+async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<CallResponse, Status> {
     let mut length = first.encoded_len();
     let mut measured = rest.preview();
     while let Some(part) = next_part(&mut measured).await {
@@ -208,27 +212,35 @@ async fn long_grpc_range(first: RangeResponse, mut rest: ListParts) -> Result<Me
     }
     let length =
         u32::try_from(length).map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; set a limit"))?;
-    Ok(Box::pin(try_stream! {
-        yield [&grpc_prefix(length), &first.encode_to_vec()[..]].concat().into();
+    let prefix = grpc_prefix(length);
+    let parts = Box::pin(try_stream! {
+        yield [&prefix, &first.encode_to_vec()[..]].concat().into();
         while let Some(part) = next_part(&mut rest).await {
             let part = part?.encode_to_vec();
             yield part.into();
         }
-    }))
+    });
+    Ok(CallResponse::Long { size_bytes: prefix.len() as u64 + u64::from(length), parts })
 }
 
-/// Returns one JSON object in chunks: the fields of `first`, followed by a list `kvs` with the keys
-/// of all parts.
-fn long_json_range(
+/// Returns one JSON object with its length, for which the range is read twice. Without a length,
+/// each part would be an HTTP chunk, and some clients take a chunk for a whole message.
+async fn long_json_range(first: RangeResponse, rest: ListParts, account: Account) -> Result<CallResponse, Status> {
+    let measured = json_parts(first.clone(), rest.preview(), account.clone());
+    let size_bytes = measured.try_fold(0, async |bytes, part| Ok(bytes + part.len() as u64)).await?;
+    Ok(CallResponse::Long { size_bytes, parts: json_parts(first, rest, account).boxed() })
+}
+
+/// Returns one JSON object in parts: the header of `first`, a list `kvs` with all keys, `more`, and
+/// the count of `first`. That is etcd's order.
+fn json_parts(
     first: RangeResponse,
     mut rest: ListParts,
     account: Account,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     try_stream! {
-        let mut start = serde_json::to_string(&first).expect("a message can be written as JSON");
-        // Replaces the closing brace, so that the object continues.
-        start.replace_range(start.len() - 1.., r#","kvs":["#);
-        yield start.into();
+        let header = serde_json::to_string(&first.header).expect("a message can be written as JSON");
+        yield format!(r#"{{"header":{header},"kvs":["#).into();
 
         let mut separator = "";
         let mut more = false;
@@ -245,6 +257,7 @@ fn long_json_range(
                 yield items.into();
             }
         }
-        yield Bytes::from(if more { r#"],"more":true}"# } else { "]}" });
+        let more = if more { r#","more":true"# } else { "" };
+        yield format!(r#"]{more},"count":"{}"}}"#, first.count).into();
     }
 }

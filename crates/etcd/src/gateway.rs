@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use hyper::header::CONTENT_LENGTH;
 use hyper::{HeaderMap, Request, StatusCode};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
@@ -106,24 +107,24 @@ pub async fn respond(
         reply => reply,
     };
     match reply {
-        Ok(reply) => success(method, reply, builder),
+        Ok(reply) => success(reply, builder),
         Err(error) => failure(method, &error, builder, measurement),
     }
 }
 
 /// Returns the response with status 200. A stream can still fail after that status is sent.
-fn success(method: &Method, reply: CallResponse, builder: ResponseBuilder) -> HttpResponse {
+fn success(reply: CallResponse, builder: ResponseBuilder) -> HttpResponse {
     match reply {
         CallResponse::Response(json) => builder.content(StatusCode::OK, JSON, json),
         // A stream of responses reports an error in its last line.
-        CallResponse::Stream(lines) if method.is_server_streaming => {
+        CallResponse::Stream(lines) => {
             let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
         }
         // One long response has no place for an error once it has begun, so an error aborts it.
-        CallResponse::Stream(chunks) => {
-            let chunks = chunks.map_err(|error| StreamAborted(error.to_string()));
-            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(chunks))
+        CallResponse::Long { size_bytes, parts } => {
+            let parts = parts.map_err(|error| StreamAborted(error.to_string()));
+            builder.with(CONTENT_LENGTH, size_bytes.into()).stream(StatusCode::OK, JSON, ResponseBody::stream(parts))
         }
     }
 }

@@ -87,7 +87,7 @@ pub async fn respond(
         Ok(CallResponse::Response(first)) => {
             ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) }
         }
-        Ok(CallResponse::Stream(responses)) => {
+        Ok(CallResponse::Stream(responses) | CallResponse::Long { parts: responses, .. }) => {
             let frames = Frames { responses, account: client.account().clone(), state: BodyState::Open };
             ResponseBody { first: Bytes::new(), rest: Some(frames.boxed()) }
         }

@@ -37,13 +37,7 @@ impl CallCounter {
         let metrics = client.api.metrics.grpc.as_ref().and_then(|grpc| grpc.method(method.grpc_path));
         CallCounter(metrics.map(|metrics| {
             metrics.started.inc();
-            OpenCall {
-                client: client.clone(),
-                metrics: metrics.clone(),
-                is_server_streaming: method.is_server_streaming,
-                started: Instant::now(),
-                code: None,
-            }
+            OpenCall { client: client.clone(), metrics: metrics.clone(), started: Instant::now(), code: None }
         }))
     }
 
@@ -87,7 +81,11 @@ impl CallCounter {
                 call.code = Some(Code::Ok);
                 Ok(CallResponse::Response(response))
             }
-            CallResponse::Stream(responses) => Ok(CallResponse::Stream(call.stream(responses))),
+            CallResponse::Long { size_bytes, parts } => {
+                call.metrics.sent.inc();
+                Ok(CallResponse::Long { size_bytes, parts: call.stream(parts, Some(size_bytes)) })
+            }
+            CallResponse::Stream(responses) => Ok(CallResponse::Stream(call.stream(responses, None))),
         }
     }
 }
@@ -96,7 +94,6 @@ impl CallCounter {
 struct OpenCall {
     client: Arc<ConnectedClient>,
     metrics: Arc<GrpcMethod>,
-    is_server_streaming: bool,
     started: Instant,
     code: Option<Code>,
 }
@@ -108,19 +105,22 @@ impl OpenCall {
         self.code = Some(if self.client.closing.is_cancelled() { Code::Cancelled } else { error.code() });
     }
 
-    fn stream(mut self, mut responses: Messages<Bytes>) -> Messages<Bytes> {
-        // The chunks of a long range form one message.
-        if !self.is_server_streaming {
-            self.metrics.sent.inc();
-        }
+    /// Counts a stream of responses, or the parts of one response of `size_bytes`.
+    fn stream(mut self, mut responses: Messages<Bytes>, size_bytes: Option<u64>) -> Messages<Bytes> {
+        let mut sent_bytes = 0;
         Box::pin(poll_fn(move |cx| {
             let next = ready!(responses.poll_next_unpin(cx));
             match &next {
                 Some(Ok(response)) => {
-                    if self.is_server_streaming {
+                    if size_bytes.is_none() {
                         self.metrics.sent.inc();
                     }
                     self.metrics.sent_bytes.inc_by(response.len() as u64);
+                    sent_bytes += response.len() as u64;
+                    // hyper drops a body that has reached its `Content-Length`, without polling it.
+                    if size_bytes == Some(sent_bytes) {
+                        self.code = Some(Code::Ok);
+                    }
                 }
                 Some(Err(error)) => self.fail(error),
                 None => {

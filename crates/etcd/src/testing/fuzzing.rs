@@ -66,7 +66,7 @@ impl Connection {
             };
             match (method.run)(call, &mut method.operation.into()).await.expect(path) {
                 CallResponse::Response(response) => vec![response],
-                CallResponse::Stream(responses) => {
+                CallResponse::Stream(responses) | CallResponse::Long { parts: responses, .. } => {
                     responses.take(count).map(|response| response.expect(path)).collect().await
                 }
             }
@@ -121,7 +121,9 @@ pub fn call(bytes: &[u8]) {
                 is_keep_alive: method.is_keep_alive(),
                 needs_leader: false,
             };
-            if let Ok(CallResponse::Stream(responses)) = (method.run)(call, &mut method.operation.into()).await {
+            if let Ok(CallResponse::Stream(responses) | CallResponse::Long { parts: responses, .. }) =
+                (method.run)(call, &mut method.operation.into()).await
+            {
                 responses.count().await;
             }
         };

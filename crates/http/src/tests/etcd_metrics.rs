@@ -57,8 +57,9 @@ async fn long_range_counts_as_one_message() {
     let client = Client::connect(server.address).await.unwrap();
     let request = RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
     client.call::<()>("/etcdserverpb.KV/Range", &request).await.unwrap();
-    wait_series(&server, "grpc_server_handled_total", &["OK Range etcdserverpb.KV unary 1"]).await;
-    wait_series(&server, "grpc_server_msg_sent_total", &["Range etcdserverpb.KV unary 1"]).await;
+    server.ask(post("/v3/kv/range", r#"{"key": "YQ==", "range_end": "Yg=="}"#)).await;
+    wait_series(&server, "grpc_server_handled_total", &["OK Range etcdserverpb.KV unary 2"]).await;
+    wait_series(&server, "grpc_server_msg_sent_total", &["Range etcdserverpb.KV unary 2"]).await;
 }
 
 /// Patroni ends each watch by closing its connection, which must not raise an alert.

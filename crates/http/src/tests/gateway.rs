@@ -237,3 +237,21 @@ async fn watch_on_a_starting_member_waits_to_catch_up() {
     server.mode.send_replace(Mode::Apply);
     assert_eq!(status(r#"{"create_request": {"key": "key1"}}"#).await, 200);
 }
+
+/// Perl's Net::Etcd takes an HTTP chunk for a whole message.
+#[tokio::test]
+async fn long_range_has_a_length_instead_of_chunks() {
+    let server = Server::start().await;
+    for key in 0..40 {
+        server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let mut client = server.client().await;
+    for (limit, keys, end) in [(0, 40, r#"}],"count":"40"}"#), (30, 30, r#"}],"more":true,"count":"40"}"#)] {
+        let request = format!(r#"{{"key": "YQ==", "range_end": "Yg==", "limit": {limit}}}"#);
+        let received = client.ask(post("/v3/kv/range", &request)).await;
+        assert_eq!(received.header("transfer-encoding"), None);
+        let range: Value = serde_json::from_str(received.text()).unwrap();
+        assert_eq!(range["kvs"].as_array().unwrap().len(), keys);
+        assert!(received.text().ends_with(end), "the fields have etcd's order");
+    }
+}
