@@ -122,6 +122,10 @@ impl EtcdServices {
                 // After the last part, one more round sends the padding.
                 is_padded = part.is_none();
                 let blob = part.unwrap_or_else(|| vec![0; padding_bytes(sent_bytes)].into());
+                // JSON omits an empty blob, and clients expect one in every message.
+                if blob.is_empty() {
+                    continue;
+                }
                 hash.update(&blob);
                 sent_bytes += blob.len() as u64;
                 // The size is an estimate, and only the last message may report 0.
