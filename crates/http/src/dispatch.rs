@@ -76,7 +76,10 @@ pub async fn http(
     }
 
     let is_from_javascript = headers.contains_key(&X_REQUESTED_WITH);
-    let authorization = Authorization::of_http(&mut headers);
+    let authorization = match gateway_call {
+        Some(_) => Authorization::of_gateway(&mut headers),
+        None => Authorization::of_http(&mut headers),
+    };
     let builder = ResponseBuilder::new(headers);
     // The console's files contain no data, so they are served even if the checks have failed.
     let mut response = match (console::Resource::find(&method, uri.path(), &request_headers), checked) {

@@ -24,6 +24,12 @@ impl Authorization {
         headers.remove(&TOKEN).and_then(Authorization::parse).or_else(|| Authorization::of_http(headers))
     }
 
+    /// Like etcd's gateway, this takes a header `Grpc-Metadata-NAME` as the metadata `NAME`.
+    pub fn of_gateway(headers: &mut HeaderMap) -> Option<Self> {
+        let names = ["grpc-metadata-token", "authorization", "grpc-metadata-authorization"];
+        names.into_iter().find_map(|name| headers.remove(name).and_then(Authorization::parse))
+    }
+
     /// Parses a header. Returns `None` only if it is empty: a malformed header counts as wrong
     /// credentials, so that the request cannot fall back to the client certificate.
     pub fn parse(header: HeaderValue) -> Option<Self> {

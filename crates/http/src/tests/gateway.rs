@@ -255,3 +255,24 @@ async fn long_range_has_a_length_instead_of_chunks() {
         assert!(received.text().ends_with(end), "the fields have etcd's order");
     }
 }
+
+/// PHP clients send their token as gRPC metadata.
+#[tokio::test]
+async fn token_is_accepted_in_each_header_of_etcd() {
+    let server = Server::start().await;
+    let script = r#"
+        > auth/user/add {"name": "root", "password": "secret"} => {}
+        > auth/user/grant {"user": "root", "role": "root"} => {}
+        > auth/enable {} => {}
+    "#;
+    run(&server, script).await;
+    let login = server.ask(post("/v3/auth/authenticate", r#"{"name": "root", "password": "secret"}"#)).await;
+    let login: Value = serde_json::from_str(login.text()).unwrap();
+    for name in ["Authorization", "Grpc-Metadata-Token", "Grpc-Metadata-Authorization"] {
+        for (token, status) in [(login["token"].as_str().unwrap(), 200), ("wrong", 401)] {
+            let request = post("/v3/auth/user/list", "").replacen("host", &format!("{name}: {token}\r\nhost"), 1);
+            let received = server.ask(request).await;
+            assert_eq!(received.status, status, "{name}: {token}");
+        }
+    }
+}
