@@ -52,12 +52,15 @@ pub async fn http(
     let (Parts { method, uri, mut headers, .. }, mut body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+    let gateway_call = gateway::recognize(&method, uri.path(), &headers);
+    // A browser sends `Origin` with every POST, so this call cannot come from a web page.
+    let is_library_call = gateway_call.is_some() && method == Method::POST && !headers.contains_key(ORIGIN);
+    let accepts_any_host = is_library_call || rest::is_probe(uri.path());
     // A browser's `Host` is checked on any address, because a published container port forwards
     // local connections to an address that is not loopback.
-    let check_host = client.is_local || is_from_browser(&headers);
+    let check_host = !accepts_any_host && (client.is_local || is_from_browser(&headers));
     let mut checked = check_head(client, &headers, &uri, check_host);
 
-    let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let (protocol, operation, subject) = match &gateway_call {
         Some(call) => (ProtocolLabel::Etcd, call.operation(), Subject::None),
         None => (ProtocolLabel::Http, rest::operation(&method, uri.path()), Subject::Target(&uri, rest::subject)),

@@ -73,6 +73,11 @@ fn hostile_keys_and_values_stay_data() {
 }
 
 #[test]
+fn rebound_page_cannot_read_or_write_keys() {
+    run_story("rebinding", || Cluster::start(1));
+}
+
+#[test]
 fn page_follows_failures_and_elections() {
     let backups = TempDir::new().unwrap();
     run_story("failures", || {

@@ -55,6 +55,11 @@ impl HttpRequest<'_> {
     }
 }
 
+/// Returns whether a path reveals only the member's health or version.
+pub(super) fn is_probe(path: &str) -> bool {
+    matches!(path, "/livez" | "/readyz" | "/health" | "/version")
+}
+
 /// The paths that need no credentials. All others need a user, and the store checks the rest.
 fn is_public(method: &Method, path: &str) -> bool {
     match path {

@@ -83,3 +83,28 @@ async fn reverse_proxy_is_served_by_allowed_name() {
     }
     server.ask(request_with("PUT", "/k", "host: other.example")).await.rejects(421, "--allow-origin");
 }
+
+/// A proxy or a service discovery may call the member by any name.
+#[tokio::test]
+async fn unknown_host_gets_only_probes_and_gateway() {
+    let server = Server::start().await;
+    let (library, page) = ("host: etcd.example", "host: etcd.example\norigin: http://etcd.example");
+    for (method, target, headers, status) in [
+        ("POST", "/v3/maintenance/status", library, 200),
+        ("POST", "/v3/maintenance/status", page, 421),
+        ("POST", "/v3/maintenance/status", "host: etcd.example\norigin: null", 403),
+        ("GET", "/version", library, 200),
+        ("GET", "/health", library, 200),
+        ("GET", "/livez", library, 200),
+        ("GET", "/readyz", library, 200),
+        // A page sends no `Origin` with a GET to its own host.
+        ("GET", "/v3/kv/range", library, 421),
+        ("GET", "/version/k", library, 421),
+        ("GET", "/v1/kv/k", library, 421),
+        ("GET", "/metrics", library, 421),
+        ("POST", "/v1/txn", library, 421),
+    ] {
+        let request = format!("{method} {target} HTTP/1.1\n{headers}\n\n").replace('\n', "\r\n");
+        assert_eq!(server.ask(request).await.status, status, "{method} {target} {headers}");
+    }
+}
