@@ -49,7 +49,11 @@ pub async fn http(
     events: &Arc<SharedEvents>,
     request: Request<RequestBody>,
 ) -> (HttpResponse, bool) {
-    let (Parts { method, uri, mut headers, .. }, mut body) = request.into_parts();
+    let (Parts { method, mut uri, mut headers, .. }, mut body) = request.into_parts();
+    // This is HAProxy's default health check.
+    if method == Method::OPTIONS && uri.path() == "/" {
+        uri = Uri::from_static("/readyz");
+    }
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);

@@ -63,7 +63,8 @@ pub(super) fn is_probe(path: &str) -> bool {
 /// The paths that need no credentials. All others need a user, and the store checks the rest.
 fn is_public(method: &Method, path: &str) -> bool {
     match path {
-        "/livez" | "/readyz" | "/health" | "/version" | "/metrics" | "/v1/auth" => is_read(method),
+        _ if is_probe(path) => is_read(method) || method == Method::OPTIONS,
+        "/metrics" | "/v1/auth" => is_read(method),
         // A login has its password in the body. `DELETE` logs out, and needs the token.
         "/v1/auth/tokens" => method != Method::DELETE,
         _ => false,

@@ -16,7 +16,8 @@ use tokio::time::timeout;
 use super::HttpRequest;
 use super::target::{OpsEndpoint, RESERVED, Route};
 
-const ALLOW: &str = "GET, HEAD";
+/// `OPTIONS` counts as `GET`, because HAProxy checks with it by default.
+const ALLOW: &str = "GET, HEAD, OPTIONS";
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Responds to a request for a reserved path. `service` is `None` if the path is unused.
@@ -31,10 +32,10 @@ pub async fn respond(
             StatusCode::CONFLICT,
             format!("not applied: these paths are reserved: {RESERVED}; choose another key"),
         )),
-        (&Method::GET | &Method::HEAD, Some(service)) => {
+        (&Method::GET | &Method::HEAD | &Method::OPTIONS, Some(service)) => {
             content(request, kv, service).await.map_err(|error| error.explain_denial(kv))
         }
-        (&Method::GET | &Method::HEAD, None) => {
+        (&Method::GET | &Method::HEAD | &Method::OPTIONS, None) => {
             Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/"))
         }
         _ => Err(ApiError::method(ALLOW)),
@@ -46,7 +47,9 @@ pub async fn respond(
 pub async fn respond_to_probe(api: &Api, request: Parts) -> HttpResponse {
     let route = Route::of(request.uri.path().trim_start_matches('/').as_bytes());
     let result = match (request.method, route) {
-        (Method::GET | Method::HEAD, Route::Service(service)) => public_content(api, &request.uri, service).await,
+        (Method::GET | Method::HEAD | Method::OPTIONS, Route::Service(service)) => {
+            public_content(api, &request.uri, service).await
+        }
         (_, Route::Service(_)) => Err(ApiError::method(ALLOW)),
         (_, Route::Key | Route::Reserved) => Err(not_public()),
     };

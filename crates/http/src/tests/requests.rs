@@ -157,8 +157,8 @@ async fn invalid_request_gets_status_and_reason() {
         ("PATCH", "/k", 405, "PUT, GET, HEAD, POST, DELETE"),
         ("OPTIONS", "*", 405, "PUT, GET, HEAD, POST, DELETE"),
         ("BREW", "/%zz", 405, "PUT, GET, HEAD, POST, DELETE"),
-        ("POST", "/metrics", 405, "GET, HEAD"),
-        ("DELETE", "/api/v1/kv/k", 405, "GET, HEAD"),
+        ("POST", "/metrics", 405, "GET, HEAD, OPTIONS"),
+        ("DELETE", "/api/v1/kv/k", 405, "GET, HEAD, OPTIONS"),
     ];
     let before = server.ask(put("k", "kept")).await;
     for (method, target, status, what) in table {
@@ -371,4 +371,25 @@ async fn expect_continue_gets_100_before_body() {
     rejection.rejects(409, "reserved");
     assert!(rejection.closes());
     client.closed().await;
+}
+
+/// HAProxy checks with `OPTIONS`, by default for `/`, and sends neither `Host` nor credentials.
+#[tokio::test]
+async fn options_request_checks_the_health() {
+    let server = Server::start().await;
+    let script = r#"
+        > auth/user/add {"name": "root", "options": {"no_password": true}} => {}
+        > auth/user/grant {"user": "root", "role": "root"} => {}
+        > auth/enable {} => {}
+    "#;
+    gateway::run(&server, script).await;
+    let check = async |path| server.ask(format!("OPTIONS {path} HTTP/1.0\r\n\r\n")).await.status;
+    for (mode, ready) in [(Mode::Apply, 200), (rejected(Rejection::NoLeader), 503)] {
+        server.mode.send_replace(mode);
+        for (path, status) in [("/", ready), ("/readyz", ready), ("/health", ready), ("/livez", 200)] {
+            assert_eq!(check(path).await, status, "{path} {mode:?}");
+        }
+    }
+    server.mode.send_replace(Mode::Apply);
+    assert_eq!(check("/status").await, 401);
 }
