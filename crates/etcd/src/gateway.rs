@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use hyper::header::CONTENT_LENGTH;
+use hyper::header::{CONTENT_LENGTH, UPGRADE};
 use hyper::{HeaderMap, Request, StatusCode};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::request_body::RequestBody;
-use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
+use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted};
 use raftkv_front_end::metrics::{Operation, RequestMeasurement};
 use serde_json::json;
 use tonic::{Code, Status};
@@ -26,32 +26,38 @@ use crate::{Messages, error, grpc};
 
 /// A gateway request before its body is read.
 pub struct GatewayRequest {
-    /// `None` if there is no such method.
-    method: Option<&'static Method>,
+    /// The method, or the error for a request that names none.
+    method: Result<&'static Method, Status>,
     /// Whether the client wants to fail fast without a leader.
     needs_leader: bool,
 }
 
 impl GatewayRequest {
     pub fn operation(&self) -> Operation {
-        self.method.map_or(Operation::Other, |method| method.operation)
+        self.method.as_ref().map_or(Operation::Other, |method| method.operation)
     }
 }
 
 /// Returns `None` unless the request is for the gateway. Older clients use `v3beta`.
 pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Option<GatewayRequest> {
     let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
-    if method != hyper::Method::POST {
-        return None;
-    }
+    let is_websocket = headers.get(UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    let method = match (method, Method::of_gateway(path)) {
+        (&hyper::Method::POST, found) => found.ok_or_else(|| Status::not_found("Not Found")),
+        (&hyper::Method::GET, Some(_)) if is_websocket => Err(Status::unimplemented(
+            "raftkv does not support WebSocket; send the requests in a POST and read its streamed response, or use gRPC",
+        )),
+        (&hyper::Method::GET, Some(_)) => Err(Status::unimplemented("Method Not Allowed")),
+        _ => return None,
+    };
     let needs_leader = headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
-    Some(GatewayRequest { method: Method::of_gateway(path), needs_leader })
+    Some(GatewayRequest { method, needs_leader })
 }
 
 /// Returns whether this is a gateway request whose responses the client may leave unread.
 pub fn may_stay_unread(request: &Request<RequestBody>) -> bool {
     let call = recognize(request.method(), request.uri().path(), request.headers());
-    call.and_then(|call| call.method).is_some_and(Method::may_stay_unread)
+    call.and_then(|call| call.method.ok()).is_some_and(Method::may_stay_unread)
 }
 
 /// Serves a call.
@@ -66,13 +72,15 @@ pub async fn respond(
     builder: ResponseBuilder,
     measurement: &mut RequestMeasurement<'_>,
 ) -> HttpResponse {
-    let GatewayRequest { method: Some(method), needs_leader } = request else {
-        return builder.content(StatusCode::NOT_FOUND, TEXT, "Not Found\n");
+    let GatewayRequest { method, needs_leader } = request;
+    let method = match method {
+        Ok(method) => method,
+        Err(error) => return failure(&error, false, builder, measurement),
     };
     let counter = CallCounter::start(client, method);
     let etcd = match method.authorize(client, authorization).await {
         Ok(etcd) => etcd,
-        Err(error) => return failure(method, &counter.reject(error), builder, measurement),
+        Err(error) => return failure(&counter.reject(error), method.is_server_streaming, builder, measurement),
     };
 
     let request_bytes_max = method.request_bytes_max();
@@ -108,7 +116,7 @@ pub async fn respond(
     };
     match reply {
         Ok(reply) => success(reply, builder),
-        Err(error) => failure(method, &error, builder, measurement),
+        Err(error) => failure(&error, method.is_server_streaming, builder, measurement),
     }
 }
 
@@ -131,13 +139,13 @@ fn success(reply: CallResponse, builder: ResponseBuilder) -> HttpResponse {
 
 /// Returns the response to a call that has failed before it sent anything.
 fn failure(
-    method: &Method,
     error: &Status,
+    is_stream: bool,
     builder: ResponseBuilder,
     measurement: &mut RequestMeasurement<'_>,
 ) -> HttpResponse {
     measurement.conclude(error::outcome(error));
-    let json = if method.is_server_streaming {
+    let json = if is_stream {
         error_line(error)
     } else {
         let json = json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() });

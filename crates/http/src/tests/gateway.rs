@@ -174,7 +174,13 @@ async fn nospace_alarm_fails_the_health_check() {
 #[tokio::test]
 async fn unknown_method_or_precondition_is_rejected() {
     let server = Server::start().await;
-    assert_eq!(server.ask(post("/v3/kv/invented", "{}")).await.status, 404);
+    for (request, status, body) in [
+        (post("/v3/kv/invented", "{}"), 404, r#"{"code":5,"error":"Not Found","message":"Not Found"}"#),
+        (get("v3/kv/put"), 501, r#"{"code":12,"error":"Method Not Allowed","message":"Method Not Allowed"}"#),
+    ] {
+        let received = server.ask(request).await;
+        assert_eq!((received.status, received.text()), (status, body));
+    }
     let conditional = post("/v3/kv/put", r#"{"key": "key1"}"#).replacen("\r\n", "\r\nif-match: *\r\n", 1);
     assert_eq!(server.ask(conditional).await.status, 400);
     assert_eq!(server.other_member.position().revision, 1);
@@ -275,4 +281,12 @@ async fn token_is_accepted_in_each_header_of_etcd() {
             assert_eq!(received.status, status, "{name}: {token}");
         }
     }
+}
+
+#[tokio::test]
+async fn websocket_handshake_is_told_what_to_use() {
+    let handshake = get("v3/watch").replacen("host", "connection: Upgrade\r\nupgrade: WebSocket\r\nhost", 1);
+    let received = Server::start().await.ask(handshake).await;
+    assert_eq!(received.status, 501);
+    assert!(received.text().contains("does not support WebSocket; send the requests in a POST"), "{}", received.text());
 }
