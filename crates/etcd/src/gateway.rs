@@ -7,13 +7,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use hyper::header::{CONTENT_LENGTH, UPGRADE};
+use hyper::header::{CONTENT_LENGTH, UPGRADE, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Request, StatusCode};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::request_body::RequestBody;
-use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted};
+use raftkv_front_end::http::response::{
+    BEARER_CHALLENGE, HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted,
+};
 use raftkv_front_end::metrics::{Operation, RequestMeasurement};
 use serde_json::json;
 use tonic::{Code, Status};
@@ -151,6 +153,9 @@ fn failure(
         let json = json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() });
         json.to_string().into()
     };
+    // HTTP requires a challenge with status 401, and some libraries fail without one.
+    let builder =
+        if error.code() == Code::Unauthenticated { builder.with(WWW_AUTHENTICATE, BEARER_CHALLENGE) } else { builder };
     builder.content(http_status(error.code()), JSON, json)
 }
 

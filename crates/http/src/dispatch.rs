@@ -17,7 +17,7 @@ use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::origin::{OriginError, is_from_browser};
 use raftkv_front_end::http::request_body::{RequestBody, Upload};
-use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
+use raftkv_front_end::http::response::{BEARER_CHALLENGE, HttpResponse, ResponseBuilder};
 use raftkv_front_end::metrics::{Operation, ProtocolLabel, RequestLabel, Subject};
 use raftkv_net::ConnectionRejection;
 use raftkv_store::KEY_BYTES_MAX;
@@ -142,7 +142,7 @@ fn reject(builder: ResponseBuilder, rejection: &ApiError, method: &Method, uri: 
 /// and the script never sees the response.
 fn avoid_login_prompt(response: &mut HttpResponse) {
     if response.status() == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Bearer realm="raftkv""#));
+        response.headers_mut().insert(WWW_AUTHENTICATE, BEARER_CHALLENGE);
     }
 }
 

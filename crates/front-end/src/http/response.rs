@@ -83,6 +83,7 @@ pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-
 pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
 pub const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub const BEARER_CHALLENGE: HeaderValue = HeaderValue::from_static(r#"Bearer realm="raftkv""#);
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// Ends a stream of server-sent events, and tells the client to reconnect in a second. A browser's

@@ -91,7 +91,9 @@ async fn public_content(api: &Api, uri: &Uri, service: OpsEndpoint) -> Result<Op
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let health = Health { health: reason.is_empty().to_string(), reason: reason.to_owned() };
-            return Ok(OpsContent { status, media_type: JSON, body: json_line(&health) });
+            // As in etcd, only a failure ends with a newline. Monitors compare the whole body.
+            let body = if reason.is_empty() { json(&health) } else { json(&health) + "\n" };
+            return Ok(OpsContent { status, media_type: JSON, body });
         }
         // Any response proves liveness.
         OpsEndpoint::Livez => (TEXT, "ok\n".into()),
@@ -109,7 +111,7 @@ async fn public_content(api: &Api, uri: &Uri, service: OpsEndpoint) -> Result<Op
                 storage: cluster,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
             };
-            (JSON, json_line(&versions))
+            (JSON, json(&versions))
         }
         // Only the metrics port gets here. On the client port, `content` serves `/status`.
         OpsEndpoint::Status => return Err(not_public()),
@@ -148,11 +150,11 @@ async fn status(client: &ConnectedClient, kv: Session<'_>) -> Result<String, Api
         Ok(status) => status.map_err(ApiError::read_failed)?,
         Err(_) => return Err(unavailable(format!("this member did not respond within {limit:?}"))),
     };
-    Ok(json_line(&Status { backup: Some((client.options.backup_status)()), ..member }))
+    Ok(json(&Status { backup: Some((client.options.backup_status)()), ..member }) + "\n")
 }
 
-fn json_line(body: &impl Serialize) -> String {
-    serde_json::to_string(body).expect("responses serialize to JSON") + "\n"
+fn json(body: &impl Serialize) -> String {
+    serde_json::to_string(body).expect("responses serialize to JSON")
 }
 
 fn unavailable(reason: String) -> ApiError {

@@ -279,6 +279,7 @@ async fn token_is_accepted_in_each_header_of_etcd() {
             let request = post("/v3/auth/user/list", "").replacen("host", &format!("{name}: {token}\r\nhost"), 1);
             let received = server.ask(request).await;
             assert_eq!(received.status, status, "{name}: {token}");
+            assert_eq!(received.header("www-authenticate").is_some(), status == 401);
         }
     }
 }
@@ -289,4 +290,42 @@ async fn websocket_handshake_is_told_what_to_use() {
     let received = Server::start().await.ask(handshake).await;
     assert_eq!(received.status, 501);
     assert!(received.text().contains("does not support WebSocket; send the requests in a POST"), "{}", received.text());
+}
+
+/// `tests/compatibility/wire.py` has found these bytes in etcd's responses.
+#[tokio::test]
+async fn responses_have_the_bytes_of_etcd() {
+    let server = Server::start().await;
+    assert_eq!(server.ask(get("health")).await.text(), r#"{"health":"true","reason":""}"#);
+    let version = server.ask(get("version")).await;
+    assert!(version.text().starts_with(r#"{"etcdserver":"3.7.0","etcdcluster":"3.7.0","storage":"3.7.0","#));
+    assert!(version.text().ends_with('}'));
+
+    let header = |revision| {
+        format!(r#""header":{{"cluster_id":"5702881","member_id":"1","revision":"{revision}","raft_term":"3"}}"#)
+    };
+    let kv = |revision, version| {
+        format!(r#"{{"key":"key1","create_revision":"2","mod_revision":"{revision}","version":"{version}"}}"#)
+    };
+    for (path, expected) in [
+        ("kv/range", format!("{{{}}}", header(1))),
+        ("kv/put", format!("{{{}}}", header(2))),
+        ("kv/put", format!("{{{}}}", header(3))),
+        ("kv/range", format!(r#"{{{},"kvs":[{}],"count":"1"}}"#, header(3), kv(3, 2))),
+    ] {
+        let received = server.ask(post(&format!("/v3/{path}"), r#"{"key": "key1"}"#)).await;
+        assert_eq!(received.text(), expected);
+    }
+
+    let mut watch = server.client().await;
+    watch.send(post("/v3/watch", r#"{"create_request": {"key": "key1", "start_revision": 2}}"#)).await;
+    assert_eq!(watch.head().await.header("transfer-encoding"), Some("chunked"));
+    for result in [
+        format!(r#"{},"created":true"#, header(3)),
+        format!(r#"{},"events":[{{"kv":{}}}]"#, header(2), kv(2, 1)),
+        format!(r#"{},"events":[{{"kv":{}}}]"#, header(3), kv(3, 2)),
+    ] {
+        let line = format!("{{\"result\":{{{result}}}}}\n");
+        assert_eq!(watch.read_until("\n\r\n").await, format!("{:X}\r\n{line}\r\n", line.len()));
+    }
 }

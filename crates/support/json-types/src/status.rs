@@ -138,17 +138,17 @@ pub struct Health {
     pub reason: String,
 }
 
-/// The response to `GET /version`.
+/// The response to `GET /version`. It starts with etcd's fields, in their order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
-    /// The APIs of the client port.
-    pub api: Vec<String>,
-    /// Like `etcdserver`, without its patch level.
-    pub etcdcluster: String,
     /// The version that the member reports to etcd's clients.
     pub etcdserver: String,
+    /// Like `etcdserver`, without its patch level.
+    pub etcdcluster: String,
     /// The same as `etcdcluster`.
     pub storage: String,
+    /// The APIs of the client port.
+    pub api: Vec<String>,
     /// The version of raftkv.
     pub version: String,
 }
