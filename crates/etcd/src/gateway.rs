@@ -26,6 +26,9 @@ use crate::methods::Method;
 use crate::metrics::CallCounter;
 use crate::{Messages, error, grpc};
 
+/// Go's HTTP server sends a longer response as one chunk, instead of with `Content-Length`.
+const UNCHUNKED_BYTES_MAX: usize = 2048;
+
 /// A gateway request before its body is read.
 pub struct GatewayRequest {
     /// The method, or the error for a request that names none.
@@ -125,6 +128,10 @@ pub async fn respond(
 /// Returns the response with status 200. A stream can still fail after that status is sent.
 fn success(reply: CallResponse, builder: ResponseBuilder) -> HttpResponse {
     match reply {
+        // Some clients wait for a whole chunk, but take the first read of another body for all of it.
+        CallResponse::Response(json) if json.len() > UNCHUNKED_BYTES_MAX => {
+            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(stream::iter([Ok(json)])))
+        }
         CallResponse::Response(json) => builder.content(StatusCode::OK, JSON, json),
         // A stream of responses reports an error in its last line.
         CallResponse::Stream(lines) => {

@@ -329,3 +329,17 @@ async fn responses_have_the_bytes_of_etcd() {
         assert_eq!(watch.read_until("\n\r\n").await, format!("{:X}\r\n{line}\r\n", line.len()));
     }
 }
+
+/// Perl's Net::Etcd reads only the first 2 KiB of a response that has a `Content-Length`.
+#[tokio::test]
+async fn response_above_2_kib_is_one_chunk() {
+    let server = Server::start().await;
+    server.other_client().put(b"k", &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    let mut client = server.client().await;
+    client.send(post("/v3/kv/range", r#"{"key": "aw=="}"#)).await;
+    assert_eq!(client.head().await.header("transfer-encoding"), Some("chunked"));
+    let body = client.read_until("\r\n0\r\n\r\n").await;
+    let [size, json, "0", "", ""] = Vec::from_iter(body.split("\r\n"))[..] else { panic!("several chunks") };
+    assert_eq!(usize::from_str_radix(size, 16), Ok(json.len()));
+    assert_eq!(serde_json::from_str::<Value>(json).unwrap()["count"], "1");
+}
