@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs the test suites of Kubernetes, etcd and Cilium.
+# Runs the test suites of Kubernetes, etcd and Cilium, and compares the gateway with etcd's.
 
 check_storage() {
     local module=$repository/tests/compatibility/kubernetes suite tests name
@@ -97,4 +97,9 @@ check_cilium() {
 # Prints the directory of a Go module.
 download_module() {
     go mod download -json "$1" | sed -n 's/.*"Dir": "\(.*\)",/\1/p'
+}
+
+check_wire() {
+    build_etcd
+    "$repository/tests/compatibility/wire.py" raftkv "$RAFTKV_TOOLS/go/etcd" 17379 17380
 }

@@ -144,6 +144,22 @@ fn survivors_snapshot_restores_on_any_machine() {
 }
 
 #[test]
+fn snapshot_from_the_gateway_restores() {
+    let Some(machines) = Machines::new().filter(|_| require_program("jq")) else { return };
+    let member = machines.start(0, READY);
+    machines.ctl(0, "put key value");
+    let lines = request("POST", machines.clients[0], "/v3/maintenance/snapshot", b"{}").unwrap().body;
+    fs::write(machines.path("saved.json"), lines).unwrap();
+    drop(member);
+
+    // Each blob has its own padding, at which some versions of base64 stop.
+    machines.must_run("jq -r .result.blob saved.json | while read -r blob; do echo $blob | base64 -d; done >saved.db");
+    machines.restore_with_etcd("etcd");
+    machines.must_run("rm -r 0; raftkv restore saved.db --data-dir 0");
+    assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
+}
+
+#[test]
 fn only_a_listed_machine_rejoins_by_itself() {
     let Some(machines) = Machines::new() else { return };
     drop(machines.start_cluster());
