@@ -17,7 +17,8 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use raft::eraftpb::HardState;
 use raftkv_base::Preemptible;
-use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::metrics::{KindLabel, Metrics};
+use raftkv_cluster::status::FindingKind;
 use raftkv_cluster::{LogPosition, Member, MemberId};
 
 use crate::disk::{Disk, DiskFile};
@@ -171,14 +172,20 @@ impl Wal {
     }
 
     /// Opens an existing log. Recovers its content, discards a torn write and persists a new boot
-    /// number.
+    /// number. It drops corrupt segments if a snapshot in the data directory covers them.
     pub fn open(
         disk: Arc<dyn Disk>,
         options: &Options,
         now_micros: u64,
         metrics: Arc<Metrics>,
     ) -> Result<(Wal, Recovered), Error> {
-        let mut found = recovery::recover(disk.as_ref(), &options.dir)?;
+        let (mut found, damage) = match recovery::recover(disk.as_ref(), &options.dir) {
+            Err(damage) if damage.is_bad_file() => match recovery::recover_after_snapshot(&disk, &options.dir)? {
+                Some(found) => (found, Some(damage)),
+                None => return Err(damage),
+            },
+            whole => (whole?, None),
+        };
 
         // If the earlier process was killed or stopped after a failed sync, file names and the last
         // frame may exist only in the page cache. They must be durable before the next frame is
@@ -203,18 +210,34 @@ impl Wal {
         // The boot number is the time, but it must increase even if the clock was set back.
         found.replay.boot = now_micros.max(found.replay.boot.saturating_add(1));
         let checkpoint = Checkpoint::of(&found.replay);
-        let first = found.closed.front().map_or(found.active.header.id, |oldest| oldest.id);
-        let recovered = Recovered::new(found.replay, disk.clone(), &options.dir, first..=found.active.header.id);
-
         let mut wal = Wal::new(disk, options, metrics, found.closed, found.active, spare, checkpoint);
         *wal.stats.frames.lock() = found.index;
         wal.begin_frame();
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
         wal.flush()?;
+        if let Some(damage) = damage {
+            wal.drop_skipped_segments(&damage)?;
+        }
+        let Extent { first_segment, last_segment, .. } = *wal.stats.extent.lock();
+        let recovered = Recovered::new(found.replay, wal.disk.clone(), &options.dir, first_segment..=last_segment);
         wal.leave_copy_on_write_segment()?;
         let recovered = Recovered { cut_bytes: found.cut_bytes, segments: wal.closed.len() + 1, ..recovered };
         wal.stats.cut_bytes.store(recovered.cut_bytes, Ordering::Relaxed);
         Ok((wal, recovered))
+    }
+
+    /// Deletes the segments that recovery has skipped because of `damage`. It first records where
+    /// the log begins now, so that the next start does not miss them.
+    fn drop_skipped_segments(&mut self, damage: &Error) -> Result<(), Error> {
+        tracing::warn!(error = %damage, "dropping WAL segments that a snapshot covers; no data is lost. Check the disk");
+        self.metrics.integrity_findings.get_or_create(&KindLabel { kind: FindingKind::File.name() }).inc();
+        self.first_trusted = self.stats.extent.lock().first_segment;
+        for id in segment::ids(self.disk.as_ref(), &self.options.dir)?.into_iter().rev() {
+            if id < self.first_trusted {
+                self.closed.push_front(ClosedSegment { id, last_index: 0, size_bytes: 0 });
+            }
+        }
+        self.compact(self.checkpoint.base)
     }
 
     fn new(
@@ -265,11 +288,9 @@ impl Wal {
     }
 
     /// Removes the entries up to `position`. The compaction is durable before any segment is
-    /// removed.
+    /// removed. It writes a checkpoint even if those entries are already gone.
     pub fn compact(&mut self, position: LogPosition) -> Result<(), Error> {
-        if position.index <= self.checkpoint.base.index {
-            return Ok(());
-        }
+        let position = if position.index > self.checkpoint.base.index { position } else { self.checkpoint.base };
         self.run_or_stop(|wal| {
             wal.write_compaction(position)?;
             wal.free_segments(position.index)

@@ -1,6 +1,7 @@
 //! Damages the disk of a stopped host, and checks that its log detects the corruption.
 //!
 //! Recovery must restore the exact log or reject the file, also if a bit flips in the last frame.
+//! It may only drop entries that a snapshot covers.
 
 use std::fmt;
 use std::ops::Range;
@@ -67,6 +68,7 @@ pub fn damage(disk: &MemoryDisk, segment_bytes: u64, rng: &mut Rng) -> Result<Op
     let chosen = match rng.u32(0..6) {
         0 | 1 => bit_in_last_frame(disk, rng),
         2 => sector_before_last_frame(disk, rng),
+        3 => bit_in_oldest_segment(disk, rng),
         _ => any_bit(disk, rng),
     };
     let Some(damage) = chosen else { return Ok(None) };
@@ -95,6 +97,13 @@ pub fn bit_in_last_frame(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
 
 pub fn bit_in_any_frame(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
     let file = last_segment(disk)?;
+    let frame = rng.choice(frame_ranges(&disk.content(&file)?))?;
+    Some(Damage { file, kind: bit_in(frame, rng)? })
+}
+
+/// A snapshot often covers this segment.
+fn bit_in_oldest_segment(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
+    let file = needed_files(disk).into_iter().filter(|file| is_segment(file)).min()?;
     let frame = rng.choice(frame_ranges(&disk.content(&file)?))?;
     Some(Damage { file, kind: bit_in(frame, rng)? })
 }
@@ -170,10 +179,18 @@ fn last_segment(disk: &MemoryDisk) -> Option<PathBuf> {
     names.into_iter().map(|name| Path::new("/data/wal").join(name)).filter(|file| is_segment(file)).max()
 }
 
+/// Whether both logs are the same, except for the entries that a snapshot has replaced in `after`.
 fn same(before: &Recovered, after: &Recovered) -> bool {
+    let base = after.compacted.map_or(0, |base| base.index);
     let entries = |log: &Recovered| -> Vec<_> {
-        log.entries.read().map(|entry| entry.expect("the entry was read before")).collect()
+        let all = log.entries.read().map(|entry| entry.expect("the entry was read before"));
+        all.filter(|entry| entry.index > base).collect()
     };
-    (&before.hard_state, entries(before), &before.directory_ids, before.compacted)
-        == (&after.hard_state, entries(after), &after.directory_ids, after.compacted)
+    let is_base_in_log = after.compacted == before.compacted
+        || after.compacted.is_some_and(|base| before.entries.term(base.index) == Some(base.term));
+    let mut hard_state = before.hard_state.clone();
+    hard_state.commit = hard_state.commit.max(base);
+    is_base_in_log
+        && (&hard_state, entries(before), &before.directory_ids, &before.initial_members)
+            == (&after.hard_state, entries(after), &after.directory_ids, &after.initial_members)
 }

@@ -245,14 +245,15 @@ impl LocalSnapshots {
         self.retention.on_snapshot(position.index, size_bytes, attempt.growth);
         self.newest = position;
 
-        if self.repair.is_completed_by(position.index, core) {
+        let completes_repair = self.repair.is_completed_by(position.index, core);
+        if completes_repair {
             self.repair = Repair::NotNeeded;
-            self.compact(position, wal);
-        } else if wal.is_full() {
-            self.compact(position, wal);
-        } else {
-            self.compact(position.min(core.log_start()), wal);
         }
+        // Even a compaction that drops no entry writes a checkpoint. With that, a start can do
+        // without the segments that the snapshot covers.
+        let base = if completes_repair || wal.is_full() { position } else { position.min(core.log_start()) };
+        self.log_base = self.log_base.max(base.index);
+        wal.compact(base);
         true
     }
 

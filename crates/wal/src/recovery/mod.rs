@@ -22,16 +22,20 @@ pub mod terms;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use raftkv_base::blocking::Throttle;
+use raftkv_base::rare_paths::count_reached;
 
 use self::frame_reader::{FrameReader, READ_BYTES};
 use self::replay::RecordReplay;
 use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
 use crate::frame_index::{FrameIndex, IndexedFrame};
+use crate::identity::SNAPSHOT_DIR;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
 use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
+use crate::snapshot::{Meta, Snapshots};
 use crate::{record, sector, segment};
 
 /// A log as recovery found it.
@@ -51,7 +55,48 @@ pub struct RecoveredLog {
 
 /// Reads all segments in `dir`.
 pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
-    let ids = segment::ids(disk, dir)?;
+    recover_segments(disk, dir, &segment::ids(disk, dir)?, None)
+}
+
+/// Reads the log after the newest intact snapshot, and skips corrupt or missing segments before it.
+///
+/// Returns `None` unless the later segments have every entry after that snapshot, and a checkpoint.
+/// Without one, the skipped segments might have the last vote.
+pub fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<RecoveredLog>, Error> {
+    let data_dir = dir.parent().unwrap_or(dir);
+    let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
+    for position in snapshots.list()?.into_iter().rev() {
+        let snapshot = match snapshots.verify(position) {
+            Err(error) if error.is_bad_file() => continue,
+            verified => verified?,
+        };
+        let mut ids = segment::ids(disk.as_ref(), dir)?;
+        while !ids.is_empty() {
+            let bad_file = match recover_segments(disk.as_ref(), dir, &ids, Some(&snapshot)) {
+                Ok(found) => {
+                    count_reached("wal: a start skips segments that a snapshot covers");
+                    // The process that wrote the snapshot may have been killed before this sync.
+                    disk.sync_dir(&data_dir.join(SNAPSHOT_DIR))?;
+                    return Ok(Some(found));
+                }
+                Err(Error::Corrupt { file, .. }) => file,
+                Err(Error::Disk(error)) if error.has_lost_data() => error.path,
+                Err(error) => return Err(error),
+            };
+            // The names of segments sort like their IDs. Each attempt skips at least one.
+            ids.remove(0);
+            ids.retain(|id| segment::path(dir, *id) > bad_file);
+        }
+        // A received snapshot may never have been installed. But the log must continue its own.
+        if snapshot.is_local {
+            break;
+        }
+    }
+    Ok(None)
+}
+
+/// Reads the segments `ids`. With a `snapshot`, the log begins after that.
+fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&Meta>) -> Result<RecoveredLog, Error> {
     let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else {
         return Err(corrupt(dir, 0, "the directory contains no WAL segments"));
     };
@@ -98,7 +143,10 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         return Err(invalid("is invalid, and a torn write cannot explain that at the start of a segment".to_owned()));
     };
 
-    let Scanner { replay, closed, index, .. } = scanner;
+    let Scanner { mut replay, closed, index, .. } = scanner;
+    if let Some(snapshot) = snapshot {
+        replay.begin_after(snapshot).map_err(|why| corrupt(&path, 0, why))?;
+    }
     // The oldest segments are gone, and no compaction record accounts for that.
     if replay.base.is_none() {
         let missing = segment::path(dir, first.saturating_sub(1));

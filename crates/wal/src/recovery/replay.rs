@@ -11,6 +11,7 @@ use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, MemberId};
 
 use super::terms::Terms;
 use crate::record::Record;
+use crate::snapshot::Meta;
 
 /// The state built from the records applied so far.
 #[derive(Debug, Default)]
@@ -26,6 +27,8 @@ pub struct RecordReplay {
     ///
     /// `None` if a compaction removed the oldest segments and its record has not been applied yet.
     pub base: Option<LogPosition>,
+    /// The end of the log in the last compaction record.
+    pub compacted_last: u64,
 }
 
 impl RecordReplay {
@@ -80,6 +83,7 @@ impl RecordReplay {
             ));
         }
 
+        self.compacted_last = last;
         self.entries.remove_up_to(index);
         if let Some(next) = last.checked_add(1) {
             self.entries.truncate_from(next);
@@ -96,6 +100,18 @@ impl RecordReplay {
         } else {
             Err(format!("entries between {index} and {last} are missing"))
         }
+    }
+
+    /// Makes the log begin after `snapshot`, if the records so far have every later entry.
+    ///
+    /// The member's own snapshot is always a prefix of its log. A received one is only if the log
+    /// has recorded its installation.
+    pub fn begin_after(&mut self, snapshot: &Meta) -> Result<(), String> {
+        let position = snapshot.position();
+        if !(snapshot.is_local || self.base == Some(position)) || !self.entries.continues(position) {
+            return Err(format!("the log does not continue the snapshot of entry {}", position.index));
+        }
+        self.apply_compaction(position, self.entries.last().unwrap_or(self.compacted_last))
     }
 
     /// Returns true if the record says that a snapshot replaced the whole log, including entries

@@ -4,6 +4,7 @@
 //! the disk and inject I/O errors.
 
 mod corruption;
+mod covered;
 mod history;
 mod last_frame;
 mod reader;

@@ -1,0 +1,106 @@
+//! A start drops corrupt or missing segments that a snapshot covers, and no others.
+
+use super::*;
+use crate::snapshot::{Meta, Snapshots};
+
+const LAST_INDEX: u64 = 29;
+
+/// Returns a log of several segments that was never compacted, and a snapshot of entry `index`.
+/// The checkpoint of that snapshot follows the entry `checkpoint_after`.
+fn log_with_snapshot(index: u64, is_local: bool, checkpoint_after: u64) -> (MemoryDisk, Model) {
+    let disk = MemoryDisk::new();
+    let mut wal = create(&disk).unwrap();
+    let mut model = Model::default();
+    for next in 2..=LAST_INDEX {
+        let mut append = append(2, next..next + 1);
+        // The vote and this peer's directory ID are only in the first segment, and in a checkpoint.
+        append.hard_state.take_if(|_| next > 2);
+        append.directory_ids.extend((next == 2).then_some((MemberId(3), 7)));
+        model = model.with(&append);
+        wal.append(&[append]).unwrap();
+        if next == checkpoint_after {
+            wal.compact(raftkv_cluster::BOOTSTRAP).unwrap();
+        }
+    }
+    let meta = Meta { index, term: 2, is_local, ..Meta::bootstrap(&initial_members()) };
+    Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap().write(&meta, |_| Ok(())).unwrap();
+    (disk, model)
+}
+
+fn flip(disk: &MemoryDisk, id: u64) {
+    disk.flip(&segment_path(id), 8 * (HEADER_BYTES + 40));
+}
+
+/// Returns the index of the last entry in each segment.
+fn last_indexes(disk: &MemoryDisk) -> Vec<u64> {
+    let (wal, _) = open(&disk.fork()).unwrap();
+    wal.closed.iter().map(|closed| closed.last_index).chain([LAST_INDEX]).collect()
+}
+
+#[test]
+fn bad_segment_is_dropped_only_if_covered() {
+    let delete = |disk: &MemoryDisk, id| disk.remove(&segment_path(id)).unwrap();
+    for index in 2..=LAST_INDEX + 1 {
+        let (intact, model) = log_with_snapshot(index, true, LAST_INDEX);
+        let last_indexes = last_indexes(&intact);
+        assert!(last_indexes.len() > 3, "{last_indexes:?}");
+        for (id, last_index) in (1..).zip(&last_indexes) {
+            for damage in [flip, delete] {
+                let disk = intact.fork();
+                damage(&disk, id);
+                let files = disk.files();
+                let is_covered = id < last_indexes.len() as u64 && (*last_index..=LAST_INDEX).contains(&index);
+                assert_eq!(open(&disk).is_ok(), is_covered, "segment {id}, snapshot {index}");
+                if !is_covered {
+                    assert!(disk.files() == files, "a refused start changes nothing");
+                    continue;
+                }
+                // The log is complete again, even for a version that skips no segment.
+                let (recovered, corruption) = Recovered::read(Arc::new(disk.clone()), &options().dir).unwrap();
+                assert!(corruption.is_none(), "{corruption:?}");
+                assert_eq!(Model::from(&recovered), model.clone().above(index));
+            }
+        }
+    }
+}
+
+#[test]
+fn segment_with_the_only_vote_is_needed() {
+    let (disk, _) = log_with_snapshot(20, true, 2);
+    flip(&disk, 1);
+    assert!(matches!(open(&disk), Err(Error::Corrupt { file, .. }) if file == segment_path(1)));
+}
+
+#[test]
+fn corrupt_or_uninstalled_snapshot_covers_nothing() {
+    for is_local in [false, true] {
+        let (disk, _) = log_with_snapshot(20, is_local, LAST_INDEX);
+        if is_local {
+            let snapshots = Snapshots::open_read_only(Arc::new(disk.clone()), "/data".as_ref());
+            disk.flip(&snapshots.path(position(20, 2)), 8 * 50);
+        }
+        flip(&disk, 1);
+        assert!(matches!(open(&disk), Err(Error::Corrupt { file, .. }) if file == segment_path(1)));
+    }
+}
+
+#[test]
+fn crash_while_dropping_segments_loses_nothing() {
+    let (intact, model) = log_with_snapshot(LAST_INDEX - 1, true, LAST_INDEX);
+    for step in 0.. {
+        for seed in 0..8 {
+            let disk = intact.fork();
+            flip(&disk, 2);
+            disk.stop_at(disk.operations() + step);
+            let is_complete = open(&disk).is_ok();
+            let mut random = Random::new(seed);
+            disk.heal();
+            disk.crash(&mut || random.below(7) < seed);
+            let (_, recovered) = open(&disk).unwrap_or_else(|error| panic!("step {step}, seed {seed}: {error}"));
+            assert_eq!(Model::from(&recovered), model.clone().above(LAST_INDEX - 1), "step {step}, seed {seed}");
+            if is_complete {
+                return;
+            }
+        }
+    }
+}
