@@ -176,7 +176,8 @@ impl Snapshotter {
         core.memory_start() != start
     }
 
-    /// Compacts the log by the rules in [`retention`], and then the WAL behind it.
+    /// Compacts the log by the rules in [`retention`], and then the WAL behind it. If space is
+    /// short, this drops all that a restart does not need.
     pub fn trim_log(
         &mut self,
         core: &mut Core,
@@ -196,9 +197,12 @@ impl Snapshotter {
         core.trim(u64::MAX, retained_bytes_max(snapshot_bytes));
 
         let mut disk = usage.disk.lock();
-        let is_short = is_short_of_space(*disk, wal.free_bytes());
+        // The size of a received snapshot is unknown, so only its failure shows the need for room.
+        let is_short =
+            self.tasks.files.take_lack_of_space() || wal.is_full() || is_short_of_space(*disk, wal.free_bytes());
         if is_short {
             core.compact(self.local.retention.index());
+            self.local.drop_older_files(&mut self.tasks);
         }
         let freed_bytes = self.local.release_segments(core, wal);
         if is_short {

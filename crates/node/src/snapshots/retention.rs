@@ -11,8 +11,8 @@
 //!    ([`retained_bytes`]). A leader keeps more while a follower catches up
 //!    ([`retained_bytes_max`]).
 //!
-//! The WAL holds that log, and what a restart needs: everything after the newest snapshot. It keeps
-//! only the latter on a disk that is [short of space](is_short_of_space).
+//! The WAL holds that log, and what a restart needs: everything after the newest snapshot. On a disk
+//! that is [short of space](is_short_of_space), a member keeps only that snapshot and that log.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -127,8 +127,8 @@ pub fn retained_bytes_max(snapshot_bytes: u64) -> u64 {
     CATCH_UP_BYTES_MIN.max(2 * snapshot_bytes)
 }
 
-/// Whether the next snapshot or segment may need the space of the log that is kept for followers.
-/// The WAL may have a volume of its own, with `wal_free_bytes`.
+/// Whether the next snapshot or segment may need the space of the older snapshots, and of the log
+/// that is kept for followers. The WAL may have a volume of its own, with `wal_free_bytes`.
 pub fn is_short_of_space(disk: DiskSpace, wal_free_bytes: u64) -> bool {
     // The other half is for the growth of the log, which replaces the retained entries anyway.
     disk.free_bytes.min(wal_free_bytes) < disk.needed_bytes / 2

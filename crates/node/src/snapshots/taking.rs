@@ -45,6 +45,8 @@ pub struct LocalSnapshots {
     newest: LogPosition,
     /// Index of the last entry compacted on disk.
     pub(super) log_base: u64,
+    /// Whether there may be snapshot files before the newest one.
+    has_older_files: bool,
     /// The size of the segments that are kept only for followers.
     pub retained_bytes: u64,
     /// Writes replayed or published since startup.
@@ -117,6 +119,7 @@ impl LocalSnapshots {
             retention: origin.retention,
             newest: origin.newest,
             log_base: origin.log_base,
+            has_older_files: true,
             retained_bytes: 0,
             writes: origin.log.writes,
             recovered_bytes: origin.log.bytes,
@@ -244,6 +247,7 @@ impl LocalSnapshots {
         }
         self.retention.on_snapshot(position.index, size_bytes, attempt.growth);
         self.newest = position;
+        self.has_older_files = true;
 
         let completes_repair = self.repair.is_completed_by(position.index, core);
         if completes_repair {
@@ -255,6 +259,14 @@ impl LocalSnapshots {
         self.log_base = self.log_base.max(base.index);
         wal.compact(base);
         true
+    }
+
+    /// Deletes the snapshots before the newest one, unless that one may be corrupt.
+    pub(super) fn drop_older_files(&mut self, tasks: &mut SnapshotTasks) {
+        if !self.repair.is_pending() && std::mem::take(&mut self.has_older_files) {
+            count_reached("snapshot: older ones make room");
+            tasks.purge(1, self.newest.index);
+        }
     }
 
     /// Compacts the WAL to the start of the log, if that frees a segment. Returns the space freed.
@@ -296,6 +308,7 @@ impl LocalSnapshots {
         self.triggers.has_received_file = self.is_temporary;
         self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
+        self.has_older_files = true;
         self.log_base = position.index;
         // An earlier failure no longer blocks compaction. Clear it here, because in an idle cluster
         // no retry would run and clear it.

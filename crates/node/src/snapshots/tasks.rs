@@ -19,7 +19,7 @@ use crate::core::raft_rs;
 
 /// The running tasks, and the snapshot files that they work on.
 pub struct SnapshotTasks {
-    files: Arc<Snapshots>,
+    pub files: Arc<Snapshots>,
     running: JoinSet<Finished>,
 }
 

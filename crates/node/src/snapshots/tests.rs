@@ -89,12 +89,31 @@ fn retained_log_grows_with_the_state() {
 }
 
 /// The entries after the snapshot take their space anyway.
-#[test]
-fn retained_log_makes_way_if_space_is_short() {
+#[tokio::test]
+async fn retained_log_makes_way_if_space_is_short() {
     for (free_bytes, start) in [(500, 1), (499, 30)] {
         let disk = DiskSpace { free_bytes, needed_bytes: 1000 };
         let usage = Usage { state_bytes: (400 << 20).into(), disk: disk.into(), ..Usage::default() };
         assert_eq!(trimmed_log_start(&usage, Tick(100)), start, "{free_bytes} bytes are free");
+    }
+}
+
+#[tokio::test]
+async fn older_snapshot_makes_way_for_a_received_one() {
+    let ((wal, _disk), mut core, disk) = (new_log(16 << 10, 100), leader(), MemoryDisk::new());
+    let files = Arc::new(Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap());
+    for index in [20, 30] {
+        files.write(&meta_at(index), |_| Ok(())).unwrap();
+    }
+    let mut snapshotter = Snapshotter { tasks: SnapshotTasks::new(files.clone()), ..new_snapshotter(1, 30, 0) };
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    disk.set_capacity(Some(disk.used_bytes() + 100));
+    for (incoming_bytes, kept) in [(100, &[20, 30][..]), (100_000, &[30])] {
+        let received = files.receive().unwrap().write(&vec![7; incoming_bytes]);
+        assert_eq!(received.is_ok(), kept.len() == 2);
+        snapshotter.trim_log(&mut core, &members, &PeerTable::new(MemberId(1), 10), &wal, &Usage::default(), Tick(0));
+        snapshotter.done().await;
+        assert_eq!(Vec::from_iter(files.list().unwrap().iter().map(|file| file.index)), kept);
     }
 }
 

@@ -18,7 +18,7 @@ mod tests;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raftkv_cluster::{BOOTSTRAP, LogPosition, parse_hex};
 
@@ -42,6 +42,8 @@ pub struct Snapshots {
     dir: PathBuf,
     /// The number of the next unfinished file.
     next_number: Arc<AtomicU64>,
+    /// Whether a file has not fit since [`Snapshots::take_lack_of_space`] was last called.
+    lacks_space: Arc<AtomicBool>,
     check_data: CheckData,
 }
 
@@ -70,7 +72,8 @@ impl Snapshots {
         Snapshots { check_data, ..self }
     }
 
-    /// Writes a snapshot and returns its size in bytes. It is durable when this returns.
+    /// Writes a snapshot and returns its size in bytes. It is durable and verified when this
+    /// returns.
     ///
     /// An error leaves no snapshot behind, except that a failed directory sync may leave a complete
     /// one.
@@ -84,10 +87,24 @@ impl Snapshots {
         let salt = self.disk.random().map_err(Error::Random)?;
         let mut writer = SnapshotWriter::begin(&mut unfinished.file, meta, salt)?;
         let result = write_data(&mut writer);
-        writer.end(result)?;
+        writer.end(result).inspect_err(|error| self.note_failure(error))?;
         let size_bytes = unfinished.file.size_bytes();
+        // The file may replace its predecessor at once, so read it back from the disk.
+        unfinished.file.sync()?;
+        let mut written = self.disk.open(&unfinished.path)?;
+        written.drop_from_page_cache(size_bytes);
+        SnapshotReader::open(written, &unfinished.path)?.1.verify()?;
         unfinished.publish(meta)?;
         Ok(size_bytes)
+    }
+
+    fn note_failure(&self, error: &Error) {
+        self.lacks_space.fetch_or(error.is_disk_full(), Ordering::Relaxed);
+    }
+
+    /// Returns whether a written or received snapshot has not fit since the last call.
+    pub fn take_lack_of_space(&self) -> bool {
+        self.lacks_space.swap(false, Ordering::Relaxed)
     }
 
     /// Writes a snapshot to a stream, without using the disk.
@@ -103,7 +120,8 @@ impl Snapshots {
 
     /// Opens the directory without modifying it, because a running member may be using it.
     pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
-        Snapshots { disk, dir: data_dir.join(SNAPSHOT_DIR), next_number: Arc::default(), check_data: |_, _| Ok(()) }
+        let dir = data_dir.join(SNAPSHOT_DIR);
+        Snapshots { disk, dir, next_number: Arc::default(), lacks_space: Arc::default(), check_data: |_, _| Ok(()) }
     }
 
     /// Starts to receive a snapshot from another member.
@@ -214,8 +232,12 @@ impl Snapshots {
             return Ok(());
         }
         for position in &found[..surplus] {
-            self.disk.remove(&self.path(*position))?;
-            tracing::info!(index = position.index, "deleted an old snapshot");
+            match self.disk.remove(&self.path(*position)) {
+                Ok(()) => tracing::info!(index = position.index, "deleted an old snapshot"),
+                // A concurrent purge was first.
+                Err(error) if error.source.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
@@ -266,10 +288,8 @@ impl Unfinished {
         Ok(Unfinished { snapshots: snapshots.clone(), path, file, published: false })
     }
 
-    /// Makes the content durable, then renames the file to its final name and makes the name
-    /// durable.
+    /// Gives the file its final name, and makes that durable. The content must be durable.
     fn publish(mut self, meta: &Meta) -> Result<(), Error> {
-        self.file.sync()?;
         let Snapshots { disk, dir, .. } = &self.snapshots;
         disk.rename(&self.path, &self.snapshots.path(meta.position()))?;
         self.published = true;
@@ -296,13 +316,13 @@ pub struct Incoming {
 impl Incoming {
     /// Writes the next bytes of the file. After an error, [`Incoming::finish`] fails too.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let result = self.unfinished.file.append(bytes);
+        let result = self.unfinished.file.append(bytes).map_err(Error::from);
         self.failed |= result.is_err();
-        Ok(result?)
+        result.inspect_err(|error| self.unfinished.snapshots.note_failure(error))
     }
 
     /// Verifies the file, and only then turns it into a snapshot. It is durable when this returns.
-    pub fn finish(self) -> Result<Meta, Error> {
+    pub fn finish(mut self) -> Result<Meta, Error> {
         if self.failed {
             let offset = self.unfinished.file.size_bytes();
             return Err(Error::IncomingCorrupt { offset, why: "it could not be written to the disk".to_owned() });
@@ -313,6 +333,7 @@ impl Incoming {
             Err(Error::Corrupt { offset, why, .. }) => return Err(Error::IncomingCorrupt { offset, why }),
             Err(error) => return Err(error),
         };
+        self.unfinished.file.sync()?;
         self.unfinished.publish(&meta)?;
         Ok(meta)
     }
