@@ -191,6 +191,9 @@ impl Snapshotter {
             return;
         }
         let snapshot_bytes = self.local.retention.snapshot_bytes(usage);
+        if self.local.running.is_none() {
+            self.local.retention.state_bytes = snapshot_bytes;
+        }
         let has_peers = members.iter().count() > 1;
         let needed_after = slowest_follower(core, members, table, now).unwrap_or(u64::MAX);
         core.trim(needed_after, if has_peers { retained_bytes(snapshot_bytes) } else { 0 });

@@ -159,12 +159,25 @@ pub struct LogRetention {
     log: Growth,
     /// The free space on the disk.
     pub free_bytes: u64,
+    /// The estimated size of the state, which does not change while a snapshot is written.
+    pub state_bytes: u64,
+    /// The part of the last snapshot that this estimate has missed, such as stored results.
+    pub unreported_bytes: u64,
 }
 
 impl LogRetention {
     /// Continues from the snapshot at `index`.
     pub fn new(policy: SnapshotPolicy, index: u64, file_bytes: u64) -> Self {
-        LogRetention { policy, index, file_bytes, log: Growth::default(), free_bytes: u64::MAX }
+        let log = Growth::default();
+        LogRetention {
+            policy,
+            index,
+            file_bytes,
+            log,
+            free_bytes: u64::MAX,
+            state_bytes: u64::MAX,
+            unreported_bytes: 0,
+        }
     }
 
     pub fn policy(&self) -> &SnapshotPolicy {
@@ -194,11 +207,13 @@ impl LogRetention {
     pub fn is_due(&self, log: Growth, members_before: impl FnOnce() -> u64) -> bool {
         let new = Growth { writes: log.writes - self.log.writes, bytes: log.bytes - self.log.bytes };
         let is_due = new.writes >= self.policy.writes || new.bytes >= self.policy.log_bytes;
-        is_due && (self.file_bytes <= SMALL_STATE_BYTES.get() || self.has_grown_enough(new, members_before()))
+        // After a bulk deletion, the next snapshot costs less than the last one.
+        let size_bytes = self.file_bytes.min(self.state_bytes.saturating_add(self.unreported_bytes));
+        is_due && (size_bytes <= SMALL_STATE_BYTES.get() || self.has_grown_enough(size_bytes, new, members_before()))
     }
 
-    /// Whether the log has grown enough for a snapshot of a large state.
-    fn has_grown_enough(&self, new: Growth, members_before: u64) -> bool {
+    /// Whether the log has grown enough for a snapshot of a large state, with `size_bytes`.
+    fn has_grown_enough(&self, size_bytes: u64, new: Growth, members_before: u64) -> bool {
         count_reached("snapshot: a large state waits for the log to grow");
         // Each member with a lower ID makes the growth count for less. With two of them, it counts
         // for 8/10, so this member needs 10/8 as much.
@@ -206,10 +221,10 @@ impl LogRetention {
         let staggered = |amount: u64| amount * STAGGER_STEPS / steps;
         let new = Growth { writes: staggered(new.writes), bytes: staggered(new.bytes) };
 
-        let bytes_min = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);
-        let is_long = new.bytes >= GROWTH_FACTOR * self.file_bytes || new.replay_millis() >= REPLAY_MILLIS_MAX;
+        let bytes_min = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(size_bytes);
+        let is_long = new.bytes >= GROWTH_FACTOR * size_bytes || new.replay_millis() >= REPLAY_MILLIS_MAX;
         // If the log kept growing, a snapshot might no longer fit.
-        let is_scarce = self.free_bytes < 2 * self.file_bytes + FREE_BYTES_MIN;
+        let is_scarce = self.free_bytes < 2 * size_bytes + FREE_BYTES_MIN;
         new.bytes >= bytes_min && (is_long || is_scarce)
     }
 
@@ -217,6 +232,7 @@ impl LogRetention {
     pub fn on_snapshot(&mut self, index: u64, file_bytes: u64, log: Growth) {
         self.index = index;
         self.file_bytes = file_bytes;
+        self.unreported_bytes = 0;
         self.log = log;
     }
 }
@@ -252,6 +268,17 @@ mod tests {
         let large = retention(200 * MIB);
         assert!(!is_due(&medium, 100, 31, 0) && is_due(&medium, 100, 32, 0));
         assert!(!is_due(&large, 100, 799, 0) && is_due(&large, 100, 800, 0));
+    }
+
+    #[test]
+    fn shrunken_state_makes_snapshot_due_earlier() {
+        let mut large = retention(200 * MIB);
+        for (state_mib, unreported_mib, mebibytes) in [(300, 0, 800), (50, 0, 200), (1, 49, 200)] {
+            (large.state_bytes, large.unreported_bytes) = (state_mib * MIB, unreported_mib * MIB);
+            assert!(!is_due(&large, 100, mebibytes - 1, 0) && is_due(&large, 100, mebibytes, 0), "{state_mib}");
+        }
+        (large.state_bytes, large.unreported_bytes) = (MIB, 0);
+        assert!(is_due(&large, 100, 0, 0));
     }
 
     /// Small writes take longer to replay than the same number of bytes in large ones.

@@ -246,6 +246,7 @@ impl LocalSnapshots {
             return false;
         }
         self.retention.on_snapshot(position.index, size_bytes, attempt.growth);
+        self.retention.unreported_bytes = size_bytes.saturating_sub(self.retention.state_bytes);
         self.newest = position;
         self.has_older_files = true;
 
