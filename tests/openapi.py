@@ -196,6 +196,7 @@ def keys():
     call(410, "GET", "kv/a?revision=2")
     call(200, "GET", "backup")
     call(200, "POST", "verify")
+    call(200, "POST", "erase")
     return lease
 
 

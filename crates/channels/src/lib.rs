@@ -126,6 +126,9 @@ pub enum Request<A> {
     HealthReports { reply: oneshot::Sender<HealthReports> },
     /// Makes every member verify its memory and its files.
     Verify { reply: oneshot::Sender<Verification> },
+    /// Replaces this member's files with a snapshot and a new segment. Completes with whether all
+    /// older files are gone.
+    RewriteFiles { reply: oneshot::Sender<bool> },
 }
 
 /// The service's state at one log position, and the metadata that a new cluster needs.

@@ -77,8 +77,10 @@ impl EtcdServices {
         })
     }
 
+    /// Replaces this member's files. It succeeds even if some remain, because jobs and programs that
+    /// defragment routinely would fail on a full disk, or without a quorum.
     pub async fn defragment(self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
-        // The memory is never fragmented in etcd's sense.
+        self.kv().rewrite_files().await.map_err(error::of)?;
         Ok(DefragmentResponse::default())
     }
 

@@ -110,6 +110,16 @@ pub async fn positions<S: StateMachine>(handle: &Handle<S>) -> Result<Positions,
     handle.ask(|reply| Request::Positions { reply }).await
 }
 
+/// Replaces this member's files with a snapshot and a new segment, as far as it can. Returns whether
+/// all older files are gone. It needs no quorum.
+///
+/// # Errors
+///
+/// Fails if the node is overloaded or has stopped.
+pub async fn rewrite_files<S: StateMachine>(handle: &Handle<S>) -> Result<bool, Rejection> {
+    handle.ask(|reply| Request::RewriteFiles { reply }).await
+}
+
 /// Returns the health report of this member, and of each other one that responds within 2 s. It
 /// needs no quorum.
 ///

@@ -419,6 +419,15 @@ impl<A: Send + 'static> Node<A> {
         }
         self.expire_requests();
         self.trim_log();
+        let published = self.commits.published();
+        self.snapshotter.advance_rewrite(
+            &mut self.core,
+            &self.members,
+            &self.peer_table,
+            &self.wal,
+            published,
+            self.now,
+        );
         self.check_integrity()
     }
 
@@ -621,6 +630,7 @@ impl<A: Send + 'static> Node<A> {
             Request::Positions { reply } => self.find_positions(reply),
             Request::HealthReports { reply } => self.find_health_reports(reply),
             Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
+            Request::RewriteFiles { reply } => self.snapshotter.rewriter.request(reply),
             Request::Copy { reply } => channel::respond(reply, self.copy_state()),
         }
     }
@@ -715,6 +725,10 @@ impl<A: Send + 'static> Node<A> {
                 if let Err(error) = removed {
                     warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
                 }
+            }
+            Finished::Rewritten(deleted) => {
+                let deleted = deleted.inspect_err(|error| warn!(%error, "cannot delete the old snapshots"));
+                self.snapshotter.rewriter.finish(deleted.unwrap_or(false));
             }
             Finished::Purged(Ok(())) => {}
             Finished::Purged(Err(error)) => {

@@ -51,8 +51,11 @@ pub struct Wal {
     /// `frame` contains a snapshot that replaces the log.
     frame_resets_log: bool,
     checkpoint: Checkpoint,
-    /// Segments with a lower ID may be corrupt or missing, so they are not recycled.
+    /// Segments with a lower ID may be corrupt or missing, or hold deleted data. So they are not
+    /// recycled.
     first_trusted: u64,
+    /// The last attempt to replace the spare with a new file has failed.
+    has_old_spare: bool,
     /// An operation has failed or panicked, so the content of the disk is unknown.
     stopped: bool,
     pub(crate) stats: Arc<WalStats>,
@@ -262,6 +265,7 @@ impl Wal {
             frame_resets_log: false,
             checkpoint,
             first_trusted: FIRST_ID,
+            has_old_spare: false,
             stopped: false,
             stats: Arc::default(),
         };
@@ -298,7 +302,7 @@ impl Wal {
     }
 
     /// Begins a new segment, so that the next compaction can remove all existing ones. The node
-    /// repairs a corrupt segment this way.
+    /// repairs a corrupt segment this way, and erases deleted data. It also renews the spare.
     ///
     /// This always creates a new file, because the node may already count on the spare's space. If
     /// creating it fails, on a full disk or for any other reason, the log stays in the active
@@ -306,6 +310,11 @@ impl Wal {
     pub fn retire_segments(&mut self) -> Result<(), Error> {
         self.run_or_stop(|wal| {
             wal.first_trusted = wal.active.header.id + 1;
+            let renewed = wal.spare.renew();
+            wal.has_old_spare = renewed.is_err();
+            if let Err(error) = renewed {
+                tracing::warn!(%error, "cannot replace the spare WAL segment; keeping the old one");
+            }
             if !wal.try_new_segment()? {
                 return Ok(());
             }
@@ -317,6 +326,11 @@ impl Wal {
             }
             wal.free_segments(wal.checkpoint.base.index)
         })
+    }
+
+    /// Returns whether a file from before [`Wal::retire_segments`] still exists.
+    pub fn has_retired_files(&self) -> bool {
+        self.has_old_spare || self.stats.extent.lock().first_segment < self.first_trusted
     }
 
     /// Begins a new segment if a full disk would make appends to the active one fail.

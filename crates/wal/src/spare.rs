@@ -144,10 +144,7 @@ impl Spare {
         // Allocation is slow, so it runs without the lock, which the log thread may need.
         let reserved = self.reserve();
         let mut state = self.state.lock();
-        let result = reserved.and_then(|()| {
-            self.disk.rename(&self.dir.join(UNFINISHED), &self.dir.join(NAME))?;
-            Ok(self.disk.sync_dir(&self.dir)?)
-        });
+        let result = reserved.and_then(|()| self.publish());
         match &result {
             Ok(()) => {
                 self.set_state(&mut state, SpareState::Ready);
@@ -164,6 +161,22 @@ impl Spare {
             }
         }
         result
+    }
+
+    /// Replaces a ready spare with a new file, because a recycled one still has its old entries.
+    /// Only the log thread may call this.
+    pub fn renew(&self) -> Result<(), Error> {
+        if !self.is_ready() {
+            return Ok(());
+        }
+        // The node counts on the spare's space, so the old file stays until the new one exists.
+        self.reserve().and_then(|()| self.publish()).inspect_err(|_| self.remove_unfinished())
+    }
+
+    /// Renames `spare.new` to `spare`.
+    fn publish(&self) -> Result<(), Error> {
+        self.disk.rename(&self.dir.join(UNFINISHED), &self.dir.join(NAME))?;
+        Ok(self.disk.sync_dir(&self.dir)?)
     }
 
     /// Creates `spare.new`, and allocates its disk space.

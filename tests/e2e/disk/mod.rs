@@ -2,6 +2,7 @@
 
 mod corruption;
 pub mod data_directory;
+mod erase;
 mod full;
 mod hung;
 mod loop_disk;

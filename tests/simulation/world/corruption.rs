@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use raftkv_wal::disk::Disk;
+use raftkv_wal::snapshot::Snapshots;
 use raftkv_wal::testing::MemoryDisk;
 use raftkv_wal::{Options, Recovered, Wal, frame_ranges};
 
@@ -168,6 +169,18 @@ pub fn needed_files(disk: &MemoryDisk) -> Vec<PathBuf> {
         names.filter(move |name| name.ends_with(suffix)).map(move |name| Path::new(dir).join(name))
     };
     list("/data/wal", ".wal").chain(list("/data/snap", ".snap").max()).chain([IDENTITY.into()]).collect()
+}
+
+/// Panics if a rewrite has left the entry at `index` in the log, or one of the snapshots before it.
+pub fn assert_rewritten(before: &MemoryDisk, disk: &MemoryDisk, index: u64) {
+    disk.heal();
+    let snapshots = Snapshots::open_read_only(Arc::new(disk.clone()), "/data".as_ref());
+    for snapshot in snapshots.list().expect("the disk works") {
+        let is_old = snapshot.index < index && before.content(&snapshots.path(snapshot)).is_some();
+        assert!(!is_old, "snapshot {snapshot:?} outlives a rewrite at entry {index}");
+    }
+    let (log, corruption) = Recovered::read(Arc::new(disk.clone()), "/data/wal".as_ref()).expect("the disk works");
+    assert!(corruption.is_some() || log.entries.term(index).is_none(), "entry {index} outlives a rewrite");
 }
 
 fn is_segment(file: &Path) -> bool {

@@ -56,9 +56,11 @@ pub enum Fault {
     Replace,
     /// Gives a member another address.
     Move,
+    /// Defragments one member or all, often just before a power cut or on a nearly full disk.
+    Rewrite,
 }
 
-const ALL: [Fault; 24] = [
+const ALL: [Fault; 25] = [
     Fault::PowerCut,
     Fault::Blackout,
     Fault::Kill,
@@ -83,6 +85,7 @@ const ALL: [Fault; 24] = [
     Fault::Remove,
     Fault::Replace,
     Fault::Move,
+    Fault::Rewrite,
 ];
 
 /// Delay before a failed snapshot is retried.
@@ -349,7 +352,34 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         Fault::Remove => remove(world, id),
         Fault::Replace => replace_dead_machine(world, id, duration),
         Fault::Move => relocate(world, id),
+        Fault::Rewrite => {
+            let all = world.rng.bool();
+            hosts.into_iter().filter(|host| all || *host == id).for_each(|host| rewrite(world, host));
+            let fault = pick(&mut world.rng, &[Fault::PowerCut, Fault::FullDisk]);
+            if fault == Fault::PowerCut && parameters.faults.contains(&fault) {
+                let delay = world.rng.u64(0..400);
+                world.during_faults(delay, move |world| cut_power_soon(world, id));
+            } else if parameters.faults.contains(&fault) {
+                let free_bytes = world.rng.u64(0..2 * world.hosts[&id].settings.segment_bytes);
+                world.host(id).limit_disk(free_bytes);
+                world.after(duration, move |world| restore_capacity(world, id));
+            }
+        }
     }
+}
+
+/// Asks a member to rewrite its files. If it reports success, none of the old files may be left.
+fn rewrite(world: &mut World, id: u64) {
+    let host = &world.hosts[&id];
+    let Some(process) = &host.process else { return };
+    let (handle, service, disk) = (process.handle.clone(), process.service.clone(), host.disk.clone());
+    let before = disk.fork();
+    tokio::spawn(async move {
+        let Ok(status) = service.status().await else { return };
+        if raftkv_log::internal::rewrite_files(&handle).await == Ok(true) {
+            corruption::assert_rewritten(&before, &disk.fork(), status.applied);
+        }
+    });
 }
 
 fn cut_power_soon(world: &mut World, id: u64) {

@@ -282,6 +282,11 @@ impl DurableLog {
         self.writer.retire_segments();
     }
 
+    /// Asks whether a file from before that is left, after the compactions so far.
+    pub fn has_retired_files(&self) -> oneshot::Receiver<bool> {
+        self.writer.has_retired_files()
+    }
+
     pub fn status(&self) -> WalStatus {
         self.writer.status()
     }

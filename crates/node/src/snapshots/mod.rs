@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `taking` | takes this member's own snapshots, and compacts the WAL |
 //! | `repair` | replaces corrupt files with a new snapshot |
+//! | `rewrite` | replaces all files on request, to erase deleted data |
 //! | `sending` | retries the leader's transfers |
 //! | `receiving` | installs a snapshot from the leader, or deletes it |
 //! | `tasks`, `meta` | the background tasks and the metadata that these jobs share |
@@ -18,6 +19,7 @@ pub(crate) mod meta;
 mod receiving;
 mod repair;
 pub mod retention;
+mod rewrite;
 mod sending;
 mod taking;
 mod tasks;
@@ -40,6 +42,7 @@ use self::meta::copy_state;
 pub use self::meta::metadata;
 use self::receiving::SnapshotReceiver;
 use self::retention::{SnapshotPolicy, is_short_of_space, retained_bytes, retained_bytes_max};
+use self::rewrite::Rewriter;
 use self::sending::SnapshotSender;
 use self::taking::LocalSnapshots;
 pub use self::taking::StartupSnapshot;
@@ -60,6 +63,7 @@ pub struct Snapshotter {
     pub local: LocalSnapshots,
     pub sender: SnapshotSender,
     pub receiver: SnapshotReceiver,
+    pub rewriter: Rewriter,
     tasks: SnapshotTasks,
 }
 
@@ -75,6 +79,7 @@ impl Snapshotter {
             local: LocalSnapshots::new(id, origin, is_temporary),
             sender: SnapshotSender::new(tick),
             receiver: SnapshotReceiver::default(),
+            rewriter: Rewriter::default(),
             tasks: SnapshotTasks::new(files),
         }
     }
@@ -211,6 +216,33 @@ impl Snapshotter {
         if is_short {
             // Otherwise the health report would miss this space until the next measurement.
             disk.free_bytes = disk.free_bytes.saturating_add(freed_bytes);
+        }
+    }
+
+    /// Takes the next steps of a [rewrite]. It keeps the entries that a reachable follower needs.
+    pub fn advance_rewrite(
+        &mut self,
+        core: &mut Core,
+        members: &Members,
+        table: &PeerTable,
+        wal: &DurableLog,
+        published: u64,
+        now: Tick,
+    ) {
+        if core.is_restoring() {
+            return;
+        }
+        let needed_after = slowest_follower(core, members, table, now).unwrap_or(u64::MAX);
+        let replicated = published.min(needed_after);
+        self.rewriter.start_if_due(&self.local, wal, core.last_index(), replicated, now);
+        let may_delete = self.rewriter.advance(&mut self.local, published, replicated, now);
+        if may_delete {
+            // A new member would otherwise receive the old entries from memory.
+            core.shrink(self.local.retention.index().min(needed_after), 0);
+            core.trim(needed_after, 0);
+            let base = self.local.newest.min(core.log_start());
+            self.local.compact(base, wal);
+            self.rewriter.delete(base.index, &self.local, wal, &mut self.tasks);
         }
     }
 

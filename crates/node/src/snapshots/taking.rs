@@ -42,7 +42,7 @@ pub struct LocalSnapshots {
     is_temporary: bool,
     pub(super) retention: LogRetention,
     /// The position of the snapshot that a restart would load.
-    newest: LogPosition,
+    pub(super) newest: LogPosition,
     /// Index of the last entry compacted on disk.
     pub(super) log_base: u64,
     /// Whether there may be snapshot files before the newest one.
@@ -59,6 +59,8 @@ pub struct LocalSnapshots {
     paused_until: Tick,
     pub(super) triggers: Triggers,
     pub repair: Repair,
+    /// The entry that a rewrite needs in a snapshot, or 0.
+    pub(super) requested_index: u64,
     /// Why the last attempt failed.
     pub error: Option<SnapshotFailure>,
 }
@@ -72,6 +74,8 @@ enum Reason {
     FullDisk,
     /// The log has grown enough, as [`LogRetention`] decides.
     LogGrowth,
+    /// An operator has asked for a rewrite of the files.
+    Rewrite,
     /// The last attempt failed.
     Retry,
     /// A temporary member has received the leader's state in a large file, which it will never read
@@ -127,6 +131,7 @@ impl LocalSnapshots {
             paused_until: Tick::START,
             triggers: Triggers { may_free_space: true, ..Triggers::default() },
             repair: Repair::NotNeeded,
+            requested_index: 0,
             error: None,
         }
     }
@@ -220,6 +225,8 @@ impl LocalSnapshots {
             Some(Reason::FullDisk)
         } else if !wal.is_full() && self.retention.is_due(self.log_growth(core), members_before) {
             Some(Reason::LogGrowth)
+        } else if self.requested_index > self.newest.index {
+            Some(Reason::Rewrite)
         } else if self.triggers.retry_at.is_some_and(|retry_at| retry_at <= now) {
             Some(Reason::Retry)
         } else if self.triggers.has_received_file {
@@ -320,7 +327,7 @@ impl LocalSnapshots {
     }
 
     /// Drops the entries up to `position` from the WAL, if it still has any of them.
-    fn compact(&mut self, position: LogPosition, wal: &DurableLog) {
+    pub(super) fn compact(&mut self, position: LogPosition, wal: &DurableLog) {
         if position.index > self.log_base {
             wal.compact(position);
             self.log_base = position.index;

@@ -12,6 +12,7 @@ use raftkv_cluster::LogPosition;
 use raftkv_transport::OutgoingSnapshot;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::{Meta, Snapshots};
+use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 
 use super::meta::{configuration, metadata};
@@ -35,6 +36,8 @@ pub enum Finished {
     Purged(Result<(), wal::Error>),
     /// Snapshots that never came into use were deleted, such as one that raft ignored.
     Removed(Result<(), wal::Error>),
+    /// A rewrite has deleted the older snapshots. The flag tells whether the old segments are gone.
+    Rewritten(Result<bool, wal::Error>),
 }
 
 /// A durable snapshot file with this member's own state.
@@ -136,6 +139,16 @@ impl SnapshotTasks {
         self.running.spawn(async move {
             let purged = blocking::run(move || files.purge(keep, index)).await;
             Finished::Purged(purged)
+        });
+    }
+
+    /// Deletes the snapshots before `index`, and waits for the WAL's response.
+    pub fn finish_rewrite(&mut self, index: u64, has_retired_files: oneshot::Receiver<bool>) {
+        let files = self.files.clone();
+        self.running.spawn(async move {
+            let purged = blocking::run(move || files.purge(1, index)).await;
+            let is_wal_new = has_retired_files.await == Ok(false);
+            Finished::Rewritten(purged.map(|()| is_wal_new))
         });
     }
 

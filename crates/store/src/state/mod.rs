@@ -471,6 +471,11 @@ impl State {
         self.stored_results.size_bytes()
     }
 
+    /// Returns the time on the store's clock at which the oldest stored result was written.
+    pub(crate) fn oldest_result_millis(&self) -> Option<u64> {
+        Some(self.stored_results.deadlines().first()?.saturating_sub(KEPT_MILLIS))
+    }
+
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
     pub fn full_read_keys(&self) -> usize {
         // This allows at least 11 visits per key (88 bytes or more), and 4 per change in the

@@ -122,6 +122,16 @@ pub struct Verification {
     pub findings: Vec<Finding>,
 }
 
+/// The result of erasing deleted data from the files of one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Erasure {
+    /// The ID of the member.
+    pub member: MemberId,
+    /// Where deleted data may remain, and what to do about it. It is empty if all is erased.
+    pub remaining: Vec<String>,
+}
+
 /// The newest snapshot, and the start of the log after it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SnapshotStatus {

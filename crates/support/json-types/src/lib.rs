@@ -30,7 +30,7 @@ pub use raftkv_cluster::MemberId;
 pub use raftkv_cluster::health::{ClusterProblem, Severity};
 pub use raftkv_cluster::settings::{MemberSettings, Setting};
 pub use raftkv_cluster::status::{
-    Finding, FindingKind, MemberHealth, MemberStatus, NodeStatus, PeerStatus, Position, Positions, Progress,
+    Erasure, Finding, FindingKind, MemberHealth, MemberStatus, NodeStatus, PeerStatus, Position, Positions, Progress,
     ProgressState, Queues, RaftRole, SnapshotProgress, SnapshotStatus, Verification, WalStatus,
 };
 pub use raftkv_cluster::{ClientUrl, LogPosition, PeerUrl, Profile};

@@ -75,6 +75,7 @@ fn schemas() -> Map<String, Value> {
     generator.subschema_for::<types::UserList>();
     generator.subschema_for::<types::Verdict>();
     generator.subschema_for::<types::Verification>();
+    generator.subschema_for::<types::Erasure>();
     generator.take_definitions(true)
 }
 

@@ -1,7 +1,9 @@
 //! Lists and changes the members of the cluster, and reads their status.
 
 use hyper::Method;
-use raftkv_json_types::{AddedMember, ClientList, Member, MemberId, MemberList, Status, Verdict, Verification};
+use raftkv_json_types::{
+    AddedMember, ClientList, Erasure, Member, MemberId, MemberList, Status, Verdict, Verification,
+};
 
 use crate::error::Error;
 use crate::http::Client;
@@ -104,6 +106,17 @@ impl Client {
         // A hung member looks like a long check, so a short request selects the member.
         self.members_stale().await?;
         self.send_long(ClientRequest::new(Method::POST, "/v1/verify").reads()).await?.json()
+    }
+
+    /// Erases deleted and compacted data from the files of the member at the current endpoint. Use
+    /// [`Client::for_member`] to choose it. This may take minutes, regardless of the request timeout.
+    ///
+    /// # Errors
+    ///
+    /// The [common errors](Error#common-errors), without a retry or a failover. The result lists the
+    /// data that remains.
+    pub async fn erase(&self) -> Result<Erasure, Error> {
+        self.send_long(ClientRequest::new(Method::POST, "/v1/erase").reads()).await?.json()
     }
 
     /// Returns the status of one member, as `GET /status` does.

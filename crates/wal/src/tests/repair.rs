@@ -224,6 +224,22 @@ fn retiring_and_compacting_repairs_a_lost_segment() {
 }
 
 #[test]
+fn retiring_replaces_a_recycled_spare() {
+    let disk = MemoryDisk::new();
+    let mut wal = create(&disk).unwrap();
+    let has_entry = || disk.files().values().any(|bytes| bytes.windows(6).any(|text| text == b"2/22/2"));
+    (2..30).for_each(|index| wal.append(&[append(2, index..index + 1)]).unwrap());
+    wal.compact(position(29, 2)).unwrap();
+    assert!(has_entry(), "the spare has the old entries");
+
+    wal.retire_segments().unwrap();
+    assert!(!has_entry() && !wal.has_retired_files());
+    disk.set_capacity(Some(disk.used_bytes()));
+    wal.retire_segments().unwrap();
+    assert!(wal.has_retired_files(), "there is no space for new files");
+}
+
+#[test]
 fn log_continues_after_its_spare_is_lost() {
     let Running { disk, mut wal, .. } = running();
     wal.prepare_spare().unwrap();

@@ -13,6 +13,7 @@ use raftkv_base::Preemptible;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_cluster::LogPosition;
 use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::oneshot;
 
 use crate::segment::FIRST_ID;
 use crate::{Append, Error, FreeSpace, Wal, sector};
@@ -67,7 +68,8 @@ impl LogThread {
     /// the log was closed or has failed.
     pub fn iterate(&mut self, work: Work) -> bool {
         let (batch_bytes, next) = self.collect_batch(work);
-        let written = self.write_batch(batch_bytes).and_then(|()| self.release_segments(next.as_ref()));
+        let is_open = !matches!(next, Some(Work::Close));
+        let written = self.write_batch(batch_bytes).and_then(|()| self.release_segments(next));
         if let Err(error) = written {
             tracing::error!(%error, "cannot write the WAL; stopping this member");
             (self.events)(WalEvent::Failed(error));
@@ -77,7 +79,7 @@ impl LogThread {
             self.free_space = self.wal.free_space();
             (self.events)(WalEvent::FreeSpace(self.free_space));
         }
-        !matches!(next, Some(Work::Close))
+        is_open
     }
 
     /// Collects queued appends into the batch, up to its maximum size or the first command that
@@ -92,7 +94,9 @@ impl LogThread {
                     bytes += append.size_bytes();
                     self.batch.push(append);
                 }
-                Work::Compact(_) | Work::RetireSegments | Work::Close => return (bytes, Some(work)),
+                Work::Compact(_) | Work::RetireSegments | Work::CheckRetired(_) | Work::Close => {
+                    return (bytes, Some(work));
+                }
                 // This only wakes the thread: `iterate` checks the space after every batch.
                 Work::CheckSpace => {}
                 Work::NeedSpare => self.request_spare(),
@@ -123,10 +127,15 @@ impl LogThread {
     }
 
     /// Runs the command that has ended the batch, if that command releases segments.
-    fn release_segments(&mut self, next: Option<&Work>) -> Result<(), Error> {
+    fn release_segments(&mut self, next: Option<Work>) -> Result<(), Error> {
         match next {
-            Some(Work::Compact(position)) => self.wal.compact(*position),
+            Some(Work::Compact(position)) => self.wal.compact(position),
             Some(Work::RetireSegments) => self.wal.retire_segments(),
+            Some(Work::CheckRetired(reply)) => {
+                // The node no longer listens once it stops.
+                reply.send(self.wal.has_retired_files()).ok();
+                Ok(())
+            }
             Some(Work::Append(_) | Work::CheckSpace | Work::NeedSpare | Work::Close) | None => Ok(()),
         }
     }
@@ -166,6 +175,8 @@ pub enum Work {
     Compact(LogPosition),
     /// See [`Wal::retire_segments`].
     RetireSegments,
+    /// Respond with [`Wal::has_retired_files`].
+    CheckRetired(oneshot::Sender<bool>),
     /// Report the free space if it has changed.
     CheckSpace,
     /// Request a spare segment: the free space is too small for the next appends.

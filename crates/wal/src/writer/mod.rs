@@ -26,6 +26,7 @@ use raftkv_cluster::LogPosition;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::WalStatus;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
 
 pub use self::log_thread::WalEvent;
 use self::log_thread::{EventHandler, LogThread, Work};
@@ -103,6 +104,13 @@ impl Writer {
     /// Queues [`Wal::retire_segments`] after the appends so far. This never blocks.
     pub fn retire_segments(&self) {
         self.send(Work::RetireSegments);
+    }
+
+    /// Queues [`Wal::has_retired_files`] after the compactions so far. This never blocks.
+    pub fn has_retired_files(&self) -> oneshot::Receiver<bool> {
+        let (reply, response) = oneshot::channel();
+        self.send(Work::CheckRetired(reply));
+        response
     }
 
     /// Returns the number of queued bytes that are not durable yet.

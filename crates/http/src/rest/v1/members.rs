@@ -53,6 +53,13 @@ pub async fn verify(request: ApiRequest<'_>) -> HandlerResult {
     Ok(Success::json(header, &value))
 }
 
+/// Responds once this member has erased deleted data from its files. What remains is in the body.
+pub async fn erase(request: ApiRequest<'_>) -> HandlerResult {
+    request.reject_unused()?;
+    let Revisioned { header, value } = request.kv.erase().await.map_err(ApiError::write)?;
+    Ok(Success::json(header, &value))
+}
+
 /// Describes the cluster to a member that was started with `--join` and this client URL.
 pub async fn discover(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;

@@ -53,6 +53,7 @@ const ROUTES: &[ApiRoute] = &[
     route("positions", Some("GET"), Operation::Status, |request, _| Box::pin(members::positions(request))),
     route("verdict", Some("GET"), Operation::Status, |request, _| Box::pin(members::verdict(request))),
     route("clients", Some("GET"), Operation::Status, |request, _| Box::pin(clients::get(request))),
+    route("erase", Some("POST"), Operation::Status, |request, _| Box::pin(members::erase(request))),
     route("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
     route("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
     route("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),

@@ -1,0 +1,66 @@
+//! Erases deleted data from the files of this member. See `docs/design/node/snapshots.md`.
+
+use std::time::Duration;
+
+use raftkv_log::internal;
+use raftkv_log::status::Erasure;
+use tokio::time::{Instant, sleep};
+
+use crate::service::{Consistency, Error, Result, Session};
+use crate::state::{KEPT_MILLIS, Requirement, State};
+
+/// How long an erasure waits for the stored results to expire, and for the upload of the journal.
+const WAIT_MAX: Duration = Duration::from_millis(2 * KEPT_MILLIS);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const STATE_REMAINS: &str = "its state still has older stored results, or changes that wait for the backup archive";
+const FILES_REMAIN: &str = "it could not replace all its files, for lack of disk space or because a member lags";
+
+impl Session<'_> {
+    /// Replaces this member's files as far as it can, if the caller has the role `root`. Returns
+    /// whether all older files are gone. It needs no quorum.
+    pub async fn rewrite_files(&self) -> Result<bool> {
+        self.authorize(Requirement::Root).await?;
+        self.now(internal::rewrite_files(&self.service.log).await.map_err(Error::NotApplied)).split()
+    }
+
+    /// Erases the values that any member has deleted and compacted so far, if the caller has the
+    /// role `root`. The result lists what remains.
+    pub async fn erase(&self) -> Result<Erasure> {
+        self.authorize(Requirement::Root).await?;
+        let mut remaining = Vec::new();
+        if !self.wait_for_older_copies().await?.value {
+            remaining.push(STATE_REMAINS.to_owned());
+        }
+        if !self.rewrite_files().await?.value {
+            remaining.push(FILES_REMAIN.to_owned());
+        }
+        let node = self.service.status().await.map_err(|error| self.reject(error))?.node;
+        remaining.extend(node.set_aside.iter().map(|dir| format!("it has set old files aside; delete {dir}")));
+        Ok(self.now(Erasure { member: node.id, remaining }))
+    }
+
+    /// Catches up, and waits until the state has lost the stored results and the journal records that
+    /// it has now. Both may hold deleted values. Returns false if that takes too long.
+    async fn wait_for_older_copies(&self) -> Result<bool> {
+        let deadline = Instant::now() + WAIT_MAX;
+        let (millis, offset) =
+            self.read_current(|state| (state.time().clock_millis, state.journal().end().offset)).await?.value;
+        let are_gone = |state: &State| {
+            let is_uploaded = state.journal().size_bytes() == 0 || state.journal().start().offset >= offset;
+            is_uploaded && state.oldest_result_millis().is_none_or(|oldest| oldest > millis)
+        };
+        loop {
+            let checked = self.read_current(are_gone).await?;
+            if checked.value || Instant::now() >= deadline {
+                return Ok(checked);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn read_current<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.read_local(|state| Ok(read(state.require(Requirement::Root)?)))
+    }
+}
