@@ -20,7 +20,7 @@ use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, MemberId};
 use raftkv_node::{Replay, SnapshotPolicy, Stopped};
 use raftkv_wal as wal;
-use raftkv_wal::disk::Disk;
+use raftkv_wal::disk::{Disk, DiskError};
 use raftkv_wal::identity::{DirectoryIdentity, LOG_DIR, SNAPSHOT_DIR};
 use raftkv_wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
 pub use raftkv_wal::set_aside::SET_ASIDE;
@@ -30,6 +30,7 @@ use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::apply::Applier;
+use crate::disk_usage::{dir_bytes, used_bytes};
 use crate::options::StartError;
 use crate::state_machine::StateMachine;
 
@@ -266,9 +267,9 @@ impl DataDir {
         let check = move |dir: &DataDir| {
             let DataDir { disk, path, metrics, .. } = dir;
             // If a measurement fails, keep the previous value until the next check.
-            if let Ok(free_bytes) = disk.free_bytes(path) {
-                metrics.disk_free_bytes.set(free_bytes.try_into().unwrap_or(i64::MAX));
-                *usage.disk.lock() = DiskSpace { free_bytes, needed_bytes: dir.needed_bytes(&usage) };
+            if let Ok(space) = dir.measure_space(&usage) {
+                metrics.disk_free_bytes.set(space.free_bytes.try_into().unwrap_or(i64::MAX));
+                *usage.disk.lock() = space;
             }
             if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
                 *checks.set_aside.lock() = dirs;
@@ -282,14 +283,23 @@ impl DataDir {
         self.watch(check)
     }
 
-    /// Estimates the space for the next snapshot, and for the log until then. When space is scarce,
-    /// the log grows by about the size of a snapshot, rounded up to whole segments, plus one
-    /// preallocated segment.
-    fn needed_bytes(&self, usage: &Usage) -> u64 {
+    /// Measures the space that the member has, and estimates what it needs.
+    fn measure_space(&self, usage: &Usage) -> Result<DiskSpace, DiskError> {
         let state_bytes = usage.state_bytes.load(Relaxed) + usage.history_bytes.load(Relaxed);
         // The snapshots of a temporary member omit the state.
         let snapshot_bytes = if self.disk.is_temporary() { 0 } else { state_bytes };
-        2 * (snapshot_bytes + self.segment_bytes)
+        let mut space = DiskSpace {
+            free_bytes: self.disk.free_bytes(&self.path)?,
+            needed_bytes: snapshot_bytes + self.segment_bytes,
+            used_bytes: used_bytes(self.disk.as_ref(), &self.path)?,
+            peak_bytes: self.policy.disk_bytes_max(snapshot_bytes, self.segment_bytes),
+        };
+        // If the log has a volume of its own, only the snapshots count here.
+        if self.disk.is_mount_point(&self.log().dir) {
+            space.used_bytes = dir_bytes(self.disk.as_ref(), &self.path.join(SNAPSHOT_DIR))?;
+            space.peak_bytes = 2 * snapshot_bytes;
+        }
+        Ok(space)
     }
 
     pub fn marked(&self) -> Result<Option<Marked>, wal::Error> {

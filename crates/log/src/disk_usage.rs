@@ -31,14 +31,17 @@ impl DiskUsage {
     ///
     /// Fails if the directory cannot be read.
     pub fn growth_bytes_max(&self, state_bytes: u64) -> Result<u64, DiskError> {
-        let mut used_bytes = 0;
-        for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| self.data_dir.join(name)) {
-            for name in RealDisk.list(&dir)? {
-                used_bytes += RealDisk.size(&dir.join(name))?.unwrap_or(0);
-            }
-        }
-        // The first and the last segment are only partly used, and the next one is preallocated.
-        let peak_bytes = self.snapshots.disk_bytes_max(state_bytes) + 3 * self.segment_bytes;
-        Ok(peak_bytes.saturating_sub(used_bytes))
+        let peak_bytes = self.snapshots.disk_bytes_max(state_bytes, self.segment_bytes);
+        Ok(peak_bytes.saturating_sub(used_bytes(&RealDisk, &self.data_dir)?))
     }
+}
+
+/// Returns the size of the log and the snapshots in a data directory.
+pub(crate) fn used_bytes(disk: &dyn Disk, data_dir: &Path) -> Result<u64, DiskError> {
+    Ok(dir_bytes(disk, &data_dir.join(LOG_DIR))? + dir_bytes(disk, &data_dir.join(SNAPSHOT_DIR))?)
+}
+
+/// Returns the size of the files in a directory.
+pub(crate) fn dir_bytes(disk: &dyn Disk, dir: &Path) -> Result<u64, DiskError> {
+    disk.list(dir)?.iter().map(|name| Ok(disk.size(&dir.join(name))?.unwrap_or(0))).sum()
 }

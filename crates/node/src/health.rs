@@ -83,11 +83,8 @@ impl<A: Send + 'static> Node<A> {
         }
         symptoms.extend(self.snapshotter.local.error.clone().map(Symptom::SnapshotFailed));
         symptoms.extend(self.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
-        // The log that is kept for followers makes way when its space is needed.
         let disk = *self.usage.disk.lock();
-        if disk.free_bytes < disk.needed_bytes.saturating_sub(self.snapshotter.local.retained_bytes)
-            && !self.wal.is_full()
-        {
+        if disk.free_bytes.saturating_add(disk.used_bytes) < disk.peak_bytes && !self.wal.is_full() {
             symptoms.push(Symptom::DiskLow(disk));
         }
         symptoms.extend(clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));

@@ -108,24 +108,46 @@ fn copied_log_allows_deletions_on_a_full_disk() {
 fn filling_disk_is_reported_before_writes_fail() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
-    let Some(node) = start_on_tmpfs(&dir, 80, free_port()) else { return };
+    let Some(node) = start_on_tmpfs(&dir, 136, free_port()) else { return };
     wait_ready(node.port);
-    // Two segments and the filler leave 36 MiB, which is enough for an empty store.
+    // The filler leaves 124 MiB, and an empty store with these segments needs 120 MiB.
     let filler = node.path(&dir).join("filler");
     fs::write(&filler, vec![7; 12 << 20]).unwrap();
     wait_for("the metric", || {
         let metrics = request("GET", node.port, "/metrics", b"").unwrap().text();
         let free_bytes = metrics.lines().find_map(|line| line.strip_prefix("raftkv_disk_free_bytes "))?;
-        (free_bytes.parse::<u64>().unwrap() >> 20 == 35).then_some(())
+        (free_bytes.parse::<u64>().unwrap() >> 20 == 91).then_some(())
     });
     assert_eq!(node.wait_reported("The cluster is healthy"), Some(0));
 
     for key in ["/a", "/b", "/c"] {
         assert_eq!(request("PUT", node.port, key, &vec![7; 1 << 20]).unwrap().status, 204);
     }
-    assert_eq!(node.wait_reported("DiskFilling: the disk of member 1 has 35 MiB free"), Some(1));
+    assert_eq!(node.wait_reported("DiskFilling: the disk of member 1 has 91 MiB free"), Some(1));
     fs::remove_file(filler).unwrap();
     assert_eq!(node.wait_reported("The cluster is healthy"), Some(0));
+}
+
+/// "Size a machine" asks for four times the snapshot size, plus 200 MiB.
+#[test]
+#[ignore = "slow"]
+fn overwrites_fit_on_a_disk_of_the_planned_size() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("disk");
+    let mut node = node_at(&dir, free_port());
+    node.set_flags(&["--wal-segment-bytes=64MiB", "--history-bytes=16MiB"]);
+    let Some(unshare) = require_mount_namespace() else { return };
+    // The keys take 48 MiB, and the history up to 17 MiB. The rest is for the small files.
+    node.mount_tmpfs(unshare, &dir, &format!("{}m", 4 * (48 + 17) + 200 + 1));
+    node.start();
+    node.wait_ready();
+    for n in 0..1200 {
+        node.must_put(&format!("key-{}", n % 96), vec![7; (512 << 10) - 1000]);
+        if n % 100 == 99 {
+            assert!(!node.report().1.contains("DiskFilling"), "{}", node.report().1);
+        }
+    }
+    assert!(!node.log().contains("cannot take a snapshot"), "{}", node.log());
 }
 
 #[test]

@@ -204,19 +204,15 @@ impl Snapshotter {
         core.trim(needed_after, if has_peers { retained_bytes(snapshot_bytes) } else { 0 });
         core.trim(u64::MAX, retained_bytes_max(snapshot_bytes));
 
-        let mut disk = usage.disk.lock();
+        let disk = *usage.disk.lock();
         // The size of a received snapshot is unknown, so only its failure shows the need for room.
         let is_short =
-            self.tasks.files.take_lack_of_space() || wal.is_full() || is_short_of_space(*disk, wal.free_bytes());
+            self.tasks.files.take_lack_of_space() || wal.is_full() || is_short_of_space(disk, wal.free_bytes());
         if is_short {
             core.compact(self.local.retention.index());
             self.local.drop_older_files(&mut self.tasks);
         }
-        let freed_bytes = self.local.release_segments(core, wal);
-        if is_short {
-            // Otherwise the health report would miss this space until the next measurement.
-            disk.free_bytes = disk.free_bytes.saturating_add(freed_bytes);
-        }
+        self.local.release_segments(core, wal);
     }
 
     /// Takes the next steps of a [rewrite]. It keeps the entries that a reachable follower needs.

@@ -99,14 +99,16 @@ impl SnapshotPolicy {
         (self.log_bytes / 8).min(TAIL_BYTES_MAX).min(self.memory_bytes_max)
     }
 
-    /// Returns the peak size of the log entries and the snapshots on a disk that is short of space.
+    /// Returns the peak size of the log and the snapshots on a disk that is short of space.
     ///
     /// The peak is just before a compaction. The disk then holds the entries since the previous
-    /// snapshot, those in memory before it, the old snapshots and the new one.
-    pub fn disk_bytes_max(&self, state_bytes: u64) -> u64 {
+    /// snapshot, those in memory before it, that snapshot and the new one.
+    pub fn disk_bytes_max(&self, state_bytes: u64, segment_bytes: u64) -> u64 {
         // The last member to take a staggered snapshot waits for up to twice the size of the state.
         // The entries that are kept for followers overlap with that log, and fit in the same space.
-        self.log_bytes.max(2 * state_bytes) + self.tail_bytes() + (self.files as u64 + 1) * state_bytes
+        let entries_bytes = self.log_bytes.max(2 * state_bytes) + self.tail_bytes();
+        // The first and the last segment are only partly used, and the next one is preallocated.
+        entries_bytes + 3 * segment_bytes + 2 * state_bytes
     }
 }
 
@@ -130,8 +132,7 @@ pub fn retained_bytes_max(snapshot_bytes: u64) -> u64 {
 /// Whether the next snapshot or segment may need the space of the older snapshots, and of the log
 /// that is kept for followers. The WAL may have a volume of its own, with `wal_free_bytes`.
 pub fn is_short_of_space(disk: DiskSpace, wal_free_bytes: u64) -> bool {
-    // The other half is for the growth of the log, which replaces the retained entries anyway.
-    disk.free_bytes.min(wal_free_bytes) < disk.needed_bytes / 2
+    disk.free_bytes.min(wal_free_bytes) < disk.needed_bytes
 }
 
 /// An amount of log growth. Totals count from the snapshot that was loaded at startup.

@@ -48,7 +48,7 @@ pub struct LocalSnapshots {
     /// Whether there may be snapshot files before the newest one.
     has_older_files: bool,
     /// The size of the segments that are kept only for followers.
-    pub retained_bytes: u64,
+    retained_bytes: u64,
     /// Writes replayed or published since startup.
     writes: u64,
     /// Size of the log after the last snapshot, as of startup.
@@ -277,17 +277,15 @@ impl LocalSnapshots {
         }
     }
 
-    /// Compacts the WAL to the start of the log, if that frees a segment. Returns the space freed.
+    /// Compacts the WAL to the start of the log, if that frees a segment.
     ///
     /// A compaction costs an fsync, so it does not follow each move of that start.
-    pub(super) fn release_segments(&mut self, core: &Core, wal: &DurableLog) -> u64 {
+    pub(super) fn release_segments(&mut self, core: &Core, wal: &DurableLog) {
         let position = self.newest.min(core.log_start());
-        let freed_bytes = wal.reclaimable_bytes(self.log_base, position.index);
-        if freed_bytes > 0 {
+        if wal.reclaimable_bytes(self.log_base, position.index) > 0 {
             self.compact(position, wal);
         }
         self.retained_bytes = wal.reclaimable_bytes(self.log_base, self.newest.min(core.memory_start()).index);
-        freed_bytes
     }
 
     /// Schedules the retry of a snapshot that could not be written.

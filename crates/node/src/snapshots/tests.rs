@@ -92,7 +92,7 @@ fn retained_log_grows_with_the_state() {
 #[tokio::test]
 async fn retained_log_makes_way_if_space_is_short() {
     for (free_bytes, start) in [(500, 1), (499, 30)] {
-        let disk = DiskSpace { free_bytes, needed_bytes: 1000 };
+        let disk = DiskSpace { free_bytes, needed_bytes: 500, ..DiskSpace::default() };
         let usage = Usage { state_bytes: (400 << 20).into(), disk: disk.into(), ..Usage::default() };
         assert_eq!(trimmed_log_start(&usage, Tick(100)), start, "{free_bytes} bytes are free");
     }

@@ -35,12 +35,13 @@ pub(crate) fn advise(id: MemberId, symptom: Symptom) -> ClusterProblem {
             format!("member {id} cannot take snapshots, so its WAL keeps growing: {message}"),
             snapshot_action(state_error),
         ),
-        Symptom::DiskLow(DiskSpace { free_bytes, needed_bytes }) => ProblemKind::DiskFilling.problem(
+        Symptom::DiskLow(DiskSpace { free_bytes, used_bytes, peak_bytes, .. }) => ProblemKind::DiskFilling.problem(
             Some(id),
             format!(
-                "the disk of member {id} has {} MiB free, but its next snapshot and its WAL may need {} MiB",
+                "the disk of member {id} has {} MiB free, but its WAL and snapshots may grow from {} to {} MiB",
                 free_bytes >> 20,
-                needed_bytes.div_ceil(1 << 20)
+                used_bytes >> 20,
+                peak_bytes.div_ceil(1 << 20)
             ),
             "run `df` on its machine, and enlarge the volume or move other files away",
         ),

@@ -117,8 +117,12 @@ pub enum Symptom {
 pub struct DiskSpace {
     /// The space that is free.
     pub free_bytes: u64,
-    /// The space that should be free for the next snapshot, and for the log until then.
+    /// The space that should be free for the next snapshot and the next segment.
     pub needed_bytes: u64,
+    /// The size of the member's log and snapshots.
+    pub used_bytes: u64,
+    /// The size that they may reach with the current state, even if space is short.
+    pub peak_bytes: u64,
 }
 
 /// Why a snapshot has failed.
