@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from support.members import CONNECTION_ERRORS, Failed, wait_for
 
-from . import catch_up, pages, peer_bytes, redis, slow_faults
+from . import catch_up, pages, peer_bytes, redis, saturation, slow_faults
 from .go import build_go, run_go, warm_up
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
@@ -758,12 +758,25 @@ def regular_renewals(cluster, rate, seconds):
 
 def under_slow_faults(bench):
     """Failed requests, latency and lost locks of a light load, while disks, links or CPUs are slow."""
+    return under_faults(bench, slow_faults.ROWS, slow_faults.describe)
+
+
+def under_saturation(bench):
+    """What still succeeds, and how fast, while writes fill a link or a disk."""
+    return under_faults(bench, saturation.ROWS, saturation.describe)
+
+
+def under_faults(bench, rows, describe):
+    """Runs the rows that `--fault` selects, or all of them."""
+    faults = [name for name in rows if not bench.faults or name in bench.faults]
+    if not faults:
+        raise Failed(f"--fault names none of its rows: use {', '.join(rows)}")
     build_go("clients")
-    runs = list(itertools.product(range(bench.long_pairs), bench.faults, bench.systems))
+    runs = list(itertools.product(range(bench.long_pairs), faults, bench.systems))
 
     def attempt(pair, fault, system):
         try:
-            values = slow_faults.measure(bench, system, slow_faults.ROWS[fault], f"{system.name}-{fault}-{pair + 1}")
+            values = slow_faults.measure(bench, system, rows[fault], f"{system.name}-{fault}-{pair + 1}")
         except (Failed, *CONNECTION_ERRORS) as error:  # The other rows are still worth their time.
             return error
         print(f"pair {pair + 1}: {system.name}, {fault}", flush=True)
@@ -778,7 +791,7 @@ def under_slow_faults(bench):
         else:
             collect(results, system.name, outcome, fault)
     text = f"\nThree members; runs of each system: {bench.long_pairs}; clusters at a time: {bench.jobs}. "
-    text += slow_faults.describe(bench.faults, results)
+    text += describe(faults, results)
     if errors:
         raise Failed(f"{text}\nThese runs have no results:{errors}")
     return text, results
@@ -1119,6 +1132,7 @@ ON_REQUEST = {
     "light": light,
     "overload": overload,
     "peer-bytes": bytes_between_members,
+    "saturation": under_saturation,
     "scripts": scripts,
     "snapshot": snapshot,
     "undo": undo,

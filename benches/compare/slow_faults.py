@@ -47,6 +47,10 @@ class Row(NamedTuple):
     seconds: int = FAULT_SECONDS
     # The fault reaches the members in the order of `positions`, at this interval.
     gap_seconds: float = 0
+    recovery_seconds: int = RECOVERY_SECONDS
+    # One of `loads` in clients/main.go.
+    load: str = "application"
+    value_bytes: int = 1000
 
 
 ROWS = {
@@ -96,6 +100,8 @@ def measure(bench, system, row, name):
     fault_file = HOME.resolve() / f"{name}.fault"
     remove_files(fault_file)
     injector = [build_go("clients"), f"-fault={fault_file}"]
+    if "disk_bytes_per_second" in row.fault:
+        injector.append("-count-writes")
     with starting:
         cluster = bench.create(system, 3, name)
         for node in cluster.nodes:
@@ -112,7 +118,8 @@ def measure(bench, system, row, name):
 def load_and_inject(cluster, row, fault_file):
     if row.is_follower_down:
         leader_first(cluster)[-1].stop()
-    with warm_up(cluster, f"-duration={row.seconds + RECOVERY_SECONDS}s", f"-rate={RATE}", "application") as load:
+    flags = [f"-duration={row.seconds + row.recovery_seconds}s", f"-rate={RATE}", f"-value-bytes={row.value_bytes}"]
+    with warm_up(cluster, *flags, row.load) as load:
         nodes = leader_first(cluster)
         first_term = cluster.term(nodes[0])
         slow_nodes = [nodes[position] for position in row.positions]

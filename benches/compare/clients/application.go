@@ -25,12 +25,17 @@ const (
 	// The time for the last check of a lock.
 	recoveryTimeout = time.Minute
 	writtenPrefix   = "written/"
-	writtenBytes    = 1000
 )
 
 // application returns the failures and the p99 of writes, reads and watch events, and the lost
 // locks.
 func application(s store) results {
+	values, _ := runApplication(s)
+	return values
+}
+
+// runApplication also returns the writes, in the order in which they were due.
+func runApplication(s store) (results, []request) {
 	var endpoints []string
 	var watchers []*watcher
 	var holders []holder
@@ -41,7 +46,7 @@ func application(s store) results {
 	}
 	// Each of these sends its requests to the members in turn.
 	writer, reader := connect(endpoints...), connect(endpoints...)
-	value := strings.Repeat("v", writtenBytes)
+	value := strings.Repeat("v", *writtenBytes)
 	must(writer.Put(ctx, "read", value))
 	run := func(phase string, length time.Duration) (writes, reads []request) {
 		var done sync.WaitGroup
@@ -85,7 +90,7 @@ func application(s store) results {
 			values["locks"]++
 		}
 	}
-	return values
+	return values, writes
 }
 
 func writtenKey(phase string, number int) string {
@@ -97,6 +102,9 @@ func writtenKey(phase string, number int) string {
 type request struct {
 	sent time.Time
 	took time.Duration
+	// When and how the request has really ended. Watch events have neither.
+	ended time.Time
+	err   error
 }
 
 func (r request) hasSucceeded() bool {
@@ -104,11 +112,13 @@ func (r request) hasSucceeded() bool {
 }
 
 func timeRequest(send func(ctx context.Context) error) request {
-	r := request{time.Now(), requestTimeout}
+	r := request{sent: time.Now(), took: requestTimeout}
 	limited, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	if send(limited) == nil {
-		r.took = min(r.took, time.Since(r.sent))
+	r.err = send(limited)
+	r.ended = time.Now()
+	if r.err == nil {
+		r.took = min(r.took, r.ended.Sub(r.sent))
 	}
 	return r
 }
@@ -172,10 +182,10 @@ func startWatcher(client *clientv3.Client) *watcher {
 func (w *watcher) await(key string, sent time.Time) request {
 	for {
 		if arrival, hasArrived := w.arrivals.Load(key); hasArrived {
-			return request{sent, min(requestTimeout, arrival.(time.Time).Sub(sent))}
+			return request{sent: sent, took: min(requestTimeout, arrival.(time.Time).Sub(sent))}
 		}
 		if time.Since(sent) >= requestTimeout {
-			return request{sent, requestTimeout}
+			return request{sent: sent, took: requestTimeout}
 		}
 		time.Sleep(10 * time.Millisecond)
 	}

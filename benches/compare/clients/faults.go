@@ -30,6 +30,8 @@ type fault struct {
 	RoundTripMillis int64 `json:"round_trip_millis"`
 	// The bandwidth of each member in each direction. 0 is unlimited.
 	KilobitsPerSecond int64 `json:"kilobits_per_second"`
+	// The bandwidth of each member's disk, which needs `-count-writes`. 0 is unlimited.
+	DiskBytesPerSecond int64 `json:"disk_bytes_per_second"`
 }
 
 type member struct {
@@ -69,13 +71,29 @@ func execWithSlowSyncs(command []string) {
 	// The filter and the child's death signal belong to this thread, which `exec` keeps.
 	runtime.LockOSThread()
 	const isEqual = unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
+	const isGreater = unix.BPF_JMP | unix.BPF_JGT | unix.BPF_K
+	const loadWord = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS
+	// The offsets in the kernel's `seccomp_data`, on a little-endian machine.
+	const number, descriptor, size = 0, 16, 32
+	writeAction := uint32(unix.SECCOMP_RET_ALLOW)
+	if *countsWrites {
+		writeAction = unix.SECCOMP_RET_USER_NOTIF
+	}
 	filter := []unix.SockFilter{
-		// Loads the number of the system call.
-		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS},
-		{Code: isEqual, K: unix.SYS_FSYNC, Jt: 2},
-		{Code: isEqual, K: unix.SYS_FDATASYNC, Jt: 1},
-		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
+		{Code: loadWord, K: number},
+		{Code: isEqual, K: unix.SYS_FSYNC, Jt: 1},
+		{Code: isEqual, K: unix.SYS_FDATASYNC, Jf: 1},
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF},
+		{Code: isEqual, K: unix.SYS_WRITE, Jt: 1},
+		{Code: isEqual, K: unix.SYS_PWRITE64, Jf: 5},
+		// The child inherits the filter, and must not wait for itself. It writes only to standard
+		// error, and 8 bytes at a time to an eventfd.
+		{Code: loadWord, K: descriptor},
+		{Code: isGreater, K: 2, Jf: 3},
+		{Code: loadWord, K: size},
+		{Code: isGreater, K: 8, Jf: 1},
+		{Code: unix.BPF_RET, K: writeAction},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
 	}
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
 	check(unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
@@ -96,33 +114,57 @@ func execWithSlowSyncs(command []string) {
 // Standard input is the listener of the seccomp filter.
 func delaySyncs() {
 	server := os.Getppid()
+	// The bytes that each file has received since its last sync. All files share the disk.
+	unsyncedBytes := map[string]int64{}
+	var disk wire
 	for {
 		// The kernel's `seccomp_notif`.
 		var call struct {
-			id uint64
-			_  [72]byte
+			id        uint64
+			_         [8]byte
+			number    int32
+			_         [12]byte
+			arguments [6]int64
 		}
 		if !seccompIoctl(unix.SECCOMP_IOCTL_NOTIF_RECV, unsafe.Pointer(&call)) {
 			continue
 		}
+		// This fails only if the server has closed the file or has exited, and then so does the call.
+		file, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%d", server, call.arguments[0]))
+		if call.number == unix.SYS_WRITE || call.number == unix.SYS_PWRITE64 {
+			unsyncedBytes[file] += call.arguments[2]
+			resume(call.id)
+			continue
+		}
+		sizeBytes := unsyncedBytes[file]
+		delete(unsyncedBytes, file)
 		go func() {
 			f := currentFault()
-			if f.SyncMillis > 0 && slices.ContainsFunc(f.Members, func(m member) bool { return m.Pid == server }) {
-				confirmFault(server)
-				time.Sleep(time.Duration(min(f.SyncMillis, f.EndMillis-time.Now().UnixMilli())) * time.Millisecond)
+			delay := time.Duration(f.SyncMillis) * time.Millisecond
+			if f.DiskBytesPerSecond > 0 {
+				delay += disk.reserve(time.Duration(sizeBytes) * time.Second / time.Duration(f.DiskBytesPerSecond))
 			}
-			// The kernel's `seccomp_notif_resp`.
-			response := struct {
-				id    uint64
-				_     [12]byte
-				flags uint32
-			}{id: call.id, flags: unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE}
-			seccompIoctl(unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&response))
+			if delay > 0 && slices.ContainsFunc(f.Members, func(m member) bool { return m.Pid == server }) {
+				confirmFault(server)
+				time.Sleep(min(delay, time.Until(time.UnixMilli(f.EndMillis))))
+			}
+			resume(call.id)
 		}()
 	}
 }
 
-// seccompIoctl returns false if the sync no longer waits, because a signal has interrupted it.
+// resume lets the kernel run a system call that the filter has held.
+func resume(id uint64) {
+	// The kernel's `seccomp_notif_resp`.
+	response := struct {
+		id    uint64
+		_     [12]byte
+		flags uint32
+	}{id: id, flags: unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE}
+	seccompIoctl(unix.SECCOMP_IOCTL_NOTIF_SEND, unsafe.Pointer(&response))
+}
+
+// seccompIoctl returns false if the call no longer waits, because a signal has interrupted it.
 func seccompIoctl(request uintptr, argument unsafe.Pointer) bool {
 	for {
 		switch _, _, errno := unix.Syscall(unix.SYS_IOCTL, 0, request, uintptr(argument)); errno {

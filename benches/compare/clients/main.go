@@ -40,6 +40,9 @@ var (
 	roundTrip = flag.Duration("round-trip", 0, "the delay of a link")
 	lightRate = flag.Float64("rate", 10, "the requests per second of the loads that have no fixed rate")
 	faultFile = flag.String("fault", "", "the file that describes a fault, once it has begun")
+
+	writtenBytes = flag.Int("value-bytes", 1000, "the size of the values that are written during a fault")
+	countsWrites = flag.Bool("count-writes", false, "makes `exec` count the bytes that each sync has to store")
 )
 
 type results map[string]float64
@@ -67,6 +70,8 @@ var loads = map[string]func(store) results{
 	// These call `awaitStart` after their warm-up.
 	"regular-renew":   renewRegularly,
 	"application":     application,
+	"excess-writes":   excessWrites,
+	"large-writes":    largeWrites,
 	"write-until-eof": writeUntilEOF,
 }
 
