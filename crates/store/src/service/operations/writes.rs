@@ -5,9 +5,9 @@
 //!
 //! - A long envelope (see `state/cost.rs`) waits for this member's earlier long ones.
 //! - An envelope that may return many values reserves memory for its results.
-//! - A large envelope waits until few enough bytes are in flight.
 //!
-//! A separate task replicates long, large and audited envelopes, and outlives a canceled request.
+//! A separate task replicates an envelope that is long, is audited, or may return more than the
+//! largest reservation. That task outlives a canceled request.
 
 use std::borrow::Cow;
 use std::time::Duration;
