@@ -10,7 +10,7 @@ use crate::Config;
 use crate::sources::{RawSetting, SettingSource, Variables};
 
 impl Config {
-    /// Returns a warning for each setting that the operator has made in vain.
+    /// Returns a warning for each setting that has no effect.
     pub fn unused_settings(&self, settings: &[RawSetting], variables: &Variables) -> Vec<String> {
         let mut warnings = Vec::new();
         for RawSetting { name, value, source, .. } in settings {

@@ -35,6 +35,8 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
         let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == Some(view.id));
         (world.rng.u32(0..14), is_leader, world.deployment.style == Style::Join && host == 1)
     };
+    // Each number is one equal chance, and a rollback has two. If the host does not meet a
+    // procedure's condition, none runs.
     match choice {
         0 => serve_without_being_dialed(world, host).await,
         1 => start_copy(world, host).await,

@@ -18,6 +18,9 @@ use super::integrity_report::IntegrityReport;
 use super::logged_change::LoggedChange;
 
 /// A request for [`Peers::call`]. It and its response are JSON.
+///
+/// The responses to `Lags`, `Position` and `Health` overlap. A health report includes the leader's
+/// lags, and has the same role, term, leader and applied index as a position.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Call {

@@ -151,10 +151,14 @@ impl Members {
         Ok(())
     }
 
-    /// Chooses the ID of a new member.
+    /// Chooses the ID of a new member. The first of these cases that applies decides:
     ///
-    /// A retry from the same data directory gets the same ID. If an operator added the member by
-    /// URL before starting it, the first directory that joins with this URL gets that ID.
+    /// 1. The data directory has joined before, so it keeps its ID.
+    /// 2. The request replaces a member at the same URLs. The replacement gets an unused ID.
+    /// 3. An operator adds the URLs of a member that has not started yet, which changes nothing.
+    /// 4. A member that has not started yet has these URLs. The directory gets its ID, unless that
+    ///    member is a voter and the request asks for another ID.
+    /// 5. Any other request gets an unused ID.
     fn validate_join(
         &self,
         join_request: &JoinRequest,

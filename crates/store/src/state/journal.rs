@@ -169,7 +169,10 @@ impl Journal {
     }
 
     /// Appends the records of one command, which lead to the state at `position`. If they do not
-    /// fit, it appends none and stops.
+    /// all fit, it appends none of them, and stops the journal.
+    ///
+    /// Their size is known only once they are encoded. So each record goes into the open block, and
+    /// the blocks that fill up are sealed only after the last record has fit.
     pub(super) fn append<'a>(&mut self, records: impl Iterator<Item = JournalRecord<'a>>, position: JournalPosition) {
         let room_bytes = self.bytes_max - self.size_bytes();
         let open = Arc::make_mut(&mut self.open);
@@ -183,8 +186,10 @@ impl Journal {
             command::append_compact(open, &record);
             added_bytes += (open.len() - start) as u64;
             if added_bytes > room_bytes {
-                // The earlier records are at the start of the first block.
+                // Roll back. The records of earlier commands are the first `before` bytes of the
+                // first full block, or of the open block if none has filled up.
                 *open = full_blocks.first().map_or(&open[..], |first: &Bytes| first)[..before].to_vec();
+                // A limit of 0 marks the journal as stopped.
                 self.bytes_max = 0;
                 return;
             }

@@ -74,7 +74,7 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// All kinds.
+    /// All kinds. Add each new one here, or no test checks that it has an alert.
     pub const ALL: [Self; 30] = [
         Self::NoQuorum,
         Self::NoLeader,
