@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::harness::{Cluster, Node, request, request_with, run, wait_for};
+use crate::harness::{Cluster, Node, agent, request, run, wait_for};
 
 const SECRET: &str = "5ecre7-0f-the-te5t";
 
@@ -80,8 +80,8 @@ fn erase_command_fails_while_anything_remains() {
     let mut cluster = Cluster::start(3);
     put_secret(&cluster.nodes[0]);
     let get = br#"{"then":[{"get":{"key":"password"}},{"delete":{"key":"password"}}]}"#;
-    let stored = request_with("POST", cluster.nodes[0].port, "/v1/txn", &[("Idempotency-Key", "a")], get).unwrap();
-    assert_eq!(stored.status, 200, "{}", stored.text());
+    let txn = agent().post(cluster.nodes[0].endpoint() + "/v1/txn").header("idempotency-key", "a");
+    assert_eq!(txn.send(&get[..]).unwrap().status(), 200);
     cluster.must_agree();
     let set_aside = cluster.nodes[1].dir.join("set-aside");
     fs::create_dir(&set_aside).unwrap();

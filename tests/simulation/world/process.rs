@@ -586,7 +586,7 @@ async fn write_log(
         pause(before).await;
         wait_for_disk(&mut hung).await;
         let syncs_before = lock(&world).host(id).disk.syncs();
-        let written_bytes = lock(&world).host(id).metrics.wal_written_bytes.clone();
+        let written_bytes = lock(&world).process_mut(id).metrics.wal_written_bytes.clone();
         let bytes_before = written_bytes.get();
         let is_open = log_thread.iterate();
         if let Some(bytes_per_second) = lock(&world).host(id).disk_bytes_per_second {
