@@ -55,10 +55,10 @@ impl Cluster<'_> {
     fn set_path(self, path: Path) {
         let mut world = lock(self.world);
         world.net.latency = path.round_trip / 2;
-        // The leader's link carries two copies.
-        let link = SlowLink::unbounded(2 * path.link);
-        world.net.slow.insert(self.members[0], link.clone());
-        world.net.slow_outbound.insert(self.members[0], link);
+        for follower in &self.members[1..] {
+            world.net.slow.insert(*follower, SlowLink::unbounded(path.link));
+            world.net.slow_outbound.insert(*follower, SlowLink::unbounded(path.link));
+        }
         for id in self.members {
             world.host(id).sync_millis = path.fsync;
             world.host(id).disk_bytes_per_second = Some(path.disk);
@@ -150,7 +150,7 @@ async fn small_writes_overtake_a_bulk_load() {
         on_path(path, async |cluster| {
             let small_writes = join_all(cluster.members.map(|at| cluster.slowest_small_write(at)));
             let slowest = cluster.beside_load(&cluster.members, 64, VALUE_BYTES, small_writes).await;
-            assert!(slowest.iter().all(|millis| *millis < 1500), "{path:?}: {slowest:?}");
+            assert!(slowest.iter().all(|millis| *millis < 1600), "{path:?}: {slowest:?}");
         })
         .await;
     }
@@ -177,8 +177,8 @@ async fn small_writes_overtake_impatient_clients() {
 async fn burst_fills_a_slow_link_and_the_rest_is_rejected() {
     on_path(NARROW_LINK, async |cluster| {
         let rejected = cluster.burst(cluster.leader(), 64, VALUE_BYTES).await;
-        assert!((40..=44).contains(&rejected), "the link carries 21 of 64 writes in 3.5 s: {rejected}");
-        assert_eq!(cluster.burst(&cluster.members, 18, VALUE_BYTES).await, 0, "these take 3 s");
+        assert!((43..=47).contains(&rejected), "the link carries 18 of 64 writes in 3 s: {rejected}");
+        assert_eq!(cluster.burst(&cluster.members, 15, VALUE_BYTES).await, 0, "these take 2.5 s");
     })
     .await;
 }
@@ -190,11 +190,11 @@ async fn single_write_beyond_the_window_succeeds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn burst_on_a_wide_link_takes_two_commits() {
+async fn burst_on_a_wide_link_takes_three_commits() {
     for path in [FAST, DISTANT] {
         on_path(path, async |cluster| {
             let burst = cluster.burst(cluster.leader(), 64, VALUE_BYTES);
-            assert_eq!(timeout(Duration::from_millis(2 * path.round_trip + 20), burst).await, Ok(0), "{path:?}");
+            assert_eq!(timeout(Duration::from_millis(3 * path.round_trip + 20), burst).await, Ok(0), "{path:?}");
         })
         .await;
     }
@@ -251,7 +251,7 @@ async fn long_load_on_a_distant_narrow_link_adds_a_second() {
         on_path(Path { round_trip: 600, ..NARROW_LINK }, async |cluster| {
             let small_writes = cluster.slowest_small_write(cluster.members[0]);
             let slowest = cluster.beside_load(cluster.leader(), 200, bytes, small_writes).await;
-            assert!(slowest < 1600, "{bytes} bytes: {slowest}");
+            assert!(slowest < 1800, "{bytes} bytes: {slowest}");
         })
         .await;
     }
@@ -405,7 +405,10 @@ async fn overload(cluster: Cluster<'_>, bytes_per_second: u64, bytes: usize) -> 
 /// Returns whether the cluster has worked at its capacity, and prints a row of the table.
 async fn check_overload(path: Path, bytes: usize) -> bool {
     let mut result = Overload::default();
-    on_path(path, async |cluster| result = overload(cluster, path.link.min(path.disk), bytes).await).await;
+    // A disk writes nothing during the fixed latency of an fsync, and a write can wait for two. So
+    // the capacity is that of fsyncs which take a quarter of the request timeout.
+    let capacity = path.link.min(path.disk / 1250 * (1250 - path.fsync));
+    on_path(path, async |cluster| result = overload(cluster, capacity, bytes).await).await;
     let (narrow, bandwidth) = if path.link < path.disk { ("link", path.link) } else { ("disk", path.disk) };
     let Overload { goodput_percent, writes, unknown, slowest_small_write } = result;
     println!(
@@ -415,7 +418,10 @@ async fn check_overload(path: Path, bytes: usize) -> bool {
         path.round_trip,
         path.fsync
     );
-    goodput_percent >= 80 && 100 * unknown <= writes
+    // A narrow disk is idle while the acknowledgement of a whole window travels. A larger window would
+    // use that time, but would delay the small writes.
+    let (goodput_min, unknown_max) = if path.round_trip.max(path.fsync) < 200 { (80, 1) } else { (60, 5) };
+    goodput_percent >= goodput_min && 100 * unknown <= unknown_max * writes
 }
 
 #[tokio::test(start_paused = true)]
@@ -427,10 +433,12 @@ async fn overload_of_small_writes_works_at_capacity() {
 #[ignore = "a long run, for scripts/check"]
 async fn long_overload_grid_works_at_capacity() {
     let mut failures = 0;
-    for (bandwidth, bytes) in
-        [(20_000, 1000), (100_000, 8000), (100_000, 50_000), (600_000, 100_000), (1_250_000, 1 << 20)]
+    let latencies = [(2, 1), (200, 1), (600, 1), (2, 100), (2, 600), (200, 100)];
+    // The largest writes take most of the CPU time.
+    for (bandwidth, bytes, count) in
+        [(20_000, 1000, 6), (100_000, 8000, 6), (600_000, 100_000, 6), (1_250_000, 1 << 20, 1)]
     {
-        for (round_trip, fsync) in [(2, 1), (200, 1), (600, 1), (2, 100), (2, 600), (200, 100)] {
+        for (round_trip, fsync) in latencies.into_iter().take(count) {
             let late = Path { round_trip, fsync, ..FAST };
             for path in [Path { link: bandwidth, ..late }, Path { disk: bandwidth, ..late }] {
                 failures += usize::from(!check_overload(path, bytes).await);

@@ -448,6 +448,10 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
         self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
         self.proposals.paths.tick(&connections, self.settings.election_timeout());
+        let leader = self.core.status().leader;
+        if connections.iter().any(|peer| Some(peer.id) == leader && peer.queued_bytes == 0) {
+            self.proposals.forget_ended_forwards();
+        }
         self.observe_delays(&connections);
     }
 
@@ -689,8 +693,7 @@ impl<A: Send + 'static> Node<A> {
         // maximum counts it only once.
         let in_log = self.core.log_memory_bytes_after(self.commits.published());
         let unpublished = in_log.max(self.proposals.pending.bytes() as u64);
-        let forwarded = self.proposals.forwarded_bytes() as u64;
-        (forwarded + unpublished + unapplied).max(self.wal.queued_bytes())
+        (unpublished + unapplied).max(self.wal.queued_bytes())
     }
 
     fn on_fetched(&mut self, outcome: FetchOutcome) {

@@ -45,7 +45,7 @@ pub struct DiskMeter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LateDisk {
     pub fixed_millis: u64,
-    /// A lower bound on the bandwidth, from the last fsync.
+    /// A lower bound on the bandwidth.
     pub bytes_per_second: u64,
 }
 
@@ -105,11 +105,15 @@ impl DiskMeter {
             self.reference = fsync;
         }
         self.fixed_latency = self.fixed_latency.min(fsync.duration);
-        let transfer = JITTER.max(fsync.duration - self.fixed_latency);
-        self.late = (self.fixed_latency >= JITTER).then(|| LateDisk {
-            fixed_millis: self.fixed_latency.as_millis() as u64,
-            bytes_per_second: (fsync.bytes as f64 / transfer.as_secs_f64()) as u64,
-        });
+        let transfer = fsync.duration - self.fixed_latency;
+        let rate = |time: Duration| (fsync.bytes as f64 / time.max(JITTER).as_secs_f64()) as u64;
+        let mut bytes_per_second = rate(if fsync.bytes <= PAGE_BYTES { fsync.duration } else { transfer });
+        if transfer < JITTER {
+            // The disk could have written more in this time.
+            bytes_per_second = bytes_per_second.max(self.late.map_or(0, |disk| disk.bytes_per_second));
+        }
+        let fixed_millis = self.fixed_latency.as_millis() as u64;
+        self.late = (self.fixed_latency >= JITTER).then_some(LateDisk { fixed_millis, bytes_per_second });
     }
 
     fn add_sample(&mut self, latency: Duration) {
@@ -206,8 +210,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn only_a_long_transfer_lowers_the_bandwidth() {
+        assert_eq!(measure(&[(100, 600), (100_000, 700), (100, 600)]).await, Some((600, 1_000_000)));
+        assert_eq!(measure(&[(100, 600), (100_000, 700), (100_000, 800)]).await, Some((600, 500_000)));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn fixed_latency_follows_the_disk() {
-        assert_eq!(measure(&[(100, 1), (100, 600)]).await, Some((600, 4000)));
+        assert_eq!(measure(&[(100, 1), (100, 600)]).await, Some((600, 166)));
         assert_eq!(measure(&[(100, 600), (100_000, 600), (100_000, 2)]).await, None);
     }
 }

@@ -11,7 +11,7 @@
 //! 0  writes           an entry for each write: `context` is its request ID, `data` its command;
 //!                     `commit` is the time until the first one times out, in milliseconds, or 0
 //! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection;
-//!                     `reject` is set if the batch has waited for as long as it could
+//!                     `commit` is the `Admission`
 //! 1  query            `context` is the body
 //! 2  query response   `term` is the leader's; `context` is the body, unless `reject` is set
 //! 3  late disk        no other fields
@@ -20,8 +20,7 @@
 //! ```
 //!
 //! Version 0.4 does not know queries. The store sends them only about open leases, which exist only
-//! after the last member of that version is gone. Versions before 0.6 ignore kinds 3 and 4, and
-//! never let a batch wait.
+//! after the last member of that version is gone. Versions before 0.6 ignore kinds 3 and 4.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -43,8 +42,8 @@ const RECEIPT: u64 = 4;
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
     Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout_millis: u64 },
-    /// Lists the rejected writes of a batch, oldest first. The leader has appended the others.
-    Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, has_waited: bool },
+    /// Lists the rejected writes of a batch, in its order. The leader has appended the others.
+    Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission },
     /// Asks the leader's service.
     Query { number: u64, body: Bytes },
     /// Has the response of the service, if it gave one, and the term in which the sender led.
@@ -53,6 +52,17 @@ pub enum Forward {
     LateDisk,
     /// Says how much of the log has arrived, before a late disk has stored it.
     Receipt(Receipt),
+}
+
+/// How a forwarded batch has fared at the leader's window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// The leader has version 0.5, which appends a batch at once.
+    NoWindow = 0,
+    /// The leader has appended each write, or has rejected it without waiting.
+    Done = 1,
+    /// The rejected writes have waited for as long as they could, so no time is left for a retry.
+    TimedOut = 2,
 }
 
 impl Forward {
@@ -66,8 +76,8 @@ impl Forward {
                 });
                 Message { index: batch, entries: entries.collect(), commit: timeout_millis, ..message }
             }
-            Forward::Response { batch, rejected, has_waited } => {
-                Message { index: batch, context: to_json(&rejected), reject: has_waited, ..message }
+            Forward::Response { batch, rejected, admission } => {
+                Message { index: batch, context: to_json(&rejected), commit: admission as u64, ..message }
             }
             Forward::Query { number, body } => Message { log_term: QUERY, index: number, context: body, ..message },
             Forward::QueryResponse { number, term, body } => {
@@ -112,7 +122,9 @@ impl Forward {
         let batch = message.index;
         if message.entries.is_empty() {
             let rejected = serde_json::from_slice(&message.context).ok()?;
-            return Some(Forward::Response { batch, rejected, has_waited: message.reject });
+            let admission =
+                *[Admission::NoWindow, Admission::Done, Admission::TimedOut].get(message.commit as usize)?;
+            return Some(Forward::Response { batch, rejected, admission });
         }
         let mut writes = Vec::with_capacity(message.entries.len());
         for entry in &message.entries {
@@ -150,14 +162,15 @@ mod tests {
     /// Any change of these fields or of the JSON needs a new version of the peer protocol.
     #[test]
     fn response_has_the_documented_format() {
-        let response = Forward::Response { batch: 7, rejected: vec![(REQUEST, Rejection::Busy)], has_waited: true };
+        let response =
+            Forward::Response { batch: 7, rejected: vec![(REQUEST, Rejection::Busy)], admission: Admission::TimedOut };
         let context = r#"[[{"node":1,"boot":2,"counter":3},"Busy"]]"#.into();
         let message = Message {
             msg_type: MessageType::MsgPropose,
             from: 2,
             to: 1,
             index: 7,
-            reject: true,
+            commit: 2,
             context,
             ..Message::default()
         };

@@ -31,7 +31,7 @@ use self::admit::{AdmitError, admit};
 use crate::core::raft_rs;
 use crate::disk::durable_log::OnDurable;
 use crate::formats::call::{Call, to_json};
-use crate::formats::forward::Forward;
+use crate::formats::forward::{Admission, Forward};
 use crate::integrity::Loss;
 use crate::membership::members::DirectoryCheck;
 use crate::snapshots::Received;
@@ -257,8 +257,8 @@ impl<A: Send + 'static> Node<A> {
                 self.note_active(from);
                 self.on_forwarded_writes(from, batch, writes, timeout_millis);
             }
-            Some(Forward::Response { batch, rejected, has_waited }) => {
-                self.proposals.on_response(batch, rejected, has_waited, self.now)
+            Some(Forward::Response { batch, rejected, admission }) => {
+                self.proposals.on_response(batch, rejected, admission, self.now)
             }
             Some(Forward::Receipt(receipt)) => self.proposals.paths.on_receipt(from, receipt),
             Some(Forward::Query { number, body }) => {
@@ -472,19 +472,17 @@ impl<A: Send + 'static> Node<A> {
             0 => self.request_ticks,
             timeout_ticks => timeout_ticks.min(self.request_ticks),
         };
-        let mut batch =
-            ForwardedBatch { from, number, writes, rejected: Vec::new(), deadline: self.now + timeout_ticks };
-
-        let not_understood = Rejection::NotUnderstood { member: self.settings.id };
+        let mut batch = ForwardedBatch::new(from, number, writes, self.now + timeout_ticks);
         if let Some(rejection) = self.forward_rejection(&batch) {
             batch.reject(rejection);
         }
-        let invalid = batch.writes.extract_if(.., |(_, command)| !(self.rules.is_valid)(command));
-        batch.rejected.extend(invalid.map(|(request, _)| (request, not_understood)));
+        batch.reject_if(Rejection::NotUnderstood { member: self.settings.id }, |command| {
+            !(self.rules.is_valid)(command)
+        });
         if batch.writes.is_empty() {
-            self.proposals.respond(batch, false);
+            self.proposals.respond(&batch, Admission::Done);
         } else {
-            self.proposals.accept_forwarded(batch);
+            self.proposals.accept_forwarded(batch, self.now);
         }
     }
 

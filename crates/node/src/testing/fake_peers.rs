@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::core::raft_rs::tag_watchers;
-use crate::formats::forward::Forward;
+use crate::formats::forward::{Admission, Forward};
 
 /// The connections to the other members.
 #[derive(Clone)]
@@ -85,7 +85,7 @@ impl WritesReply {
     pub fn send(self, result: Result<(), Rejection>) {
         let rejected = self.requests.iter().filter_map(|request| Some((*request, result.err()?))).collect();
         self.peers.deliver(
-            Forward::Response { batch: self.batch, rejected, has_waited: false }
+            Forward::Response { batch: self.batch, rejected, admission: Admission::Done }
                 .into_message(MemberId(self.leader), MemberId(1)),
         );
     }

@@ -17,6 +17,7 @@ use raftkv_channels::{Failure, Rejection, RequestId, WriteReply};
 use raftkv_cluster::MemberId;
 
 use super::attempts::Attempts;
+use super::window::Class;
 use crate::timer::Tick;
 
 /// The writes that this process has admitted but not completed.
@@ -36,6 +37,7 @@ pub struct Pending<A> {
 struct PendingWrite<A> {
     counter: u64,
     command: Bytes,
+    class: Class,
     reply: WriteReply<A>,
     /// The tick at which the write times out.
     deadline: Tick,
@@ -84,13 +86,14 @@ impl<A> Pending<A> {
     }
 
     /// Gives a write its request ID, and queues it for its first attempt.
-    pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: Tick) {
+    pub fn accept(&mut self, command: Bytes, class: Class, reply: WriteReply<A>, deadline: Tick) {
         self.last_counter += 1;
         self.bytes += command.len();
         self.waiting.push_back(self.last_counter);
         let write = PendingWrite {
             counter: self.last_counter,
             command,
+            class,
             reply,
             deadline,
             attempts: Attempts::default(),
@@ -99,7 +102,13 @@ impl<A> Pending<A> {
         self.writes.push_back(write);
     }
 
-    /// Returns the oldest waiting writes, to propose them together.
+    /// Returns the class of the oldest waiting write.
+    pub fn next_class(&self) -> Option<Class> {
+        let position = self.waiting.iter().find_map(|counter| position(&self.writes, *counter))?;
+        Some(self.writes[position].class)
+    }
+
+    /// Returns the oldest waiting writes that have the same class, to propose them together.
     ///
     /// There are at most `count`. Their commands have at most `bytes` bytes, unless the first is
     /// larger.
@@ -109,6 +118,7 @@ impl<A> Pending<A> {
         let mut taken = Vec::with_capacity(count.min(self.waiting.len()));
         let node = self.node;
         let boot = self.boot;
+        let class = self.next_class();
         let mut size = 0;
         while let Some(&counter) = self.waiting.front() {
             let Some(write) = self.find(counter) else {
@@ -116,7 +126,7 @@ impl<A> Pending<A> {
                 continue;
             };
             size += write.command.len();
-            if taken.len() == count || (size > bytes && !taken.is_empty()) {
+            if taken.len() == count || Some(write.class) != class || (size > bytes && !taken.is_empty()) {
                 break;
             }
             let request = RequestId { node, boot, counter };
@@ -151,6 +161,16 @@ impl<A> Pending<A> {
             self.wait_again(counter);
         } else {
             self.reject(counter, rejection);
+        }
+    }
+
+    /// Closes a rejected attempt that was the last. A write that an earlier attempt may have brought
+    /// into a log waits for its commit or its deadline.
+    pub fn give_up(&mut self, (request, _): &Proposed, rejection: Rejection) {
+        let Some(write) = self.find(request.counter) else { return };
+        write.attempts.close();
+        if !write.attempts.may_take_effect() {
+            self.reject(request.counter, rejection);
         }
     }
 
@@ -290,12 +310,21 @@ mod tests {
 
     fn write(pending: &mut Pending<()>, command: &'static str, deadline: Tick) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        pending.accept(Bytes::from_static(command.as_bytes()), reply, deadline);
+        pending.accept(Bytes::from_static(command.as_bytes()), Class::Small, reply, deadline);
         response
     }
 
     fn commands(proposed: &[Proposed]) -> Vec<&[u8]> {
         proposed.iter().map(|(_, command)| &command[..]).collect()
+    }
+
+    #[test]
+    fn batch_has_one_class() {
+        let mut pending = pending();
+        let _puts = [write(&mut pending, "a", Tick(5)), write(&mut pending, "b", Tick(5))];
+        pending.accept(Bytes::from_static(b"c"), Class::SmallWithoutGrowth, oneshot::channel().0, Tick(5));
+        assert_eq!(commands(&pending.take(9, 99)), [b"a", b"b"]);
+        assert_eq!(pending.next_class(), Some(Class::SmallWithoutGrowth));
     }
 
     #[test]

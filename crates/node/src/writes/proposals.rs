@@ -7,7 +7,7 @@
 //! The leader's response only says whether it has appended a write. The client gets its result when
 //! its own member applies the entry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,12 +25,12 @@ use raftkv_transport::Peers;
 use super::group_commit::GroupCommit;
 use super::path::Paths;
 use super::pending::{Expired, Pending, Proposed};
-use super::queue::{ForwardedBatch, OwnWrite, Queue};
+use super::queue::{ForwardedBatch, OwnWrite, Queue, size_of_writes};
 use super::window::{Class, Window};
 use crate::Rules;
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
-use crate::formats::forward::Forward;
+use crate::formats::forward::{Admission, Forward};
 use crate::membership::members::Members;
 use crate::timer::{Tick, duration, ticks};
 
@@ -70,6 +70,9 @@ pub struct Proposals<A> {
     pub outbox: Vec<Message>,
     /// The batches in flight to the leader, by number.
     forwards: BTreeMap<u64, Vec<Proposed>>,
+    /// The large batches that a leader of 0.5 has appended, each with its last write. That version
+    /// has no window, so they stay in this member's until they are committed.
+    uncommitted_forwards: VecDeque<(u64, RequestId)>,
     /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
     last_batch: u64,
     /// Whether the leader's last response reported a hung disk. Writes that time out are then
@@ -111,6 +114,7 @@ impl<A> Proposals<A> {
             group_commit: GroupCommit::default(),
             outbox: Vec::new(),
             forwards: BTreeMap::new(),
+            uncommitted_forwards: VecDeque::new(),
             last_batch: boot,
             leader_hangs: false,
             timed_out_at: None,
@@ -130,16 +134,11 @@ impl<A> Proposals<A> {
         self.pending.bytes() + self.queues.iter().map(Queue::own_bytes).sum::<usize>()
     }
 
-    /// Returns the size of the followers' writes that wait at this leader.
-    pub fn forwarded_bytes(&self) -> usize {
-        self.queues.iter().map(Queue::forwarded_bytes).sum()
-    }
-
     /// Queues a write of this member's clients, or rejects it if too many wait.
     pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: Tick) {
         let class = Class::of(&command, self.rules);
         let queue = &mut self.queues[class as usize];
-        if matches!(class, Class::Large | Class::LargeWithoutGrowth) {
+        if class.is_large() {
             // Within a tick, clients can send and abandon more than the memory holds.
             queue.drop_abandoned();
         }
@@ -150,10 +149,18 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Queues a follower's batch at this leader.
-    pub fn accept_forwarded(&mut self, batch: ForwardedBatch) {
+    /// Queues a follower's batch at this leader, unless too little memory or time is left for a wait.
+    pub fn accept_forwarded(&mut self, mut batch: ForwardedBatch, now: Tick) {
         let class = Class::of(&batch.writes[0].1, self.rules);
-        self.queues[class as usize].push_forwarded(batch);
+        let admission = if self.queues[class as usize].forwarded_bytes() > self.limits.in_flight_bytes / 2 {
+            Admission::Done
+        } else if self.window.room(class) == 0 && batch.deadline <= self.latest_deadline_to_shed(now) {
+            Admission::TimedOut
+        } else {
+            return self.queues[class as usize].push_forwarded(batch);
+        };
+        batch.reject(Rejection::Busy);
+        self.respond(&batch, admission);
     }
 
     /// Proposes as many waiting writes as the window allows, if there is a leader.
@@ -166,11 +173,11 @@ impl<A> Proposals<A> {
         // Rejected writes are handled after the loops. Some return to the front of the queue, where
         // the loops would take them again and again.
         let mut rejected = Vec::new();
+        self.window.is_limiting = false;
         let mut may_propose = self.is_batch_due(leader, peers, now);
-        // Retries have already passed the window once.
+        // Retries go first.
         may_propose = may_propose && self.propose_pending(log, leader, &mut rejected, now);
         let mut forwarded_index = None;
-        self.window.is_limiting = false;
         for class in Class::ALL {
             while !self.queues[class as usize].is_empty() {
                 let room = self.window.room(class);
@@ -205,13 +212,13 @@ impl<A> Proposals<A> {
     fn measure(&mut self, log: &Log<'_>, leader: MemberId) {
         let own_disk = log.wal.meter.late;
         if leader != self.id {
-            self.window.path = self.paths.to_peer(leader);
+            self.window.set_path(self.paths.to_peer(leader));
             if let Some(receipt) = self.paths.next_receipt(log.core, own_disk) {
                 self.outbox.push(Forward::Receipt(receipt).into_message(self.id, leader));
             }
         } else if !self.window.is_empty() {
             let (path, arrived) = self.paths.to_quorum(log.core, own_disk);
-            self.window.path = path;
+            self.window.set_path(path);
             self.window.on_arrived(..=arrived);
             self.window.on_finished(..=log.core.commit_index().min(log.core.durable_index()));
         }
@@ -235,11 +242,11 @@ impl<A> Proposals<A> {
             && let Some(OwnWrite { command, reply, deadline }) = self.queues[class as usize].pop_own(Tick::NEVER)
         {
             room = room.saturating_sub(command.len());
-            self.pending.accept(command, reply, deadline);
+            self.pending.accept(command, class, reply, deadline);
         }
     }
 
-    /// Appends or forwards the admitted writes. Returns false if the log cannot take more now.
+    /// Appends or forwards the admitted writes. Returns false if the window or the log is full.
     fn propose_pending(
         &mut self,
         log: &mut Log<'_>,
@@ -247,36 +254,37 @@ impl<A> Proposals<A> {
         rejected: &mut Vec<(Proposed, Rejection)>,
         now: Tick,
     ) -> bool {
-        loop {
+        while let Some(class) = self.pending.next_class() {
+            if self.window.room(class) == 0 {
+                self.window.is_limiting = true;
+                return false;
+            }
             let mut batch = self.pending.take(BATCH_WRITES_MAX, self.limits.batch_bytes);
-            let Some(last) = batch.last().map(|(request, _)| request.counter) else { return true };
+            let last = batch.last().expect("a write waits").0.counter;
             if leader != self.id {
-                self.forward(batch, leader, now);
+                self.forward(batch, class, leader, now);
             } else {
                 self.remove_unacceptable(&mut batch, log, |proposed, why| rejected.push((proposed.clone(), why)));
-                if let Err(rejection) = self.append(&batch, log) {
+                if let Err(rejection) = self.append(&batch, class, log) {
                     self.on_append_failed(&batch, rejection, now);
                     return false;
                 }
             }
             self.group_commit.sent(last);
         }
+        true
     }
 
-    fn forward(&mut self, writes: Vec<Proposed>, leader: MemberId, now: Tick) {
+    fn forward(&mut self, writes: Vec<Proposed>, class: Class, leader: MemberId, now: Tick) {
         self.last_batch += 1;
-        self.add_to_window(self.last_batch, &writes);
+        self.window.send(self.last_batch, class, size_of_writes(&writes));
         let deadline = self.pending.deadline(writes[0].0).expect("the write is pending");
-        let timeout_millis = duration(deadline - now, self.limits.tick).as_millis() as u64;
+        // The leader counts from the arrival of the batch, and takes 0 for unknown.
+        let timeout = duration(deadline - now, self.limits.tick).saturating_sub(self.window.target_latency());
+        let timeout_millis = timeout.as_millis().max(1) as u64;
         let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone(), timeout_millis };
         self.outbox.push(forward.into_message(self.id, leader));
         self.forwards.insert(self.last_batch, writes);
-    }
-
-    fn add_to_window(&mut self, number: u64, writes: &[Proposed]) {
-        let Some((_, first)) = writes.first() else { return };
-        let bytes = writes.iter().map(|(_, command)| command.len()).sum();
-        self.window.send(number, Class::of(first, self.rules), bytes);
     }
 
     /// Passes the writes that the rules keep out of the log to `reject`.
@@ -294,12 +302,14 @@ impl<A> Proposals<A> {
 
     /// Appends writes to the leader's own log, all or nothing. `Busy` means that the log is still
     /// preparing its next segment.
-    fn append(&mut self, writes: &[Proposed], log: &mut Log<'_>) -> Result<(), Rejection> {
+    fn append(&mut self, writes: &[Proposed], class: Class, log: &mut Log<'_>) -> Result<(), Rejection> {
         if !log.wal.reserve_commands(writes.iter().map(|(_, command)| command.len())) {
             return Err(if log.wal.is_full() { Rejection::DiskFull { member: self.id } } else { Rejection::Busy });
         }
         log.core.propose(Payload::pack(self.clock.stamp(), writes))?;
-        self.add_to_window(log.core.last_index(), writes);
+        if !writes.is_empty() {
+            self.window.send(log.core.last_index(), class, size_of_writes(writes));
+        }
         Ok(())
     }
 
@@ -318,14 +328,14 @@ impl<A> Proposals<A> {
     fn append_forwarded(&mut self, log: &mut Log<'_>, class: Class, from: MemberId, room: usize) -> Option<u64> {
         let mut batch = self.queues[class as usize].pop_forwarded(|batch| batch.from == from)?;
         let mut writes = batch.take(room);
-        self.remove_unacceptable(&mut writes, log, |(request, _), why| batch.rejected.push((*request, why)));
-        let appended = self.append(&writes, log);
+        self.remove_unacceptable(&mut writes, log, |(request, _), why| batch.reject_taken(*request, why));
+        let appended = self.append(&writes, class, log);
         if let Err(rejection) = appended {
             batch.writes.append(&mut writes);
             batch.reject(rejection);
         }
         if batch.writes.is_empty() {
-            self.respond(batch, false);
+            self.respond(&batch, Admission::Done);
         } else {
             self.queues[class as usize].return_forwarded(batch);
         }
@@ -337,34 +347,48 @@ impl<A> Proposals<A> {
         for class in Class::ALL {
             while let Some(mut batch) = self.queues[class as usize].pop_forwarded(|_| true) {
                 batch.reject(rejection);
-                self.respond(batch, false);
+                self.respond(&batch, Admission::Done);
             }
         }
     }
 
     /// Tells a follower which writes of its batch this member has rejected.
-    pub fn respond(&mut self, mut batch: ForwardedBatch, has_waited: bool) {
-        batch.rejected.sort_by_key(|(request, _)| request.counter);
-        let response = Forward::Response { batch: batch.number, rejected: batch.rejected, has_waited };
+    pub fn respond(&mut self, batch: &ForwardedBatch, admission: Admission) {
+        let response = Forward::Response { batch: batch.number, rejected: batch.rejected(), admission };
         self.outbox.push(response.into_message(self.id, batch.from));
     }
 
-    /// Handles the leader's response to a forwarded batch. If that `has_waited` there, no time is
-    /// left for a retry.
-    pub fn on_response(&mut self, batch: u64, rejected: Vec<(RequestId, Rejection)>, has_waited: bool, now: Tick) {
+    /// Handles the leader's response to a forwarded batch.
+    pub fn on_response(&mut self, batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission, now: Tick) {
         let Some(writes) = self.forwards.remove(&batch) else { return };
-        self.window.on_finished(batch..=batch);
+        let (last, command) = writes.last().expect("a batch has a write");
+        if admission == Admission::NoWindow && rejected.is_empty() && Class::of(command, self.rules).is_large() {
+            self.uncommitted_forwards.push_back((batch, *last));
+        } else {
+            self.window.on_finished(batch..=batch);
+        }
         self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
         let rejected = BTreeMap::from_iter(rejected.into_iter().map(|(request, why)| (request.counter, why)));
         // In reverse, because writes are requeued at the front.
         for proposed in writes.iter().rev() {
             let Some(&rejection) = rejected.get(&proposed.0.counter) else { continue };
-            if has_waited {
-                self.pending.rejected(proposed, rejection);
+            if admission == Admission::TimedOut {
+                self.pending.give_up(proposed, rejection);
             } else {
                 self.on_rejected_by_leader(proposed, rejection);
                 self.not_before = now + 1;
             }
+        }
+    }
+
+    /// Forgets the batches whose writes have ended, because a response may be lost without notice.
+    ///
+    /// The outbox to the leader must be empty. Otherwise each timeout would add another window of
+    /// writes to it, and these would reach the log minutes later.
+    pub fn forget_ended_forwards(&mut self) {
+        let is_over = |writes: &[Proposed]| writes.iter().all(|(request, _)| self.pending.deadline(*request).is_none());
+        for (batch, _) in self.forwards.extract_if(.., |_, writes| is_over(writes)) {
+            self.window.forget(batch..=batch);
         }
     }
 
@@ -380,6 +404,9 @@ impl<A> Proposals<A> {
 
     /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
     fn on_rejected_by_leader(&mut self, proposed: &Proposed, rejection: Rejection) {
+        if rejection == Rejection::Busy {
+            self.window.back_off();
+        }
         match rejection {
             // A busy leader may just be waiting for its next log segment. In the other cases, the
             // next leader can accept the write.
@@ -398,8 +425,12 @@ impl<A> Proposals<A> {
         Some(client)
     }
 
-    /// Tells group commit how far the log is committed.
+    /// Tells group commit and the window how far the log is committed.
     pub fn note_committed(&mut self) {
+        let has_ended = |(_, last): &mut (u64, RequestId)| self.pending.deadline(*last).is_none();
+        while let Some((batch, _)) = self.uncommitted_forwards.pop_front_if(has_ended) {
+            self.window.on_finished(batch..=batch);
+        }
         self.group_commit.committed(self.pending.oldest());
     }
 
@@ -407,6 +438,7 @@ impl<A> Proposals<A> {
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
         // The previous leader may never respond, so the outcome of its batches is unknown.
         self.forwards.clear();
+        self.uncommitted_forwards.clear();
         self.reject_forwarded(Rejection::NoLeader);
         // The previous leader's latency and bandwidth do not apply to the next.
         self.window.reset();
@@ -438,12 +470,6 @@ impl<A> Proposals<A> {
         if why == Rejection::Busy {
             rejected += self.shed_load(now);
         }
-
-        // The response to a batch may be lost without notice.
-        let is_over = |writes: &[Proposed]| writes.iter().all(|(request, _)| self.pending.deadline(*request).is_none());
-        for (batch, _) in self.forwards.extract_if(.., |_, writes| is_over(writes)) {
-            self.window.forget(batch..=batch);
-        }
         self.window.tick();
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
@@ -456,9 +482,7 @@ impl<A> Proposals<A> {
     /// Rejects the writes that wait for a full window, and whose commit might come too late. Their
     /// outcome would otherwise be unknown. Returns how many of its own this member has rejected.
     fn shed_load(&mut self, now: Tick) -> u64 {
-        let timeout = self.limits.request_timeout;
-        let commit_time = (timeout * 2 / 5).max(self.window.latency * 3 / 2).max(timeout.saturating_sub(WAIT_MAX));
-        let latest_deadline = now + ticks(commit_time, self.limits.tick);
+        let latest_deadline = self.latest_deadline_to_shed(now);
         let mut rejected = 0;
         for class in Class::ALL {
             if self.window.room(class) == 0 {
@@ -468,13 +492,20 @@ impl<A> Proposals<A> {
         rejected
     }
 
+    /// Returns the last deadline that leaves too little time for a commit behind a full window.
+    fn latest_deadline_to_shed(&self, now: Tick) -> Tick {
+        let timeout = self.limits.request_timeout;
+        let commit_time = (timeout * 2 / 5).max(self.window.latency * 3 / 2).max(timeout.saturating_sub(WAIT_MAX));
+        now + ticks(commit_time, self.limits.tick)
+    }
+
     /// Rejects the queued writes that time out by `latest_deadline`. Returns how many of them are
     /// this member's own.
     fn reject_queued(&mut self, class: Class, latest_deadline: Tick, why: Rejection) -> u64 {
         while let Some(mut batch) = self.queues[class as usize].pop_forwarded(|batch| batch.deadline <= latest_deadline)
         {
             batch.reject(why);
-            self.respond(batch, true);
+            self.respond(&batch, Admission::TimedOut);
         }
         let mut rejected = 0;
         while let Some(write) = self.queues[class as usize].pop_own(latest_deadline) {
@@ -589,6 +620,66 @@ mod tests {
         let (reply, _response) = oneshot::channel();
         proposals.accept(Bytes::from_static(b"free"), reply, Tick(5));
         assert_eq!(proposals.len(), WRITES_MAX + 1, "another class still gets in");
+    }
+
+    /// Forwards the waiting writes to member 2. Returns the numbers of the batches.
+    fn forward(proposals: &mut Proposals<()>, now: Tick) -> Vec<u64> {
+        for class in Class::ALL {
+            proposals.admit(class, proposals.window.room(class));
+        }
+        let (mut core, (mut wal, _disk)) = (new_core(&[1, 2], &[]), new_log(8 << 10, 0));
+        let members = &Members::new(MemberId(1), &Meta::default(), BTreeMap::new(), false);
+        let log = &mut Log { core: &mut core, wal: &mut wal, members };
+        proposals.propose_pending(log, MemberId(2), &mut Vec::new(), now);
+        proposals.outbox.drain(..).map(|message| message.index).collect()
+    }
+
+    #[test]
+    fn timed_out_batch_stays_in_the_window() {
+        let (mut proposals, _) = leader(&[1]);
+        let _response = write(&mut proposals, 1 << 20);
+        assert_eq!(forward(&mut proposals, Tick(0)).len(), 1);
+        proposals.expire(Tick(5), Rejection::Busy);
+        assert_eq!(proposals.window.room(Class::Large), 0, "it may still be in the outbox");
+        proposals.forget_ended_forwards();
+        assert!(proposals.window.room(Class::Large) > 0);
+    }
+
+    #[test]
+    fn busy_leader_gets_one_batch_per_retry() {
+        let (mut proposals, _) = leader(&[1]);
+        let _responses = [(); 4].map(|()| write(&mut proposals, 1 << 20));
+        let first = forward(&mut proposals, Tick(0));
+        proposals.on_response(first[0], Vec::new(), Admission::Done, Tick(0));
+        let batches = forward(&mut proposals, Tick(0));
+        assert!(batches.len() > 1, "the window has grown");
+        for batch in batches {
+            let rejected = vec![(proposals.forwards[&batch][0].0, Rejection::Busy)];
+            proposals.on_response(batch, rejected, Admission::Done, Tick(0));
+        }
+        assert_eq!(forward(&mut proposals, Tick(1)).len(), 1);
+    }
+
+    #[test]
+    fn leader_of_0_5_gets_large_writes_as_they_commit() {
+        let (mut proposals, _) = leader(&[1]);
+        let _responses = [(); 2].map(|()| write(&mut proposals, 1 << 20));
+        let batch = forward(&mut proposals, Tick(0))[0];
+        let request = proposals.forwards[&batch][0].0;
+        proposals.on_response(batch, Vec::new(), Admission::NoWindow, Tick(0));
+        proposals.note_committed();
+        assert!(forward(&mut proposals, Tick(0)).is_empty());
+        proposals.committed(request);
+        proposals.note_committed();
+        assert_eq!(forward(&mut proposals, Tick(0)).len(), 1);
+    }
+
+    #[test]
+    fn rejections_keep_the_order_of_their_batch() {
+        let requests = [3, 4, 1].map(|counter| RequestId { node: MemberId(2), boot: 1, counter });
+        let mut batch = ForwardedBatch::new(MemberId(2), 1, requests.map(|id| (id, Bytes::new())).into(), Tick(5));
+        batch.reject(Rejection::Busy);
+        assert_eq!(batch.rejected(), requests.map(|request| (request, Rejection::Busy)));
     }
 
     #[test]

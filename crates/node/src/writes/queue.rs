@@ -3,7 +3,7 @@
 //! These writes are in no log, so a member can reject them as not applied. On the leader, the
 //! members take turns, so that the clients of one cannot crowd out those of another.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raftkv_channels::{Rejection, RequestId, WriteReply};
@@ -14,8 +14,8 @@ use crate::timer::Tick;
 
 /// The writes that wait for the window, oldest first.
 ///
-/// The memory of its clients bounds this member's own writes, and their windows bound those of the
-/// followers.
+/// The memory of its clients bounds this member's own writes, and the limit on the bytes in flight
+/// bounds those of the followers.
 pub struct Queue<A> {
     own: VecDeque<OwnWrite<A>>,
     own_bytes: usize,
@@ -38,14 +38,22 @@ pub struct ForwardedBatch {
     pub number: u64,
     /// The writes that still wait.
     pub writes: Vec<Proposed>,
-    pub rejected: Vec<(RequestId, Rejection)>,
+    /// All writes, in the order of the batch.
+    requests: Vec<RequestId>,
+    /// By the counter of the request ID.
+    rejections: BTreeMap<u64, Rejection>,
     /// The tick at which the first write times out on the follower.
     pub deadline: Tick,
 }
 
 impl ForwardedBatch {
+    pub fn new(from: MemberId, number: u64, writes: Vec<Proposed>, deadline: Tick) -> Self {
+        let requests = writes.iter().map(|(request, _)| *request).collect();
+        ForwardedBatch { from, number, writes, requests, rejections: BTreeMap::new(), deadline }
+    }
+
     fn bytes(&self) -> usize {
-        self.writes.iter().map(|(_, command)| command.len()).sum()
+        size_of_writes(&self.writes)
     }
 
     /// Removes the first writes, until they fill `room` bytes.
@@ -60,8 +68,29 @@ impl ForwardedBatch {
 
     /// Rejects all writes that still wait.
     pub fn reject(&mut self, rejection: Rejection) {
-        self.rejected.extend(self.writes.drain(..).map(|(request, _)| (request, rejection)));
+        self.rejections.extend(self.writes.drain(..).map(|(request, _)| (request.counter, rejection)));
     }
+
+    /// Rejects the waiting writes whose command meets a condition.
+    pub fn reject_if(&mut self, rejection: Rejection, condition: impl Fn(&[u8]) -> bool) {
+        let rejected = self.writes.extract_if(.., |(_, command)| condition(command));
+        self.rejections.extend(rejected.map(|(request, _)| (request.counter, rejection)));
+    }
+
+    /// Rejects a write that [`ForwardedBatch::take`] has returned.
+    pub fn reject_taken(&mut self, request: RequestId, rejection: Rejection) {
+        self.rejections.insert(request.counter, rejection);
+    }
+
+    /// Returns the rejected writes in the order of the batch, on which version 0.5 relies.
+    pub fn rejected(&self) -> Vec<(RequestId, Rejection)> {
+        self.requests.iter().filter_map(|request| Some((*request, *self.rejections.get(&request.counter)?))).collect()
+    }
+}
+
+/// Returns the bytes of all commands.
+pub fn size_of_writes(writes: &[Proposed]) -> usize {
+    writes.iter().map(|(_, command)| command.len()).sum()
 }
 
 impl<A> Default for Queue<A> {

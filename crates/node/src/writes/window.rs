@@ -13,8 +13,8 @@
 //!
 //! For example, 64 clients write values of 100 kB over a link of 600 kB/s. Four writes are in
 //! flight, and a small write takes 0.7 s instead of 10 s. If the link is fast, but its round trip
-//! takes 600 ms, the first three writes arrive within 25 ms of each other. That proves 12 MB/s, so
-//! the other 61 follow at once.
+//! takes 600 ms, the first write takes less than 25 ms more than that. This proves 4 MB/s, so 44
+//! writes follow at once, and the rest one round trip later.
 //!
 //! The leader has a window for its log, and a follower one for the writes that it forwards.
 
@@ -33,7 +33,7 @@ use crate::disk::latency::{JITTER, LateDisk};
 const QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 /// The smallest window of a path that has shown no congestion. It lets a burst start.
-const INITIAL_BYTES: Threshold = Threshold { normal: 256 << 10, tiny: 500 };
+const INITIAL_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 500 };
 
 /// The smallest window. A write of this size or more is *large*.
 const WINDOW_BYTES_MIN: Threshold = Threshold { normal: 16 << 10, tiny: 100 };
@@ -52,6 +52,10 @@ pub enum Class {
 
 impl Class {
     pub const ALL: [Class; 4] = [Class::SmallWithoutGrowth, Class::Small, Class::LargeWithoutGrowth, Class::Large];
+
+    pub fn is_large(self) -> bool {
+        matches!(self, Class::Large | Class::LargeWithoutGrowth)
+    }
 
     pub fn of(command: &[u8], rules: Rules) -> Class {
         match (command.len() >= WINDOW_BYTES_MIN.get(), (rules.space)(command)) {
@@ -77,7 +81,7 @@ pub struct Window {
     /// Bounds the memory of each class.
     bytes_max: usize,
     queue_delay: Duration,
-    pub path: Path,
+    path: Path,
     /// Whether the window holds back a write.
     pub is_limiting: bool,
     /// The time that the last finished batch has taken.
@@ -134,17 +138,29 @@ impl Window {
         }
     }
 
+    pub fn set_path(&mut self, path: Path) {
+        // The arrivals at a late disk have measured only the link.
+        if self.path.late_disks.iter().zip(path.late_disks).any(|(old, new)| old.is_some() && new.is_none()) {
+            self.bytes_per_second = self.bandwidth();
+        }
+        self.path = path;
+    }
+
     /// Returns the bytes that a class may still send. Unless this is 0, a write of any size fits.
     pub fn room(&self, class: Class) -> usize {
-        let disks = self.path.late_disks.iter().flatten().map(|disk| disk.bytes_per_second as f64);
-        let bandwidth = disks.fold(self.bytes_per_second, f64::min);
         let bytes_min = if self.is_congested { WINDOW_BYTES_MIN } else { INITIAL_BYTES }.get();
-        let bytes = (bandwidth * self.target_latency().as_secs_f64()) as usize;
+        let bytes = (self.bandwidth() * self.target_latency().as_secs_f64()) as usize;
         bytes.min(self.bytes_max).max(bytes_min).saturating_sub(self.in_flight_bytes[class as usize])
     }
 
+    /// Returns the bytes per second of the narrowest part of the path.
+    fn bandwidth(&self) -> f64 {
+        let disks = self.path.late_disks.iter().flatten().map(|disk| disk.bytes_per_second as f64);
+        disks.fold(self.bytes_per_second, f64::min)
+    }
+
     /// Returns the time that a write should take while the window is full.
-    fn target_latency(&self) -> Duration {
+    pub fn target_latency(&self) -> Duration {
         let fsync_millis = self.path.late_disks.iter().flatten().map(|disk| disk.fixed_millis).max();
         self.path.round_trip + 2 * Duration::from_millis(fsync_millis.unwrap_or(0)) + self.queue_delay
     }
@@ -207,6 +223,12 @@ impl Window {
         self.is_congested = self.is_limiting || self.latency > self.target_latency();
         self.on_arrived(numbers.clone());
         self.forget(numbers);
+    }
+
+    /// Shrinks the window to its minimum, because the leader is too busy even to queue a batch.
+    pub fn back_off(&mut self) {
+        self.bytes_per_second = 0.0;
+        self.is_congested = true;
     }
 
     /// Removes batches without learning from them.

@@ -19,7 +19,7 @@ use raftkv_wal::snapshot::Meta;
 
 use self::choices::{any_change, any_message};
 use crate::core::{Configuration, Core, Effects, MemoryLog, Start};
-use crate::formats::forward::Forward;
+use crate::formats::forward::{Admission, Forward};
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::membership::members::Members;
@@ -525,7 +525,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         Forward::Response {
             batch: 1,
             rejected: vec![(request, Rejection::NotUnderstood { member: MemberId(3) })],
-            has_waited: false,
+            admission: Admission::Done,
         },
     ];
     changes.extend(
