@@ -103,10 +103,6 @@ async fn only_large_results_wait_for_memory() {
         caller.account.set_user("");
         let _used = caller.account.charge(used_bytes);
         let session = service.session(&caller);
-        // This opens the window for large writes, so that only the memory holds transactions back.
-        let value = vec![0; 2 << 20];
-        let large = Envelope::from(Command::Put { key: b"large", value: &value });
-        member.serve(session.propose(&large, &[]), Member::commit).await.unwrap();
         let clients = join_all((0..10).map(|_| session.transact(txn(ops.clone()), None)));
         let mut proposed = Vec::new();
         let served = member.serve(clients, |_, request| proposed.push(request));
