@@ -21,6 +21,9 @@ use super::{Account, AccountUsage, Budget};
 /// A period with twice this many clients keeps only this many, the busiest ones.
 pub(super) const KEPT_CLIENTS: usize = 1024;
 
+/// A client keeps at most this many different requests as samples.
+const SAMPLES_MAX: usize = 8;
+
 /// An IP address and a user. The user is empty without a login.
 pub type ClientId = (IpAddr, String);
 
@@ -34,14 +37,46 @@ pub struct ClientActivity {
     pub new_leases: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
-    /// A request of its busiest connection, after that connection's weight.
-    recent_request: Option<(u64, Arc<str>)>,
+    /// Requests of its connections in alphabetical order, each with the load that it stands for.
+    samples: Vec<(Arc<str>, u64)>,
 }
 
 impl ClientActivity {
-    /// Returns a recent request of the client's busiest connection.
+    /// Returns the weighted median of the samples. So an operation, a prefix or a key that causes
+    /// most of the load appears in it, however many connections share that load.
     pub fn recent_request(&self) -> Option<&str> {
-        self.recent_request.as_ref().map(|(_, request)| &**request)
+        let total: u64 = self.samples.iter().map(|(_, weight)| weight).sum();
+        let mut passed = 0;
+        for (request, weight) in &self.samples {
+            passed += weight;
+            if 2 * passed >= total {
+                return Some(request);
+            }
+        }
+        None
+    }
+
+    /// Adds a sample. If there are too many, the lightest two neighbors become one.
+    fn add_sample(&mut self, request: Arc<str>, weight: u64) {
+        let samples = &mut self.samples;
+        match samples.binary_search_by(|(other, _)| other.cmp(&request)) {
+            Ok(index) => samples[index].1 += weight,
+            Err(index) => samples.insert(index, (request, weight)),
+        }
+        if samples.len() > SAMPLES_MAX
+            && let Some(left) = (0..SAMPLES_MAX).min_by_key(|left| samples[*left].1 + samples[left + 1].1)
+        {
+            let lighter = if samples[left].1 < samples[left + 1].1 { left } else { left + 1 };
+            let (_, weight) = samples.remove(lighter);
+            samples[left].1 += weight;
+        }
+    }
+
+    /// Adds the request in a connection's `slot` as a sample, if there is one.
+    fn sample_from(&mut self, slot: &Mutex<Option<Arc<str>>>, weight: u64) {
+        if let Some(request) = slot.lock().clone() {
+            self.add_sample(request, weight);
+        }
     }
 
     fn weight(&self) -> u64 {
@@ -56,7 +91,9 @@ impl ClientActivity {
         self.new_leases += other.new_leases;
         self.received_bytes += other.received_bytes;
         self.sent_bytes += other.sent_bytes;
-        self.recent_request = self.recent_request.take().max(other.recent_request);
+        for (request, weight) in other.samples {
+            self.add_sample(request, weight);
+        }
     }
 }
 
@@ -70,6 +107,8 @@ pub(super) struct ConnectionCounters {
     /// Whether `recent_request` is from that time, too.
     has_sample: AtomicBool,
     recent_request: Mutex<Option<Arc<str>>>,
+    /// The newest watch, which stands for all open watchers.
+    recent_watch: Mutex<Option<Arc<str>>>,
     /// The open watchers. This count never moves.
     watchers: AtomicU64,
     /// Whether a second user has logged in, as on a proxy's connection.
@@ -122,18 +161,22 @@ impl Budget {
     /// Returns the clients that are connected or were recently active, and the time that their
     /// counts cover.
     pub fn clients(&self) -> (BTreeMap<ClientId, ClientActivity>, Duration) {
+        // An open connection or watcher weighs as much as a request per second.
+        let seconds = self.clients.lock().previous.began.elapsed().as_secs().max(1);
         let mut clients = BTreeMap::<ClientId, ClientActivity>::new();
         for account in self.accounts() {
             let Account(usage) = &account;
             usage.move_counts();
             let Some(id) = usage.client_id() else { continue };
-            clients.entry(id).or_default().add(ClientActivity {
+            let mut activity = ClientActivity {
                 connections: 1,
                 watchers: usage.counters.watchers.load(Relaxed),
                 memory_bytes: account.used_bytes() as u64,
-                recent_request: usage.recent_request(0),
                 ..ClientActivity::default()
-            });
+            };
+            activity.sample_from(&usage.counters.recent_request, seconds);
+            activity.sample_from(&usage.counters.recent_watch, seconds * activity.watchers);
+            clients.entry(id).or_default().add(activity);
         }
         let table = self.clients.lock();
         for (id, activity) in table.previous.clients.iter().chain(&table.current.clients) {
@@ -153,10 +196,6 @@ impl AccountUsage {
         if is_shared { "(several)" } else { self.user.get().map_or("", |user| &**user) }
     }
 
-    fn recent_request(&self, weight: u64) -> Option<(u64, Arc<str>)> {
-        self.counters.recent_request.lock().clone().map(|request| (weight, request))
-    }
-
     /// Moves the connection's counts into the table.
     fn move_counts(&self) {
         let counters = &self.counters;
@@ -171,7 +210,7 @@ impl AccountUsage {
         if activity != ClientActivity::default()
             && let Some(id) = self.client_id()
         {
-            activity.recent_request = self.recent_request(activity.weight());
+            activity.sample_from(&counters.recent_request, activity.weight());
             self.budget.clients.lock().current.add(id, activity);
         }
     }
@@ -218,8 +257,10 @@ impl Account {
         self.0.counters.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Records a new watcher. From now on, the client's silence does not make it idle.
-    pub fn add_watcher(&self) {
+    /// Records a new watcher of `keys`. From now on, the client's silence does not make it idle.
+    pub fn add_watcher(&self, keys: &[u8]) {
+        self.sample_request("watch", keys);
+        *self.0.counters.recent_watch.lock() = self.0.counters.recent_request.lock().clone();
         self.0.is_watcher.store(true, Relaxed);
         self.0.counters.watchers.fetch_add(1, Relaxed);
     }

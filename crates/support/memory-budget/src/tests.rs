@@ -167,7 +167,7 @@ fn evicted_user_is_paused_until_its_memory_is_free() {
 async fn short_memory_evicts_in_order_and_no_more() {
     let budget = Budget::new(64 * MIB);
     let watcher = idle(&budget, "app", 100 << 10);
-    watcher.add_watcher();
+    watcher.add_watcher(b"");
     drop(watcher.charge(32 * MIB));
     let order = [
         hold(budget.open(), |account| account.charge(2 * MIB)),
@@ -306,8 +306,8 @@ async fn many_small_charges_evict_their_owner() {
 async fn established_clients_outlast_a_flood() {
     let budget = Budget::new(16 * MIB);
     let [watcher, active, leaked, frozen] = [(); 4].map(|()| idle(&budget, "", 32 << 10));
-    watcher.add_watcher();
-    frozen.add_watcher();
+    watcher.add_watcher(b"");
+    frozen.add_watcher(b"");
     frozen.set_write_blocked(true);
     advance(Duration::from_millis(IDLE_MILLIS)).await;
     budget.enforce(None);
@@ -391,9 +391,8 @@ async fn leak_costs_only_its_own_address() {
 async fn closed_connections_count_for_two_periods() {
     let budget = Budget::unlimited();
     let watching = connect(&budget, 1, "app");
-    watching.add_watcher();
-    watching.sample_request("watch", b"config");
-    for _ in 0..3 {
+    watching.add_watcher(b"config");
+    for _ in 0..30 {
         let short = connect(&budget, 1, "app");
         short.count_request();
         short.count_sent(100);
@@ -401,7 +400,7 @@ async fn closed_connections_count_for_two_periods() {
     }
     let _other_user = connect(&budget, 1, "guest");
 
-    for (requests, recent) in [(3, r#"get "a\n""#), (3, r#"get "a\n""#), (0, r#"watch "config""#)] {
+    for (requests, recent) in [(30, r#"get "a\n""#), (30, r#"get "a\n""#), (0, r#"watch "config""#)] {
         let found = activity(&budget, 1, "app").unwrap();
         assert_eq!((found.connections, found.watchers), (1, 1));
         assert_eq!(
@@ -426,4 +425,37 @@ fn flood_of_addresses_hides_no_busy_client() {
     }
     assert!(budget.clients().0.len() < 2 * KEPT_CLIENTS);
     assert_eq!(activity(&budget, busy, "").unwrap().received_bytes, MIB as u64);
+}
+
+fn send(account: &Account, count: usize, name: &str, key: &str) {
+    account.sample_request(name, key.as_bytes());
+    (0..count).for_each(|_| account.count_request());
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_connections_outweigh_a_busier_one() {
+    for quiet_key in ["config/motd", "users/ann"] {
+        let budget = Budget::unlimited();
+        let quiet = connect(&budget, 1, "app");
+        send(&quiet, 20, "get", quiet_key);
+        for index in 0..100 {
+            send(&connect(&budget, 1, "app"), 1, "get", &format!("orders/{index}"));
+        }
+        let found = activity(&budget, 1, "app").unwrap();
+        assert!(found.recent_request().unwrap().starts_with("get \"orders/"), "{found:?}");
+    }
+}
+
+/// A gRPC client opens its watchers on the connection that also carries its writes.
+#[tokio::test(start_paused = true)]
+async fn leaked_watchers_outweigh_other_requests() {
+    let budget = Budget::unlimited();
+    let leaking = connect(&budget, 1, "app");
+    (0..900).for_each(|_| leaking.add_watcher(b"config"));
+    advance(10 * SECOND).await;
+    send(&leaking, 2000, "put", "orders/25");
+    assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), Some(r#"watch "config""#));
+
+    (0..890).for_each(|_| leaking.remove_watcher());
+    assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), Some(r#"put "orders/25""#));
 }

@@ -525,8 +525,7 @@ impl Watcher {
         caller: Caller,
     ) -> Self {
         let account = &caller.account;
-        account.add_watcher();
-        account.sample_request("watch", keys.start());
+        account.add_watcher(keys.start());
         // The key range is stored three times: once here, and twice in `Interests`.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (backlog, summary) = log.read_stale(|store| (store.backlog.clone(), store.summary()));
