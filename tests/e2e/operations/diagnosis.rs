@@ -137,6 +137,50 @@ fn clients_with_frozen_member_ends_in_time() {
     assert!(stderr.contains("the clients of member 1 are missing"), "{stderr}");
 }
 
+#[test]
+fn frozen_member_is_awaited_only_on_request() {
+    let cluster = Cluster::start(3);
+    let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+    cluster.nodes[0].signal(Signal::STOP);
+
+    let stderr = wait_for("a cause that names a frozen process", || {
+        let (code, stdout, stderr) = run(&["status", "-o", "plain", "--endpoints", &endpoints]);
+        assert_eq!(code, Some(1));
+        stdout.contains("the process may be frozen").then_some(stderr)
+    });
+    let silent = format!("{} is unavailable: ", cluster.nodes[0].endpoint());
+    assert!(stderr.contains(&format!("{silent}no response within 2s")), "{stderr}");
+    let (_, _, stderr) = run(&["status", "--timeout", "3s", "--endpoints", &endpoints]);
+    assert!(stderr.contains(&format!("{silent}request timed out")), "{stderr}");
+
+    // Two attempts with a third of the default timeout would take longer.
+    let started = Instant::now();
+    let (code, stdout, _) = run(&["clients", "--endpoints", &endpoints]);
+    assert!(started.elapsed() < Duration::from_secs(6), "{:?}", started.elapsed());
+    assert!(code == Some(1) && stdout.contains(" 2,3 "), "{stdout}");
+}
+
+/// The second endpoint passes its connections on after 3 s, like a distant site.
+#[test]
+fn status_waits_for_a_distant_healthy_member() {
+    let cluster = Cluster::start(1);
+    let address = cluster.nodes[0].address().to_string();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let endpoints = format!("{address},{}", listener.local_addr().unwrap());
+    runtime.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut member = tokio::net::TcpStream::connect(&address).await.unwrap();
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_secs(3)).await;
+                tokio::io::copy_bidirectional(&mut client, &mut member).await
+            });
+        }
+    });
+    let (code, _, stderr) = run(&["status", "--endpoints", &endpoints]);
+    assert_eq!(code, Some(0), "{stderr}");
+}
+
 /// The leak and the operator have the same address.
 #[test]
 fn full_port_still_serves_the_operator() {

@@ -21,6 +21,7 @@ pub const TTL_MAX: Duration = Duration::from_secs(3660 * 24 * 3600);
 
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:9121";
 
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
@@ -34,6 +35,9 @@ pub trait ClientCommand: Args {
     fn default_output(&self) -> OutputFormat {
         OutputFormat::Plain
     }
+
+    /// Tells the command that the user has set `--timeout`, so that it gives up no earlier.
+    fn honor_timeout(&mut self) {}
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
 }
@@ -78,10 +82,10 @@ pub struct ConnectionArgs {
     #[arg(additive(has_one_scheme), default_value = DEFAULT_ENDPOINT)]
     endpoints: String,
 
-    /// Request timeout, including retries, up to 30s
-    #[arg(long, global = true, value_name = "TIME", default_value = "10s")]
+    /// Request timeout, including retries, up to 30s [default: 10s]
+    #[arg(long, global = true, value_name = "TIME")]
     #[arg(value_parser = duration(TIMEOUT_MIN..=TIMEOUT_MAX))]
-    timeout: Duration,
+    timeout: Option<Duration>,
 
     /// Output format: plain for scripts, table, or json with one object per line
     ///
@@ -99,12 +103,15 @@ impl<R: ClientCommand> RemoteCommand<R> {
         block_on(self.send())
     }
 
-    async fn send(self) -> Result<()> {
+    async fn send(mut self) -> Result<()> {
         let ConnectionArgs { endpoints, timeout, output, security } = self.connection;
         if endpoints == DEFAULT_ENDPOINT && env::var_os("ETCDCTL_ENDPOINTS").is_some() {
             warn(format_args!("ignoring ETCDCTL_ENDPOINTS, and using {DEFAULT_ENDPOINT}; set RAFTKV_ENDPOINTS"));
         }
-        let client = report_retries(security.client(&endpoints)?.timeout(timeout));
+        if timeout.is_some() {
+            self.request.honor_timeout();
+        }
+        let client = report_retries(security.client(&endpoints)?.timeout(timeout.unwrap_or(TIMEOUT_DEFAULT)));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = match self.request.send(&client, &mut out).await {
             Err(CommandError::Output(error)) if R::ALLOWS_TRUNCATION => ignore_closed_pipe(Err(error)),

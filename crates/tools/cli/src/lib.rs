@@ -6,6 +6,7 @@ mod client;
 mod commands;
 mod confirm;
 mod demo;
+mod endpoints;
 mod error;
 mod etcd;
 mod habits;

@@ -1,6 +1,7 @@
 //! `raftkv clients`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftkv_base::counted;
@@ -8,10 +9,14 @@ use raftkv_client::{Client, ClientList, ClientLoad, Error, Member, MemberId};
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
+use crate::endpoints::{SILENCE_MAX, ask_all};
 use crate::error::warn;
 
 const COLUMNS: [&str; 11] =
     ["address", "user", "members", "conns", "watchers", "memory", "leases", "requests", "in", "out", "recent_request"];
+
+/// The shortest wait at the advertised URL of a member that does not respond to its peers.
+const LAST_ATTEMPT_TIME: Duration = Duration::from_millis(500);
 
 /// Show which clients cause the load, the busiest first
 ///
@@ -21,8 +26,12 @@ const COLUMNS: [&str; 11] =
 ///
 /// It needs the role root, but no quorum. It asks the endpoints, and each other member at its
 /// advertised URL. Exits with 1 if a member does not respond within a third of --timeout.
+/// Without that flag, it waits only about 2s for a frozen member.
 #[derive(Debug, Args)]
-pub struct Clients {}
+pub struct Clients {
+    #[arg(skip)]
+    has_set_timeout: bool,
+}
 
 /// A client, and the members that serve it.
 type Row = (ClientLoad, Vec<MemberId>);
@@ -34,15 +43,40 @@ impl ClientCommand for Clients {
         OutputFormat::Table
     }
 
+    fn honor_timeout(&mut self) {
+        self.has_set_timeout = true;
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         // A frozen member delays both its endpoint and its advertised URL.
         let impatient = client.clone().timeout(client.current_timeout() / 3);
-        let (members, lists) = tokio::join!(client.members_stale(), ask_endpoints(&impatient));
-        let (members, mut lists) = (members?, lists?);
+        let began = Instant::now();
+        // The endpoints come first. They may work where the advertised URLs do not, as in a tunnel.
+        let outcomes = ask_all(client, self.has_set_timeout, async |index| impatient.clients_at(index).await).await;
+        let mut lists = BTreeMap::new();
+        let mut silent = BTreeSet::new();
+        let mut responsive = client.clone();
+        for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
+            match outcome {
+                Ok((list, verdict)) => {
+                    lists.insert(list.member, list);
+                    silent
+                        .extend(verdict.members.iter().filter(|member| member.role.is_none()).map(|member| member.id));
+                    responsive = client.for_member(endpoint)?;
+                }
+                Err(denied @ Error::Forbidden(_)) => return Err(denied.into()),
+                // The member gets another attempt at its advertised URL, whose failure is reported.
+                Err(_) => {}
+            }
+        }
 
         let mut requests = Vec::new();
-        for member in members.into_iter().filter(|member| !lists.contains_key(&member.id)) {
-            requests.push((member.id, tokio::spawn(ask_member(impatient.clone(), member))));
+        for member in responsive.members_stale().await?.into_iter().filter(|member| !lists.contains_key(&member.id)) {
+            let mut client = impatient.clone();
+            if silent.contains(&member.id) && !self.has_set_timeout {
+                client = client.timeout(SILENCE_MAX.saturating_sub(began.elapsed()).max(LAST_ATTEMPT_TIME));
+            }
+            requests.push((member.id, tokio::spawn(ask_member(client, member))));
         }
         let mut failures = Vec::new();
         for (id, request) in requests {
@@ -60,25 +94,6 @@ impl ClientCommand for Clients {
         }
         if failures.is_empty() { Ok(()) } else { Err(CommandError::Failed(failures.join("; "))) }
     }
-}
-
-/// Asks all endpoints concurrently. They may work where the advertised URLs do not, as in a tunnel.
-async fn ask_endpoints(client: &Client) -> Result<BTreeMap<MemberId, ClientList>> {
-    let mut requests = Vec::new();
-    for index in 0..client.endpoints().len() {
-        let client = client.clone();
-        requests.push(tokio::spawn(async move { client.clients_at(index).await }));
-    }
-    let mut lists = BTreeMap::new();
-    for request in requests {
-        match request.await.expect("a request does not panic") {
-            Ok(list) => lists.extend([(list.member, list)]),
-            Err(denied @ Error::Forbidden(_)) => return Err(denied.into()),
-            // The member gets another attempt at its advertised URL, whose failure is reported.
-            Err(_) => {}
-        }
-    }
-    Ok(lists)
 }
 
 /// Asks a member at each of its client URLs, until it responds. Returns the last failure.

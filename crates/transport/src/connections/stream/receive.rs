@@ -168,7 +168,9 @@ async fn open(
     }
     let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
     let response = timeout(shared.io_timeout(), peer.unless_restarted(opening)).await;
-    let response = response.map_err(|_| not_opened("timed out"))?.flatten().map_err(|error| not_opened(&error))?;
+    // The kernel accepts connections for a frozen process.
+    let silent = |_| not_opened("the port is open, but no response arrives; the process may be frozen");
+    let response = response.map_err(silent)?.flatten().map_err(|error| not_opened(&error))?;
 
     let may_reject_host = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
     if host == HostHeader::Url && may_reject_host && version_7::may_be_responder(response.headers()) {

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use self::wrap::wrap;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
+use crate::endpoints::ask_all;
 use crate::error::{FAILED, print_to_stderr};
 
 /// The width of the output in the table format.
@@ -30,13 +31,16 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 /// quorum.
 ///
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
-/// belong to different clusters.
+/// belong to different clusters. Without --timeout, it waits only 2s for a frozen member.
 ///
 /// On stderr, it reports each endpoint's memory breakdown, how far back the history goes, what the
 /// backups can restore, and the cluster-wide settings. It also lists corruption that was repaired in
 /// the last day, leftover data files, and members that are not upgraded yet.
 #[derive(Debug, Args)]
-pub struct ShowStatus {}
+pub struct ShowStatus {
+    #[arg(skip)]
+    has_set_timeout: bool,
+}
 
 /// What an endpoint has responded.
 struct EndpointResponse {
@@ -49,9 +53,13 @@ impl ClientCommand for ShowStatus {
         OutputFormat::Table
     }
 
+    fn honor_timeout(&mut self) {
+        self.has_set_timeout = true;
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut errors = Vec::new();
-        let responses = ask_endpoints(client, out, &mut errors).await?;
+        let responses = ask_endpoints(client, self.has_set_timeout, out, &mut errors).await?;
         let statuses = Vec::from_iter(responses.iter().map(|response| &response.status));
 
         if client.is_unreachable() {
@@ -90,16 +98,16 @@ impl ClientCommand for ShowStatus {
 }
 
 /// Asks all endpoints concurrently, and returns their responses. As JSON, it prints a line for each.
-async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<String>) -> Result<Vec<EndpointResponse>> {
-    let mut requests = Vec::new();
-    for index in 0..client.endpoints().len() {
-        let client = client.clone();
-        requests.push(tokio::spawn(async move { tokio::try_join!(client.status_at(index), client.verdict_at(index)) }));
-    }
-
+async fn ask_endpoints(
+    client: &Client,
+    has_set_timeout: bool,
+    out: &mut Printer,
+    errors: &mut Vec<String>,
+) -> Result<Vec<EndpointResponse>> {
+    let outcomes = ask_all(client, has_set_timeout, async |index| client.status_at(index).await).await;
     let mut responses = Vec::new();
-    for (endpoint, request) in client.endpoints().iter().zip(requests) {
-        let json = match request.await.expect("a request does not panic") {
+    for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
+        let json = match outcome {
             Ok((status, verdict)) => {
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
                 responses.push(EndpointResponse { status, verdict });
@@ -107,7 +115,8 @@ async fn ask_endpoints(client: &Client, out: &mut Printer, errors: &mut Vec<Stri
             }
             Err(error) => {
                 let error = CommandError::from(error).to_string();
-                errors.push(format!("{endpoint} is unavailable: {error}"));
+                let why = error.trim_start_matches("not read: ").trim_start_matches(&format!("{endpoint}: "));
+                errors.push(format!("{endpoint} is unavailable: {why}"));
                 json!({ "endpoint": endpoint, "error": error })
             }
         };
