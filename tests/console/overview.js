@@ -188,7 +188,9 @@ story(async ({ page, see, click, check }) => {
   // The page shows each problem of the verdict, also one that it has never heard of.
   const verdict = JSON.parse(await request('GET', '/v1/verdict'));
   const problem = { name: 'FromTheFuture', severity: 'critical', cause: 'it is <b>new</b>', action: 'run `this`' };
-  await page.route('**/v1/verdict', (route) => route.fulfill({ json: { ...verdict, problems: [problem] } }));
+  const json = { ...verdict, problems: [problem], slow_parts: 'the disk of member 1 took long' };
+  await page.route('**/v1/verdict', (route) => route.fulfill({ json }));
+  await see('Requests may be slow: the disk of member 1 took long.');
   await see('It is <b>new</b>.');
   await page.locator('.health.error code', { hasText: 'this' }).waitFor();
 }, /status of 404/);

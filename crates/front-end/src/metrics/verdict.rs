@@ -135,6 +135,7 @@ mod tests {
                 tolerated_failures: *self.verdicts.lock(),
                 problems: Vec::new(),
                 members: Vec::new(),
+                slow_parts: None,
             })
         }
 

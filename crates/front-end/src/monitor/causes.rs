@@ -8,6 +8,7 @@
 //! 700 ms. That is no cause while member 3 is fast, because members 1 and 3 are a quorum. If member
 //! 3 is slow or silent, too, both are causes.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
@@ -26,6 +27,9 @@ const FSYNCS_PER_ACKNOWLEDGEMENT: u64 = 5;
 /// takes the blame for a delay of up to this many times its length.
 const PAUSE_FACTOR: u64 = 3;
 
+/// The verdict names at most this many slow parts.
+const NAMED_PARTS_MAX: usize = 3;
+
 /// Something for which a request may wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
@@ -42,8 +46,8 @@ pub enum Part {
 
 /// The parts that were slow, each with its longest delay in milliseconds.
 pub struct Causes {
-    /// The member that logs them.
-    id: MemberId,
+    /// The member that logs them, or `None` in the verdict.
+    id: Option<MemberId>,
     millis: BTreeMap<Part, u64>,
 }
 
@@ -68,7 +72,22 @@ pub fn slow_parts(id: MemberId, delays: Delays, threshold: Duration) -> Causes {
 impl Evidence {
     /// Returns which of this member's disk, process and links are slow.
     pub fn own_slow_parts(&self) -> Causes {
-        Causes { id: self.id, millis: self.parts_of(self.id, |_| true, millis(self.threshold)) }
+        Causes { id: Some(self.id), millis: self.parts_of(self.id, |_| true, millis(self.threshold)) }
+    }
+
+    /// Returns the slowest parts of all members that have reported, with each link only once.
+    pub fn slowest_parts(&self) -> Causes {
+        let parts_of = |id: &MemberId| self.parts_of(*id, |_| true, millis(self.threshold));
+        let mut found = Vec::from_iter(self.delays.keys().flat_map(parts_of));
+        found.sort_by_key(|(_, millis)| Reverse(*millis));
+        let mut slowest = BTreeMap::new();
+        for (part, millis) in found {
+            let part = if let Part::Link(id, peer) = part { Part::Link(id.min(peer), id.max(peer)) } else { part };
+            if slowest.len() < NAMED_PARTS_MAX {
+                slowest.entry(part).or_insert(millis);
+            }
+        }
+        Causes { id: None, millis: slowest }
     }
 
     /// Returns the parts for which a request of this duration may have waited.
@@ -86,7 +105,7 @@ impl Evidence {
         if self.has_lacked_leader {
             found.insert(Part::Election, 0);
         }
-        Causes { id: self.id, millis: found }
+        Causes { id: Some(self.id), millis: found }
     }
 
     /// Returns the parts of member `id` that have a long median, or a sample of `long_millis`. It
@@ -156,7 +175,7 @@ impl Causes {
     }
 
     fn describe(&self, part: Part, millis: u64) -> String {
-        let name = |id| if id == self.id { "this member".to_owned() } else { format!("member {id}") };
+        let name = |id| if Some(id) == self.id { "this member".to_owned() } else { format!("member {id}") };
         match part {
             Part::Process(id) => format!("{} was paused or short of CPU, and ran up to {millis}ms late", name(id)),
             Part::Disk(id) => format!("the disk of {} took up to {millis}ms to write and fsync", name(id)),
@@ -292,6 +311,24 @@ mod tests {
         assert_eq!(
             seen_by_peer.own_slow_parts().to_string(),
             "member 3 was paused or short of CPU, and ran up to 100ms late"
+        );
+    }
+
+    #[test]
+    fn verdict_names_the_three_slowest_parts_once() {
+        assert!(evidence(LEADER, &[(Silent(OTHER), once(0))]).slowest_parts().parts().is_empty());
+        let slow = [
+            (Disk(LEADER), lasting(100)),
+            (Disk(OTHER), lasting(200)),
+            (Link(LEADER, OTHER), lasting(300)),
+            (Link(OTHER, LEADER), lasting(310)),
+            (Queue(LEADER, FOLLOWER), lasting(900)),
+        ];
+        assert_eq!(
+            evidence(LEADER, &slow).slowest_parts().to_string(),
+            "the disk of member 3 took up to 200ms to write and fsync; the network between member 1 and member 3 took \
+             up to 310ms per round trip; the network from member 1 to member 2 seems saturated, because entries queued \
+             for up to 900ms"
         );
     }
 

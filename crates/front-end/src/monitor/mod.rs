@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::counted;
+use raftkv_log::health::HealthReports;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -52,6 +53,20 @@ pub async fn run(api: Arc<Api>) {
             tokio::spawn(log(api.clone(), elections.last.clone()));
         }
     }
+}
+
+/// Describes the slowest parts of the members that have sent these reports, if any part is slow.
+pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> {
+    let evidence = Evidence {
+        id: api.service.id(),
+        leader: api.service.leadership().leader,
+        has_lacked_leader: false,
+        voters: Vec::new(),
+        delays: reports.into_iter().filter_map(|(id, report)| Some((id, report.delays?))).collect(),
+        threshold: api.metrics.requests.slow.threshold,
+    };
+    let causes = evidence.slowest_parts();
+    (!causes.parts().is_empty()).then(|| causes.to_string())
 }
 
 /// Decides when to log a line.

@@ -9,11 +9,12 @@ export function describeFinding({ member, detail }, members) {
   return sentence(`the integrity check of ${name} failed: ${detail}`);
 }
 
-/** Returns `{level, summary, problems}` for the health card. The most urgent problem comes first. */
-export function describeVerdict({ summary, problems }) {
+/** Returns `{level, summary, advice, problems}` for the health card. The most urgent problem comes first. */
+export function describeVerdict({ summary, problems, slow_parts: slowParts }) {
   const levels = { critical: 'error', warning: 'warning' };
   const level = problems.length === 0 ? 'ok' : levels[problems[0].severity];
-  return { level, summary, problems: problems.map(describeProblem) };
+  const advice = slowParts && `Requests may be slow: ${slowParts}.`;
+  return { level, summary, advice, problems: problems.map(describeProblem) };
 }
 
 function describeProblem({ name, cause, action, link }) {

@@ -35,8 +35,15 @@ pub fn judge(id: MemberId, members: &[MemberStatus], reports: &HealthReports) ->
     let has_healthy_quorum = spare_voters(&members, |voter| voter.health == MemberHealth::Healthy).is_some();
     let accepts_writes = leader_works && has_healthy_quorum && !ProblemKind::StoreFull.is_in(&problems);
     let tolerated_failures = if accepts_writes { tolerated_failures(&members) } else { 0 };
-    let verdict =
-        Verdict { seen_by: id, summary: String::new(), accepts_writes, tolerated_failures, problems, members };
+    let verdict = Verdict {
+        seen_by: id,
+        summary: String::new(),
+        accepts_writes,
+        tolerated_failures,
+        problems,
+        members,
+        slow_parts: None,
+    };
     Verdict { summary: summarize(&verdict), ..verdict }
 }
 

@@ -80,6 +80,9 @@ pub struct Verdict {
     pub problems: Vec<ClusterProblem>,
     /// All members, by ID.
     pub members: Vec<MemberVerdict>,
+    /// The disks, links and processes that were slow in the last 12 seconds. This is no problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slow_parts: Option<String>,
 }
 
 impl Verdict {

@@ -5,6 +5,7 @@ use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::monitor;
 use raftkv_json_types::{self as json, AddedMember, MemberList, PositionList};
 use raftkv_store::{
     ChangeFailure, ClusterChange, Conflict, JoinRequest, ListedMember, Member, MemberId, PeerUrl, Profile, Revisioned,
@@ -41,8 +42,9 @@ pub async fn positions(request: ApiRequest<'_>) -> HandlerResult {
 /// Reports the health of the cluster. A problem is part of the body, not an HTTP error.
 pub async fn verdict(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
-    let Revisioned { header, value } = request.kv.verdict().await.map_err(ApiError::read)?;
-    Ok(Success::json(header, &value))
+    let Revisioned { header, value: (verdict, reports) } = request.kv.verdict().await.map_err(ApiError::read)?;
+    let slow_parts = monitor::describe_slow_parts(request.api, reports);
+    Ok(Success::json(header, &json::Verdict { slow_parts, ..verdict }))
 }
 
 /// Responds once all members have checked their memory and files. Corruption is reported in the

@@ -51,7 +51,8 @@ impl ServerProblems {
 impl Session<'_> {
     /// Returns the health of the cluster, as far as this member can see. It needs no quorum, and
     /// waits up to 2 s for members that do not respond. Only the role `root` sees user names in it.
-    pub async fn verdict(&self) -> Result<Verdict> {
+    /// Also returns the reports from which it follows.
+    pub async fn verdict(&self) -> Result<(Verdict, HealthReports)> {
         self.authorize(Requirement::User).await?;
         let shows_user_names = self.is_permitted(Requirement::Root);
         self.now(self.service.settled_verdict(shows_user_names).await).split()
@@ -61,18 +62,18 @@ impl Session<'_> {
 impl Service {
     /// Like [`Session::verdict`], without a permission check and without user names.
     pub async fn verdict(&self) -> std::result::Result<Verdict, Error> {
-        self.settled_verdict(false).await
+        self.settled_verdict(false).await.map(|(verdict, _)| verdict)
     }
 
     /// Computes the verdict, and retries for up to [`CONNECT_GRACE`] while it shows a broken link
     /// between followers.
-    async fn settled_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
+    async fn settled_verdict(&self, shows_user_names: bool) -> std::result::Result<(Verdict, HealthReports), Error> {
         let grace_end = Instant::now() + CONNECT_GRACE;
         loop {
-            let verdict = self.current_verdict(shows_user_names).await?;
+            let (verdict, reports) = self.current_verdict(shows_user_names).await?;
             let has_broken_link = verdict.members.iter().any(|member| !member.unreachable_followers.is_empty());
             if !has_broken_link || Instant::now() >= grace_end {
-                return Ok(verdict);
+                return Ok((verdict, reports));
             }
             // A member that has just started may reach the leader before the other followers.
             sleep(CONNECT_CHECK_INTERVAL).await;
@@ -91,12 +92,12 @@ impl Service {
         internal::delays(&self.log)
     }
 
-    async fn current_verdict(&self, shows_user_names: bool) -> std::result::Result<Verdict, Error> {
+    async fn current_verdict(&self, shows_user_names: bool) -> std::result::Result<(Verdict, HealthReports), Error> {
         let mut reports = self.health_reports().await?;
         let own = reports.get_mut(&self.id).expect("a member always has its own report");
         own.problems.extend(self.quota_problem());
         own.problems.extend(self.password_problem(shows_user_names));
-        Ok(judge(self.id, &self.node_status().await?.members, &reports))
+        Ok((judge(self.id, &self.node_status().await?.members, &reports), reports))
     }
 
     /// Replaces the problems that `part` of the server contributes to the verdict.

@@ -33,9 +33,9 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters. Without --timeout, it waits only 2s for a frozen member.
 ///
-/// On stderr, it reports each endpoint's memory breakdown, how far back the history goes, what the
-/// backups can restore, and the cluster-wide settings. It also lists corruption that was repaired in
-/// the last day, leftover data files, and members that are not upgraded yet.
+/// On stderr, it reports why requests may be slow, each endpoint's memory breakdown, how far back the
+/// history goes, what the backups can restore, and the cluster-wide settings. It also lists corruption
+/// that was repaired in the last day, leftover data files, and members that are not upgraded yet.
 #[derive(Debug, Args)]
 pub struct ShowStatus {
     #[arg(skip)]
@@ -81,7 +81,9 @@ impl ClientCommand for ShowStatus {
             if out.output() != OutputFormat::Json {
                 print_verdict(response, out)?;
             }
-            notes = notes::collect(&statuses);
+            let slow_parts = [response].into_iter().chain(&responses).find_map(|one| one.verdict.slow_parts.as_ref());
+            notes.extend(slow_parts.map(|parts| format!("requests may be slow: {parts}")));
+            notes.extend(notes::collect(&statuses));
         }
 
         out.flush()?;
