@@ -48,7 +48,7 @@ pub struct BackupFlags {
     /// Each of their private keys can decrypt the backups. Keep those away from the members.
     // `schedule` checks the value, too. It may be a private key.
     #[arg(long, protective(), value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
-    #[arg(additive(|list| Recipients::parse(list).is_ok()))]
+    #[arg(additive(|_| true))]
     pub backup_recipients: Option<String>,
 
     /// Turn off backup encryption in a cluster that has used it

@@ -210,3 +210,14 @@ fn help_to_full_disk_exits_1() {
     assert_eq!(output.status.code(), Some(1));
     assert!(output.stderr.starts_with(b"raftkv: cannot write to stdout: "), "{output:?}");
 }
+
+#[test]
+fn secret_file_warns_that_it_overrides_the_user() {
+    let stderr = |flags: &[&str], variables| {
+        String::from_utf8(run(&[&["get", "k", "--secret-file", "missing"], flags].concat(), variables).stderr).unwrap()
+    };
+    let ann = [("RAFTKV_USER", "ann")];
+    assert!(stderr(&[], &ann).contains("ignoring RAFTKV_USER, because --secret-file decides the user"));
+    assert!(!stderr(&["--user", "ann"], &ann).contains("ignoring"));
+    assert!(!stderr(&[], &[]).contains("ignoring"));
+}

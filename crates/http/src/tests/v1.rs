@@ -577,3 +577,19 @@ async fn permission_with_key_and_prefix_is_rejected() {
     let received = server.ask(post("/v1/roles/app/permissions", permission)).await;
     assert_eq!((received.status, received.text().contains("use either key, or prefix")), (400, true));
 }
+
+#[tokio::test]
+async fn lock_and_lease_reject_parameters_in_a_body() {
+    let server = Server::start().await;
+    let long = format!(r#"{{"value": "{}"}}"#, "x".repeat(100));
+    for target in ["leases?ttl=1m&id=1", "leases/1", "locks/report?lease=1"] {
+        for body in [r#"{"wait":"10s"}"#, "wait=10s", &long] {
+            server.client().await.v1("POST", target, "", body).await.rejects(400, "takes no body");
+        }
+    }
+    let mut client = server.client().await;
+    for body in ["", "{}", "{ }\n", "null"] {
+        let lease = client.json("POST", "leases?ttl=1m", body).await["lease"].clone();
+        assert_eq!(client.json("POST", &format!("locks/{lease}?lease={lease}"), body).await["lease"], lease);
+    }
+}

@@ -107,7 +107,7 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
     let mut warnings = Vec::new();
     if let Some(command) = definition.find_subcommand(&args[1]) {
         warnings = repeats::merge(command, &mut args);
-        security::prefer_flags(command, &mut args, &mut variables);
+        warnings.extend(security::prefer_flags(command, &mut args, &mut variables));
     }
     let (matches, settings) = sources::parse(definition, args.clone(), &variables).map_err(|error| {
         let error = arguments::restore_single_dash(error, &typed);

@@ -62,23 +62,27 @@ pub struct Security {
 ///
 /// The server prefers a password or a token to a certificate, and the client prefers a certificate
 /// to the secret. So only the variables that rank above the flag are removed. The others may still
-/// be needed for the TLS handshake. `args` are normalized.
-pub fn prefer_flags(command: &Command, args: &mut Vec<OsString>, variables: &mut Variables) {
+/// be needed for the TLS handshake. `args` are normalized. Returns a warning if that ignores an
+/// identity.
+pub fn prefer_flags(command: &Command, args: &mut Vec<OsString>, variables: &mut Variables) -> Option<String> {
     let has_any = |names: &[&str]| names.iter().any(|name| is_given(args, name));
     let is_client = command.get_arguments().any(|flag| flag.get_id() == "ignore_token");
-    let overridden = if !is_client || has_any(&["user", "password-file"]) {
-        return;
+    let (winner, overridden) = if !is_client || has_any(&["user", "password-file"]) {
+        return None;
     } else if has_any(&["cert", "key"]) {
-        &["user", "password-file"][..]
+        ("cert", &["user", "password-file"][..])
     } else if has_any(&["secret-file"]) {
-        &["user", "password-file", "cert", "key"]
+        ("secret-file", &["user", "password-file", "cert", "key"][..])
     } else {
-        return;
+        return None;
     };
+    let mut identities = overridden.iter().map(|flag| variable_for(flag)).chain([TOKEN_VARIABLE.to_owned()]);
+    let ignored = identities.find(|name| variables.get(OsStr::new(name)).is_some_and(|value| !value.is_empty()));
     for flag in overridden {
         variables.remove(OsStr::new(&variable_for(flag)));
     }
     args.insert(2, "--ignore-token".into());
+    ignored.map(|name| format!("ignoring {name}, because --{winner} decides the user"))
 }
 
 impl Security {

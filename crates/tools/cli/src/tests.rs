@@ -131,6 +131,24 @@ fn repeated_list_adds_up() {
 }
 
 #[test]
+fn invalid_value_in_a_repeated_list_is_an_error() {
+    for (flag, invalid, valid) in [
+        ("--allow-origin", "a/b", "http://b"),
+        ("--join", "http://a:x", "http://b:1"),
+        ("--advertise-client", "http://a:x", "http://b:1"),
+        ("--tls-name", "a/b", "b"),
+        ("--tls12-cipher-suites", "a", "none"),
+    ] {
+        assert!(serve(&format!("{flag} {valid}")).is_ok(), "{flag}");
+        assert!(serve(&format!("{flag} {invalid} {flag} {valid}")).is_err(), "{flag}");
+    }
+    let key = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p";
+    let schedule =
+        |first| serve(&format!("--backup-recipients {first} --backup-recipients {key}")).unwrap().backups.schedule();
+    assert!(schedule(key).is_ok() && schedule(&key[..key.len() - 1]).is_err());
+}
+
+#[test]
 fn other_repeated_flag_warns_and_keeps_the_last() {
     for (first, last) in [
         ("--listen 0.0.0.0:1", "--listen 127.0.0.1:1"),
@@ -140,7 +158,6 @@ fn other_repeated_flag_warns_and_keeps_the_last() {
         // These values form no valid list, and still start a member as in 0.4.
         ("--join", "--join http://a:1"),
         ("--join http://a:1", "--join false"),
-        ("--backup-recipients a", "--backup-recipients b"),
     ] {
         let line = format!("{first} {last}");
         assert_eq!(format!("{:?}", serve(&line).unwrap()), format!("{:?}", serve(last).unwrap()));

@@ -24,14 +24,15 @@ mod watch;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hyper::body::Body;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_front_end::Api;
 use raftkv_front_end::http::client::ConnectedClient;
 use raftkv_front_end::http::error::ApiError;
-use raftkv_front_end::http::json;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
+use raftkv_front_end::http::{body, json};
 use raftkv_store::{Header, Session};
 use serde::Serialize;
 
@@ -49,6 +50,9 @@ pub const PREFIX: &str = "/v1/";
 
 /// Describes this API. A test compares it with the handlers.
 const OPENAPI: &str = include_str!("openapi.json");
+
+/// The longest body that can count as empty.
+const EMPTY_BODY_BYTES_MAX: usize = 64;
 
 /// A request under `/v1`.
 struct ApiRequest<'a> {
@@ -189,5 +193,16 @@ impl ApiRequest<'_> {
     fn reject_unused(&self) -> Result<(), ApiError> {
         self.parameters.reject_unused()?;
         self.headers.reject_unused()
+    }
+
+    /// Rejects a body, whose parameters would have no effect. Some libraries always send empty JSON.
+    async fn reject_body(&mut self) -> Result<(), ApiError> {
+        if self.body.is_end_stream() {
+            return Ok(());
+        }
+        let unused = || ApiError::bad_request("this request takes no body; put its parameters into the URL's query");
+        let mut text = body::read(self.client, self.body, EMPTY_BODY_BYTES_MAX, unused).await?.bytes.to_vec();
+        text.retain(|byte| !byte.is_ascii_whitespace());
+        if matches!(&text[..], b"" | b"{}" | b"null") { Ok(()) } else { Err(unused()) }
     }
 }
