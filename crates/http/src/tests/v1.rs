@@ -593,3 +593,15 @@ async fn lock_and_lease_reject_parameters_in_a_body() {
         assert_eq!(client.json("POST", &format!("locks/{lease}?lease={lease}"), body).await["lease"], lease);
     }
 }
+
+#[tokio::test]
+async fn taken_lock_names_a_key_that_is_no_client() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    for target in ["leases?ttl=1m&id=1", "leases?ttl=1m&id=2", "locks/report?lease=2"] {
+        client.json("POST", target, "").await;
+    }
+    client.v1("PUT", "kv/app/jobs/a", "", "1").await;
+    client.v1("POST", "locks/app?lease=1", "", "").await.rejects(409, "app/jobs/a");
+    client.v1("POST", "locks/report?lease=1", "", "").await.rejects(409, "another client holds the lock");
+}

@@ -52,14 +52,23 @@ async fn acquire(mut request: ApiRequest<'_>, name: &[u8]) -> HandlerResult {
     let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_store::Error::Unknown))?;
     let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
 
+    if let Some(held) = value {
+        return Ok(Success::json(header, &describe(&held, &description)));
+    }
+
+    // The 409 is true even if this read fails.
+    let cause = match request.kv.foreign_holder(name).await.ok().and_then(|holder| holder.value) {
+        Some(holder) => {
+            format!("the key \"{}\" blocks the lock, as does any key under its name", holder.key.escape_ascii())
+        }
+        None => "another client holds the lock".to_owned(),
+    };
     let advice = if wait.is_zero() {
         ""
     } else {
         "; repeat the request to keep waiting, or send DELETE to leave the lock's queue"
     };
-    let locked = || ApiError::new(StatusCode::CONFLICT, format!("another client holds the lock{advice}"));
-    let held = value.ok_or_else(|| locked().with_code("locked").header(header))?;
-    Ok(Success::json(header, &describe(&held, &description)))
+    Err(ApiError::new(StatusCode::CONFLICT, cause + advice).with_code("locked").header(header))
 }
 
 async fn release(mut request: ApiRequest<'_>, name: &[u8], idempotency_key: Option<&[u8]>) -> HandlerResult {

@@ -238,6 +238,14 @@ impl Session<'_> {
         self.first(holder_query(name)).await
     }
 
+    /// Returns the key that blocks the lock `name` without being a client's key, as far as this
+    /// member knows. Such a key may never go away.
+    pub async fn foreign_holder(&self, name: &[u8]) -> Result<Option<KeyEntry>> {
+        let is_foreign = |holder: &KeyEntry| holder.key != queue_key(name, holder.found.revisions.lease);
+        let found = self.range(holder_query(name), Consistency::Stale).await?;
+        Ok(found.map(|list| list.page.entries.into_iter().find(is_foreign)))
+    }
+
     /// Waits until the lock has a holder other than `known`, or the holder has written its key.
     pub async fn next_holder(&self, name: &[u8], known: Option<&KeyEntry>) -> Result<KeyEntry> {
         loop {
