@@ -92,6 +92,8 @@ fn cluster_script_starts_kills_and_restarts_nodes() {
     assert!(started.contains("member 2 started") && started.contains("waiting for a second member"), "{started}");
     let started = run("scripts/cluster start");
     assert!(started.contains("member 1 started") && started.contains("member 2 is already running"), "{started}");
+    let export = &started[started.find("export ").expect(&started)..];
+    run(&format!("{export}raftkv health"));
     let status = run("scripts/cluster status");
     assert_eq!((status.matches(" leader ").count(), status.matches(" follower ").count()), (2, 2), "{status}");
 

@@ -490,6 +490,11 @@ impl<'a, E: Environment> Opener<'a, E> {
                         %data_dir,
                         "this machine no longer has the data of member {old}, so member {id} replaces member {old}"
                     );
+                } else if let Some(wanted) = self.flags.id.filter(|wanted| *wanted != id) {
+                    warn!(
+                        "this member gets the ID {id}, because {wanted} is already taken. If member {wanted} was added \
+                         with a wrong peer URL, remove it"
+                    );
                 }
                 format!("joining the cluster as member {id}")
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use clap::{Args, Subcommand};
-use raftkv_client::Client;
+use raftkv_client::{Client, MemberId};
 use raftkv_config::kind::Declare;
 use raftkv_config::values::duration;
 
@@ -181,6 +181,11 @@ pub fn block_on<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
     // Do not wait for a DNS lookup that is still running.
     runtime.shutdown_background();
     outcome
+}
+
+/// Parses a member ID. Users also try the member's name.
+pub fn member_id(text: &str) -> Result<MemberId, &'static str> {
+    text.parse().map_err(|_| "use the number in the ID column of `raftkv member list`")
 }
 
 /// Parses a lease ID. etcdctl prints them in hexadecimal.

@@ -420,3 +420,10 @@ fn procfile_and_script_start_same_members() {
     }
     assert_eq!((ids, ports), ([1, 2, 3].map(MemberId).to_vec(), vec![12380, 22380, 32380]));
 }
+
+#[test]
+fn member_name_instead_of_an_id_gets_advice() {
+    for line in ["leader transfer member-2", "member remove member-2"] {
+        assert!(parse(line).unwrap_err().to_string().contains("`raftkv member list`"), "{line}");
+    }
+}

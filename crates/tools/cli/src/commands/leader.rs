@@ -6,6 +6,7 @@ use raftkv_log::MemberId;
 use serde_json::json;
 
 use super::{ClientCommand, CommandGroup, Printer, Result};
+use crate::client::member_id;
 
 /// Make another member the leader
 #[derive(Debug, Subcommand)]
@@ -16,6 +17,7 @@ pub enum LeaderCommand {
     /// full disk or with --last-resort.
     Transfer {
         /// The new leader's ID [default: the healthy follower with the smallest lag]
+        #[arg(value_parser = member_id)]
         id: Option<MemberId>,
     },
 }

@@ -9,6 +9,7 @@ use raftkv_store::verdict::tolerated_failures;
 use serde_json::json;
 
 use super::{ClientCommand, CommandGroup, OutputFormat, Printer, Result};
+use crate::client::member_id;
 use crate::confirm::Confirmation;
 use crate::error::warn;
 
@@ -55,6 +56,7 @@ pub enum MemberCommand {
 #[derive(Debug, Args)]
 pub struct MemberIdArg {
     /// The member ID, as printed by `raftkv member list`
+    #[arg(value_parser = member_id)]
     pub id: MemberId,
 }
 

@@ -67,7 +67,7 @@ pub fn next_steps(data_dir: &Path) -> String {
     };
     format!(
         "start this member with its usual flags and --data-dir {}.\nOn each other member, {preparation}, and start it \
-         once this one is ready. Before that, check for its layout under \"Rejoining\" in `raftkv restore --help`.",
+         once this one is ready. If its directory looks different, see \"Rejoining\" in `raftkv restore --help`.",
         data_dir.display()
     )
 }
