@@ -61,6 +61,6 @@ function row(client) {
   return h(
     'tr',
     {},
-    cells.map((cell) => h('td', {}, cell)),
+    cells.map((cell, index) => h('td', { 'data-column': COLUMNS[index] }, cell)),
   );
 }
