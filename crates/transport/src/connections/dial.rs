@@ -6,7 +6,7 @@
 
 use std::error::Error;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -25,10 +25,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no connection to a URL.
 #[derive(Debug, thiserror::Error)]
-#[error("connect to {url}: {cause}")]
+#[error("connect to {url}: {cause}{}", self.proxy_advice())]
 pub struct ConnectError {
     url: PeerUrl,
     pub cause: DialError,
+}
+
+impl ConnectError {
+    /// A proxy that lacks a route for a server name closes the connection, or passes it to another
+    /// server. The certificate of that server looks like the result of a wrong secret.
+    fn proxy_advice(&self) -> &'static str {
+        let has_server_name = self.url.host().trim_matches(['[', ']']).parse::<IpAddr>().is_err();
+        if has_server_name && matches!(self.cause, DialError::Handshake(_)) {
+            "; if a proxy is in between, first check its route for this host name (SNI)"
+        } else {
+            ""
+        }
+    }
 }
 
 /// An HTTP/1 connection: the end that sends requests, and the future that drives the socket.

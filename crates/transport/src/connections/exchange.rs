@@ -145,6 +145,10 @@ pub async fn read_response(response: Response<Incoming>, bytes_max: usize) -> Re
 
 /// Describes an unsuccessful response, for logs and errors.
 pub fn describe_failure(response: &Response<Bytes>) -> String {
+    // A member sends plain text. A proxy's error page adds nothing to its status.
+    if response.body().trim_ascii_start().starts_with(b"<") {
+        return format!("a proxy or another program returned {}", response.status());
+    }
     let text = &response.body()[..response.body().len().min(ERROR_TEXT_BYTES_MAX)];
     format!("the peer returned {}: {}", response.status(), String::from_utf8_lossy(text).trim_end())
 }

@@ -148,7 +148,7 @@ async fn tls_handshake_names_the_host_of_the_url() {
     let tls = Tls::load(TlsSources { secret, ..TlsSources::default() }).unwrap();
     let (listener, url) = listen();
     let url = PeerUrl::parse(&format!("https://localhost:{}", url.port())).unwrap();
-    let (_, client_hello) = tokio::join!(discover(&tls, &url), async {
+    let (outcome, client_hello) = tokio::join!(discover(&tls, &url), async {
         let (mut stream, _) = listener.accept().await.unwrap();
         // A record begins with its type, its version and its length.
         stream.read_exact(&mut [0; 3]).await.unwrap();
@@ -157,4 +157,23 @@ async fn tls_handshake_names_the_host_of_the_url() {
         record
     });
     assert!(String::from_utf8_lossy(&client_hello).contains("localhost"));
+    // The listener has closed the connection, as does a proxy without a route for that name.
+    let error = outcome.unwrap_err().to_string();
+    assert!(error.contains("check its route for this host name"), "{error}");
+}
+
+#[tokio::test]
+async fn error_page_of_a_proxy_is_left_out() {
+    let (listener, url) = listen();
+    let (tls, request) = (Tls::default(), raftkv_channels::JoinRequest::default());
+    let page = "<html>\r\n<h1>Bad Gateway</h1>\r\n</html>";
+    let proxy = async {
+        let (mut stream, _) = next_request(&listener, "POST /raft/join").await;
+        let response = format!("HTTP/1.1 502 Bad Gateway\r\nContent-Length: {}\r\n\r\n{page}", page.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
+        stream
+    };
+    let (outcome, _stream) = tokio::join!(join(&tls, &url, &request), proxy);
+    let error = outcome.unwrap_err().to_string();
+    assert!(error.ends_with("a proxy or another program returned 502 Bad Gateway"), "{error}");
 }
