@@ -77,8 +77,14 @@ impl EventSource {
                         self.received.extend_from_slice(data);
                     }
                 }
-                // The stream has failed, has ended, or has timed out.
-                Ok(Some(Err(_)) | None) | Err(_) => self.fail_over().await,
+                // The stream has failed or has ended. The next attempt finds out why.
+                Ok(Some(Err(_)) | None) => self.fail_over().await,
+                Err(_elapsed) => {
+                    let error = self.silence(IDLE_TIMEOUT);
+                    self.attempts.record_failure(&error);
+                    self.client.report_outage(&self.attempts, &error);
+                    self.fail_over().await;
+                }
             }
         }
     }
@@ -137,8 +143,14 @@ impl EventSource {
         };
         let request = request.optional("last_event_id", self.last_event_id.as_deref());
         let connect_by = Instant::now() + self.attempts.connect_timeout;
-        let opened = timeout(IDLE_TIMEOUT, self.client.open(self.endpoint, &request, connect_by)).await;
-        Ok(opened.map_err(|_| Error::NotApplied("request timed out".into()))??)
+        // The connect timeout grows with each round, so the watch also reaches slow members.
+        let limit = self.client.current_timeout().max(self.attempts.connect_timeout).min(IDLE_TIMEOUT);
+        let opened = timeout(limit, self.client.open(self.endpoint, &request, connect_by)).await;
+        Ok(opened.map_err(|_| self.silence(limit))??)
+    }
+
+    fn silence(&self, time: Duration) -> Error {
+        Error::NotApplied(format!("{}: no response for {time:.1?}", self.client.endpoints()[self.endpoint]).into())
     }
 
     /// Takes a message, which ends with an empty line.

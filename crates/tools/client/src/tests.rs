@@ -265,3 +265,15 @@ async fn backup_waits_only_for_a_member_that_responds() {
         assert_eq!(timeout(Duration::from_secs(60), backup).await.unwrap().unwrap().is_ok(), responds);
     }
 }
+
+/// The kernel accepts the connection for a paused process.
+#[tokio::test]
+async fn watch_reports_a_paused_member_in_time() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (errors, mut reported) = tokio::sync::mpsc::unbounded_channel();
+    let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap().timeout(Duration::from_millis(300));
+    let client = client.on_retry(move |error| errors.send(error.to_string()).unwrap());
+    tokio::spawn(async move { client.watch(ALL, None).await });
+    let error = timeout(Duration::from_secs(10), reported.recv()).await.unwrap().unwrap();
+    assert!(error.contains("no response for 300"), "{error}");
+}
