@@ -80,7 +80,7 @@ pub struct Verdict {
     pub problems: Vec<ClusterProblem>,
     /// All members, by ID.
     pub members: Vec<MemberVerdict>,
-    /// The disks, links and processes that were slow in the last 12 seconds. This is no problem.
+    /// The disks, links and processes that were slow in the last 12 seconds. Absent if none was.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slow_parts: Option<String>,
 }
