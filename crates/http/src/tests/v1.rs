@@ -584,7 +584,8 @@ async fn lock_and_lease_reject_parameters_in_a_body() {
     let long = format!(r#"{{"value": "{}"}}"#, "x".repeat(100));
     for target in ["leases?ttl=1m&id=1", "leases/1", "locks/report?lease=1"] {
         for body in [r#"{"wait":"10s"}"#, "wait=10s", &long] {
-            server.client().await.v1("POST", target, "", body).await.rejects(400, "takes no body");
+            let problem = server.client().await.json("POST", target, body).await;
+            assert!(problem["status"] == 400 && problem["detail"].to_string().contains("takes no body"), "{problem}");
         }
     }
     let mut client = server.client().await;
@@ -602,6 +603,8 @@ async fn taken_lock_names_a_key_that_is_no_client() {
         client.json("POST", target, "").await;
     }
     client.v1("PUT", "kv/app/jobs/a", "", "1").await;
-    client.v1("POST", "locks/app?lease=1", "", "").await.rejects(409, "app/jobs/a");
-    client.v1("POST", "locks/report?lease=1", "", "").await.rejects(409, "another client holds the lock");
+    for (name, cause) in [("app", "app/jobs/a"), ("report", "another client holds the lock")] {
+        let problem = client.json("POST", &format!("locks/{name}?lease=1"), "").await;
+        assert!(problem["status"] == 409 && problem["detail"].to_string().contains(cause), "{problem}");
+    }
 }
