@@ -86,6 +86,16 @@ fn joining_machine_killed_early_keeps_its_id() {
     check_kills_while_joining(true);
 }
 
+/// The operator has added member 4 with its client URL by mistake.
+#[test]
+fn member_whose_id_is_taken_warns() {
+    let mut cluster = Cluster::start(3);
+    let at = cluster.new_member(4);
+    cluster.nodes[0].must_add(4, &cluster.nodes[at].endpoint());
+    cluster.nodes[at].start();
+    cluster.nodes[at].wait_logged("this member gets the ID 5, because 4 is already taken", 1);
+}
+
 /// Without `--advertise-peer`, a machine uses the default peer port if it is free.
 #[test]
 fn joining_machine_killed_early_finds_its_address() {
