@@ -84,7 +84,9 @@ impl Session {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
+        // Only the client port capitalizes its header names.
+        let head = head.to_ascii_lowercase();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
         let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
         self.0.read_exact(&mut body)?;
         Ok((head[9..12].parse().unwrap(), String::from_utf8(body).unwrap()))
