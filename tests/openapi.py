@@ -160,6 +160,8 @@ def later_versions():
 
 
 def keys():
+    # Later, this would wait a minute for the stored results to expire.
+    call(200, "POST", "erase")
     lease = call(201, "POST", "leases?ttl=1h")["lease"]
     call(204, "PUT", "kv/a", "1", {"If-None-Match": "*", "Idempotency-Key": "first"})
     call(422, "PUT", "kv/a", "2", {"Idempotency-Key": "first"})
@@ -196,7 +198,6 @@ def keys():
     call(410, "GET", "kv/a?revision=2")
     call(200, "GET", "backup")
     call(200, "POST", "verify")
-    call(200, "POST", "erase")
     return lease
 
 

@@ -55,8 +55,8 @@ const AUTH_READS: [&str; 5] = ["/v1/auth", "/v1/users", "/v1/users/root", "/v1/r
 const LOCK_REQUESTS: [(&str, &str); 3] =
     [("POST", "/v1/locks/l?lease=7"), ("GET", "/v1/locks/l"), ("DELETE", "/v1/locks/l?lease=7")];
 
-/// It changes no data, and takes no conditions.
-const VERIFY: (&str, &str) = ("POST", "/v1/verify");
+/// They change no data, and take no conditions.
+const MAINTENANCE: [(&str, &str); 2] = [("POST", "/v1/verify"), ("POST", "/v1/erase")];
 
 const READS: [&str; 18] = [
     "/k",
@@ -122,7 +122,7 @@ fn tables_have_every_request_of_the_api() {
     let tested: Vec<_> = tested
         .chain(auth)
         .chain(LOCK_REQUESTS)
-        .chain([VERIFY])
+        .chain(MAINTENANCE)
         .chain(AUTH_READS.map(|target| ("GET", target)))
         .collect();
     for (path, operations) in api["paths"].as_object().unwrap() {
@@ -184,10 +184,11 @@ async fn condition_is_honored_or_rejected() {
 }
 
 #[tokio::test]
-async fn condition_on_verify_is_rejected() {
+async fn condition_on_maintenance_is_rejected() {
     let server = Server::start().await;
-    let (method, target) = VERIFY;
-    assert_eq!(server.ask(with_headers(method, target, "if-match: *\r\n", "")).await.status, 400);
+    for (method, target) in MAINTENANCE {
+        assert_eq!(server.ask(with_headers(method, target, "if-match: *\r\n", "")).await.status, 400);
+    }
 }
 
 #[tokio::test]
