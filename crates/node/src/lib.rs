@@ -449,7 +449,7 @@ impl<A: Send + 'static> Node<A> {
         self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
         self.proposals.paths.tick(&connections, self.settings.election_timeout());
         let leader = self.core.status().leader;
-        if connections.iter().any(|peer| Some(peer.id) == leader && peer.queued_bytes == 0) {
+        if !connections.iter().any(|peer| Some(peer.id) == leader && peer.queued_bytes > 0) {
             self.proposals.forget_ended_forwards();
         }
         self.observe_delays(&connections);

@@ -456,11 +456,10 @@ fn rejected_batch_leaves_no_entry() {
     let mut core = new_core(&[1, 2, 3], &[]);
     core.campaign();
     settle(&mut core, &[2, 3]);
-    let command = Bytes::from(vec![7; 4 << 20]);
-    let batch = |count| (1..=count).map(|counter| Payload::one(request(counter), command.clone())).collect();
-    assert!(core.propose(batch(10)).is_ok());
+    let batch = (1..=10).map(|counter| Payload::one(request(counter), Bytes::from_static(b"x"))).collect();
+    core.transfer_leadership(|_| true).unwrap();
     let last = core.status().last;
-    assert_eq!((core.propose(batch(10)), core.status().last), (Err(Rejection::Busy), last));
+    assert_eq!((core.propose(batch), core.status().last), (Err(Rejection::NoLeader), last));
 }
 
 /// A new member hears from the leader, however busy the leader's disk is.

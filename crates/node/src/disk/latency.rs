@@ -211,8 +211,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_long_transfer_lowers_the_bandwidth() {
-        assert_eq!(measure(&[(100, 600), (100_000, 700), (100, 600)]).await, Some((600, 1_000_000)));
-        assert_eq!(measure(&[(100, 600), (100_000, 700), (100_000, 800)]).await, Some((600, 500_000)));
+        assert_eq!(measure(&[(100, 600), (100_100, 700), (100, 600)]).await, Some((600, 1_000_000)));
+        assert_eq!(measure(&[(100, 600), (100_100, 700), (100_100, 800)]).await, Some((599, 500_249)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -675,6 +675,17 @@ mod tests {
     }
 
     #[test]
+    fn waiting_forwards_fill_half_of_the_memory() {
+        let (mut proposals, _) = leader(&[1]);
+        let command = Bytes::from(vec![0; 1 << 20]);
+        for counter in 1..=34 {
+            let writes = vec![(RequestId { node: MemberId(2), boot: 1, counter }, command.clone())];
+            proposals.accept_forwarded(ForwardedBatch::new(MemberId(2), counter, writes, Tick(50)), Tick(0));
+        }
+        assert_eq!(Vec::from_iter(proposals.outbox.iter().map(|response| response.index)), [34]);
+    }
+
+    #[test]
     fn rejections_keep_the_order_of_their_batch() {
         let requests = [3, 4, 1].map(|counter| RequestId { node: MemberId(2), boot: 1, counter });
         let mut batch = ForwardedBatch::new(MemberId(2), 1, requests.map(|id| (id, Bytes::new())).into(), Tick(5));

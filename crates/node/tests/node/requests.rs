@@ -80,7 +80,7 @@ async fn next_leader_gets_pending_writes() {
             sleep(TICK / 10).await;
             batches.extend(node.forwarded.try_recv());
         }
-        assert_eq!(batches.len(), 4, "the fifth write waits for a response to the first four");
+        assert_eq!(batches.len(), 5);
         if has_rejected && let Some(Forwarded::Writes(_, reply)) = batches.pop() {
             reply.send(Err(Rejection::NoLeader));
             sleep(TICK / 100).await;
@@ -104,14 +104,16 @@ async fn unanswered_batches_block_until_they_time_out() {
     let mut node = TestNode::start(&MemoryDisk::new(), 3, SnapshotPolicy::default());
     let leader = Leader::of(&node);
     let mut forwarded_at = Vec::new();
+    let mut clients = Vec::new();
     for tick in 0..53 {
         leader.send_heartbeat();
-        let (reply, _) = oneshot::channel();
-        node.propose_channel.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
+        let (reply, client) = oneshot::channel();
+        clients.push(client);
+        node.propose_channel.try_send(Request::Write { command: vec![7; 20_000].into(), reply }).unwrap();
         sleep(TICK).await;
         forwarded_at.extend(node.forwarded.try_recv().map(|_| tick));
     }
-    assert!(matches!(forwarded_at[..], [0, 1, 2, 3, 50 | 51, ..]), "{forwarded_at:?}");
+    assert!(matches!(forwarded_at[..], [0, 1, 2, 3, 50..=52, ..]), "{forwarded_at:?}");
 }
 
 impl Leader {
@@ -378,22 +380,20 @@ async fn stopping_leader_votes_for_its_successor() {
     assert_eq!((vote.get_msg_type(), vote.reject), (MessageType::MsgRequestVoteResponse, false));
 }
 
-/// The followers acknowledge nothing, and one of them forwards more than its window would allow.
+/// The leader appends the writes, but commits none.
 #[tokio::test(start_paused = true)]
 async fn limit_on_writes_in_flight_follows_the_memory() {
     let command = Bytes::from(vec![7; 1 << 20]);
     for (memory_mib, limit_mib) in [(8, 8), (32, 32), (1024, 64)] {
         let policy = SnapshotPolicy { memory_bytes_max: memory_mib << 20, ..SnapshotPolicy::default() };
-        let node = TestNode::start(&MemoryDisk::new(), 3, policy);
-        node.lead().await;
-        node.others.state().up.clear();
-        let small_write = || timeout(Duration::from_millis(1), node.handle.write(Bytes::from_static(b"x")));
-        for counter in 1..=limit_mib {
-            small_write().await.expect_err("the write waits for its commit");
-            let writes = vec![(RequestId { node: MemberId(2), boot: 1, counter }, command.clone())];
-            let forward = Forward::Writes { batch: counter, writes, timeout_millis: 5000 };
-            node.others.deliver(forward.into_message(MemberId(2), MemberId(1)));
+        let mut node = TestNode::start(&MemoryDisk::new(), 3, policy);
+        Leader::of(&node).send_heartbeat();
+        let write = || timeout(Duration::from_millis(6), node.handle.write(command.clone()));
+        for _ in 0..=limit_mib {
+            write().await.expect_err("the write waits for its commit");
+            let Ok(Forwarded::Writes(_, reply)) = node.forwarded.try_recv() else { panic!("forwarded writes") };
+            reply.send(Ok(()));
         }
-        assert_eq!(small_write().await, Ok(Err(Failure::Rejected(Rejection::Busy))));
+        assert_eq!(write().await, Ok(Err(Failure::Rejected(Rejection::Busy))));
     }
 }
