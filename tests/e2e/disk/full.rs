@@ -52,6 +52,15 @@ fn start_on_loop_disk(dir: &Path) -> Option<(LoopDisk, Node)> {
     Some((disk, node))
 }
 
+/// Waits until the node has measured this much free space.
+fn wait_free_mib(node: &Node, free_mib: u64) {
+    wait_for("the metric", || {
+        let metrics = request("GET", node.port, "/metrics", b"").unwrap().text();
+        let free_bytes = metrics.lines().find_map(|line| line.strip_prefix("raftkv_disk_free_bytes "))?;
+        (free_bytes.parse::<u64>().unwrap() >> 20 == free_mib).then_some(())
+    });
+}
+
 /// Checks that the node serves reads and deletions on a disk without a free block, also after a
 /// crash.
 fn fill_and_use(disk: &LoopDisk, node: &mut Node) {
@@ -113,11 +122,7 @@ fn filling_disk_is_reported_before_writes_fail() {
     // The filler leaves 124 MiB, and an empty store with these segments needs 120 MiB.
     let filler = node.path(&dir).join("filler");
     fs::write(&filler, vec![7; 12 << 20]).unwrap();
-    wait_for("the metric", || {
-        let metrics = request("GET", node.port, "/metrics", b"").unwrap().text();
-        let free_bytes = metrics.lines().find_map(|line| line.strip_prefix("raftkv_disk_free_bytes "))?;
-        (free_bytes.parse::<u64>().unwrap() >> 20 == 91).then_some(())
-    });
+    wait_free_mib(&node, 91);
     assert_eq!(node.wait_reported("The cluster is healthy"), Some(0));
 
     for key in ["/a", "/b", "/c"] {
@@ -128,6 +133,30 @@ fn filling_disk_is_reported_before_writes_fail() {
     assert_eq!(node.wait_reported("The cluster is healthy"), Some(0));
 }
 
+/// The disk has room for a segment of 16 MiB or a snapshot of 10 MiB, but not for both.
+#[test]
+fn defragment_leaves_room_for_the_snapshot() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("disk");
+    let Some(node) = start_on_tmpfs(&dir, 80, free_port()) else { return };
+    node.wait_ready();
+    // The history has a second copy of each value.
+    for n in 0..5 {
+        node.must_put(&format!("key-{n}"), vec![7; 1 << 20]);
+    }
+    wait_free_mib(&node, 47);
+    let filler = node.path(&dir).join("filler");
+    fs::write(&filler, vec![7; 27 << 20]).unwrap();
+    wait_free_mib(&node, 20);
+
+    assert_eq!(request("POST", node.port, "/v3/maintenance/defragment", b"{}").unwrap().status, 200);
+    assert!(node.status().unwrap()["snapshot"]["index"].as_u64() > Some(0), "{}", node.log());
+    let is_erased = || request("POST", node.port, "/v1/erase", b"").unwrap().json()["remaining"][0].is_null();
+    assert!(!is_erased(), "the old segment is still in use");
+    fs::remove_file(filler).unwrap();
+    wait_for("the erasure", || is_erased().then_some(()));
+}
+
 /// "Size a machine" asks for four times the snapshot size, plus 200 MiB.
 #[test]
 #[ignore = "slow"]
@@ -135,10 +164,10 @@ fn overwrites_fit_on_a_disk_of_the_planned_size() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
     let mut node = node_at(&dir, free_port());
-    node.set_flags(&["--wal-segment-bytes=64MiB", "--history-bytes=16MiB"]);
+    node.set_flags(&["--wal-segment-bytes=64MiB", "--history-bytes=32MiB"]);
     let Some(unshare) = require_mount_namespace() else { return };
-    // The keys take 48 MiB, and the history up to 17 MiB. The rest is for the small files.
-    node.mount_tmpfs(unshare, &dir, &format!("{}m", 4 * (48 + 17) + 200 + 1));
+    // The keys take 48 MiB, and the history up to 33 MiB. The rest is for the small files.
+    node.mount_tmpfs(unshare, &dir, &format!("{}m", 4 * (48 + 33) + 200 + 1));
     node.start();
     node.wait_ready();
     for n in 0..1200 {

@@ -205,6 +205,7 @@ impl Snapshotter {
         core.trim(u64::MAX, retained_bytes_max(snapshot_bytes));
 
         let disk = *usage.disk.lock();
+        self.rewriter.is_short_of_space = disk.free_bytes < disk.needed_bytes;
         // The size of a received snapshot is unknown, so only its failure shows the need for room.
         let is_short =
             self.tasks.files.take_lack_of_space() || wal.is_full() || is_short_of_space(disk, wal.free_bytes());

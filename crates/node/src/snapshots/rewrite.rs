@@ -30,12 +30,16 @@ pub struct Rewriter {
     /// The end of the log at the last rewrite, and whether that has deleted all older files.
     previous_index: u64,
     is_previous_complete: bool,
+    /// Whether a new segment would take the space that the next snapshot needs.
+    pub(super) is_short_of_space: bool,
 }
 
 struct Rewrite {
     replies: Vec<oneshot::Sender<bool>>,
     /// The last entry in the old files.
     last_index: u64,
+    /// Whether the WAL was asked for a new segment. If not, the active one keeps its old entries.
+    has_retired_segments: bool,
     step: Step,
 }
 
@@ -72,8 +76,13 @@ impl Rewriter {
         if is_complete || is_blocked {
             return replies.into_iter().for_each(|reply| channel::respond(reply, is_complete));
         }
-        wal.retire_segments();
-        self.running = Some(Rewrite { replies, last_index, step: Step::Replicating { until: now + WAIT_TICKS_MAX } });
+        // Only a snapshot frees segments. If none fitted any more, the disk would stay full.
+        let has_retired_segments = !self.is_short_of_space;
+        if has_retired_segments {
+            wal.retire_segments();
+        }
+        let step = Step::Replicating { until: now + WAIT_TICKS_MAX };
+        self.running = Some(Rewrite { replies, last_index, has_retired_segments, step });
     }
 
     /// Requests the snapshot once the entries are `replicated`. Returns true when the old files can
@@ -88,7 +97,8 @@ impl Rewriter {
         let Step::Snapshotting { index } = rewrite.step else { return false };
         let is_waiting = local.retention.index() < index && local.error.is_none();
         local.requested_index = if is_waiting { index } else { 0 };
-        !is_waiting
+        // An overtaken snapshot has an old state, and would appear after the deletion.
+        !is_waiting && local.running.as_ref().is_none_or(|attempt| !attempt.is_overtaken)
     }
 
     /// Deletes the older snapshots, and waits for the WAL, which the caller has compacted up to
@@ -103,8 +113,9 @@ impl Rewriter {
 
     /// Responds to the requests. `is_deleted` tells whether the old snapshots and segments are gone.
     pub fn finish(&mut self, is_deleted: bool) {
-        let Rewrite { replies, last_index, step } = self.running.take().expect("a rewrite has deleted files");
-        let is_complete = is_deleted && matches!(step, Step::Deleting { is_covered: true });
+        let Rewrite { replies, last_index, has_retired_segments, step } =
+            self.running.take().expect("a rewrite has deleted files");
+        let is_complete = has_retired_segments && is_deleted && matches!(step, Step::Deleting { is_covered: true });
         count_reached("snapshot: the files are rewritten");
         self.previous_index = last_index;
         self.is_previous_complete = is_complete;

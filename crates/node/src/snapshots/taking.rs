@@ -101,7 +101,7 @@ pub(super) struct SnapshotAttempt {
     growth: Growth,
     started_at: Tick,
     /// Whether a snapshot from the leader has made this one unnecessary.
-    is_overtaken: bool,
+    pub(super) is_overtaken: bool,
 }
 
 /// The snapshot and log state at startup.

@@ -192,6 +192,37 @@ fn own_snapshot_does_not_replace_a_newer_one() {
     assert_eq!(snapshotter.local.status().index, 30);
 }
 
+/// The member's own snapshot would appear after the deletion, with a state from before it.
+#[test]
+fn rewrite_waits_for_an_overtaken_snapshot() {
+    let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
+    let Snapshotter { mut local, mut rewriter, .. } = new_snapshotter(1, 1, 0);
+    local.running = Some(SnapshotAttempt::default());
+    local.on_installed(meta_at(30).position(), 100, &core);
+    rewriter.request(tokio::sync::oneshot::channel().0);
+    rewriter.start_if_due(&local, &wal, 30, 30, Tick(0));
+    assert!(!rewriter.advance(&mut local, 30, 30, Tick(0)));
+    local.on_success(Taken { position: meta_at(29).position(), size_bytes: 100 }, &core, &wal, Tick(1));
+    assert!(rewriter.advance(&mut local, 30, 30, Tick(1)));
+}
+
+#[tokio::test]
+async fn rewrite_keeps_entries_for_a_reachable_follower() {
+    let members = Members::new(MemberId(1), &meta_at(1), BTreeMap::new(), false);
+    let mut table = PeerTable::new(MemberId(1), 10);
+    table.note_message(MemberId(3), Tick(0));
+    // Member 3 has no entry, and counts as gone after tick 100.
+    for (first_tick, log_start) in [(0, 1), (101, 72)] {
+        let ((wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
+        let mut snapshotter = new_snapshotter(1, 72, 0);
+        snapshotter.rewriter.request(tokio::sync::oneshot::channel().0);
+        for now in first_tick..first_tick + 50 {
+            snapshotter.advance_rewrite(&mut core, &members, &table, &wal, 72, Tick(now));
+        }
+        assert_eq!((core.log_start().index, snapshotter.tasks.count()), (log_start, 1));
+    }
+}
+
 #[test]
 fn received_snapshot_must_match_its_message() {
     let received = Received { meta: Box::new(meta_at(5)), size_bytes: 0, data: Box::new(io::empty()) };

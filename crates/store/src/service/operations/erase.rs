@@ -13,8 +13,10 @@ use crate::state::{KEPT_MILLIS, Requirement, State};
 const WAIT_MAX: Duration = Duration::from_millis(2 * KEPT_MILLIS);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-const STATE_REMAINS: &str = "its state still has older stored results, or changes that wait for the backup archive";
-const FILES_REMAIN: &str = "it could not replace all its files, for lack of disk space or because a member lags";
+const STATE_REMAINS: &str =
+    "it still has older stored results, or changes that wait for the backup archive; check `raftkv status`, and retry";
+const FILES_REMAIN: &str =
+    "it lacks the disk space to replace its files, or a follower still needs them; check `raftkv status`, and retry";
 
 impl Session<'_> {
     /// Replaces this member's files as far as it can, if the caller has the role `root`. Returns
