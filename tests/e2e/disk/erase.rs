@@ -88,9 +88,20 @@ fn erase_command_fails_while_anything_remains() {
     fs::write(set_aside.join("file"), SECRET).unwrap();
     cluster.nodes[2].kill();
 
-    let (code, _, stderr) = run(&["compact", "0s", "--erase", "--endpoints", &cluster.nodes[0].endpoint()]);
+    let endpoint = cluster.nodes[0].endpoint();
+    let erase = || run(&["compact", "0s", "--erase", "--endpoints", &endpoint]);
+    let (code, _, stderr) = erase();
     assert_eq!(code, Some(1), "{stderr}");
     assert!(!stderr.contains("member 1 is not erased") && stderr.contains("member 3 is not erased"), "{stderr}");
     assert!(stderr.contains(&format!("delete {}", set_aside.display())), "{stderr}");
     assert!(holders(&cluster.nodes[0]).is_empty() && holders(&cluster.nodes[1]).is_empty());
+
+    // The third member has missed the compaction, and must catch up first.
+    fs::remove_dir_all(set_aside).unwrap();
+    assert!(!holders(&cluster.nodes[2]).is_empty());
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    let (code, _, stderr) = erase();
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(cluster.nodes.iter().all(|node| holders(node).is_empty()));
 }
