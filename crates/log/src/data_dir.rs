@@ -293,11 +293,15 @@ impl DataDir {
             needed_bytes: snapshot_bytes + self.segment_bytes,
             used_bytes: used_bytes(self.disk.as_ref(), &self.path)?,
             peak_bytes: self.policy.disk_bytes_max(snapshot_bytes, self.segment_bytes),
+            shortfalls: 0,
         };
         // If the log has a volume of its own, only the snapshots count here.
         if self.disk.is_mount_point(&self.log().dir) {
             space.used_bytes = dir_bytes(self.disk.as_ref(), &self.path.join(SNAPSHOT_DIR))?;
             space.peak_bytes = 2 * snapshot_bytes;
+        }
+        if space.free_bytes.saturating_add(space.used_bytes) < space.peak_bytes {
+            space.shortfalls = usage.disk.lock().shortfalls + 1;
         }
         Ok(space)
     }

@@ -23,6 +23,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// early.
 const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
 
+/// A disk counts as too small after this many measurements in a row. A single one can miss the
+/// space of a file that is being deleted.
+const SHORTFALLS_MIN: u64 = 3;
+
 impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their reports.
     pub(crate) fn find_health_reports(&self, reply: oneshot::Sender<HealthReports>) {
@@ -84,7 +88,7 @@ impl<A: Send + 'static> Node<A> {
         symptoms.extend(self.snapshotter.local.error.clone().map(Symptom::SnapshotFailed));
         symptoms.extend(self.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
         let disk = *self.usage.disk.lock();
-        if disk.free_bytes.saturating_add(disk.used_bytes) < disk.peak_bytes && !self.wal.is_full() {
+        if disk.shortfalls >= SHORTFALLS_MIN && !self.wal.is_full() {
             symptoms.push(Symptom::DiskLow(disk));
         }
         symptoms.extend(clock_skew(&self.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));

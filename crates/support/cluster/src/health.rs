@@ -123,6 +123,8 @@ pub struct DiskSpace {
     pub used_bytes: u64,
     /// The size that they may reach with the current state, even if space is short.
     pub peak_bytes: u64,
+    /// The number of consecutive measurements at which that peak did not fit.
+    pub shortfalls: u64,
 }
 
 /// Why a snapshot has failed.
