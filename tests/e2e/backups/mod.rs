@@ -284,14 +284,14 @@ fn backups_leave_room_for_the_log() {
     node.must_put("later", "value");
 }
 
-/// The log needs 120 MiB, and three snapshots that each have the store and 4 MiB of journal. That
-/// leaves 78 MiB beside a store of 10 MiB, and 48 MiB beside one that has doubled.
+/// The log needs 120 MiB, and two snapshots that each have the store and 4 MiB of journal. That
+/// leaves 68 MiB beside a store of 10 MiB, and 48 MiB beside one that has doubled.
 #[test]
 fn backups_leave_the_store_room_to_double() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     node.dir = disk.join("data");
-    let Some(()) = start_with_small_disk(node, &disk, "240m") else { return };
+    let Some(()) = start_with_small_disk(node, &disk, "216m") else { return };
     (0..9).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_for("a lack of space", || {
         node.must_put("small", "value");
@@ -334,7 +334,7 @@ fn backups_that_fill_the_disk_are_reported_and_stay() {
     let newest = node.path(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
     let cluster_id = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
     let name = "20200101T000000.000Z-i1-r1-00000000000000aa.backup";
-    let oldest = plant(&node.path(&target), &cluster_id, name, &vec![0; 58 << 20]);
+    let oldest = plant(&node.path(&target), &cluster_id, name, &vec![0; 67 << 20]);
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_status(node, "log_lacks_space", |lacks| lacks == true);

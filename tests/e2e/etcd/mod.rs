@@ -254,12 +254,8 @@ fn watch_from_revision_reports_each_change() {
     let mut lines = BufReader::new(response.into_body().into_reader()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap()["result"].take();
     assert_eq!(next()["created"], true);
-    let first = next();
-    let values: Vec<_> = first["events"].as_array().unwrap().iter().map(|event| &event["kv"]["value"]).collect();
-    assert_eq!(
-        (values, &first["events"][1]["prev_kv"]["value"]),
-        (vec![&json!("MQ=="), &json!("Mg==")], &json!("MQ=="))
-    );
+    let [first, second] = [next(), next()].map(|mut response| response["events"][0].take());
+    assert_eq!([&first["kv"]["value"], &second["kv"]["value"], &second["prev_kv"]["value"]], ["MQ==", "Mg==", "MQ=="]);
     assert_eq!(request("DELETE", node.port, "/v1/kv/k", b"").unwrap().status, 204);
     let deletion = next();
     assert_eq!(deletion["events"][0]["type"], "DELETE");

@@ -154,7 +154,7 @@ fn snapshot_from_the_gateway_restores() {
 
     // Each blob has its own padding, at which some versions of base64 stop.
     machines.must_run("jq -r .result.blob saved.json | while read -r blob; do echo $blob | base64 -d; done >saved.db");
-    machines.restore_with_etcd("etcd");
+    machines.restore_with_etcd("restored");
     machines.must_run("rm -r 0; raftkv restore saved.db --data-dir 0");
     assert_eq!(machines.ctl_once("get key"), "key\nvalue\n");
 }
