@@ -138,12 +138,14 @@ async fn dial_and_read(shared: &Shared, peer: &Peer, host: HostHeader) -> Ended 
     }
 }
 
+type HttpConnection = http1::Connection<TokioIo<Connection>, Full<Bytes>>;
+
 /// A stream that the peer has accepted.
 struct OpenStream {
     body: Incoming,
     /// The reading task drives the connection itself. With a task for the connection, each message
     /// would wake two tasks.
-    connection: Pin<Box<Fuse<http1::Connection<TokioIo<Connection>, Full<Bytes>>>>>,
+    connection: Pin<Box<Fuse<HttpConnection>>>,
     version: u64,
     /// The peer's leader, if it knows one.
     leader: Option<MemberId>,
