@@ -606,7 +606,7 @@ impl<A: Send + 'static> Node<A> {
         let deadline = self.now + self.request_ticks + 1;
         match request {
             Request::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
-                Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
+                Some(rejection) => self.proposals.reject(reply, rejection, self.now),
                 None => self.proposals.accept(command, reply, deadline),
             },
             Request::Read { reply } => match self.member_rejection() {

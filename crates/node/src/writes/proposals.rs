@@ -81,6 +81,8 @@ pub struct Proposals<A> {
     /// The tick at which a write timed out, unless one has succeeded since. A new leader does not
     /// reset it, because leaders may keep failing at their first large write.
     pub timed_out_at: Option<Tick>,
+    /// The tick at which a write was first rejected as busy, unless one has succeeded since.
+    shedding_since: Option<Tick>,
     /// After a failed attempt, no write of this member is proposed before this tick.
     not_before: Tick,
     clock: Arc<Clock>,
@@ -118,6 +120,7 @@ impl<A> Proposals<A> {
             last_batch: boot,
             leader_hangs: false,
             timed_out_at: None,
+            shedding_since: None,
             not_before: Tick::START,
             clock,
             metrics,
@@ -146,6 +149,14 @@ impl<A> Proposals<A> {
             channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
         } else {
             queue.push_own(OwnWrite { command, reply, deadline });
+        }
+    }
+
+    /// Rejects a write of this member's clients at once.
+    pub fn reject(&mut self, reply: WriteReply<A>, rejection: Rejection, now: Tick) {
+        channel::respond(reply, Err(Failure::Rejected(rejection)));
+        if rejection == Rejection::Busy {
+            self.note_shed(now);
         }
     }
 
@@ -374,6 +385,7 @@ impl<A> Proposals<A> {
             let Some(&rejection) = rejected.get(&proposed.0.counter) else { continue };
             if admission == Admission::TimedOut {
                 self.pending.give_up(proposed, rejection);
+                self.note_shed(now);
             } else {
                 self.on_rejected_by_leader(proposed, rejection);
                 self.not_before = now + 1;
@@ -422,6 +434,7 @@ impl<A> Proposals<A> {
     pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, Tick)> {
         let client = self.pending.committed(request)?;
         self.timed_out_at = None;
+        self.shedding_since = None;
         Some(client)
     }
 
@@ -489,7 +502,17 @@ impl<A> Proposals<A> {
                 rejected += self.reject_queued(class, latest_deadline, Rejection::Busy);
             }
         }
+        if rejected > 0 {
+            self.note_shed(now);
+        }
         rejected
+    }
+
+    /// Rejecting the excess is normal. It counts as a timeout once no write has succeeded for that long.
+    fn note_shed(&mut self, now: Tick) {
+        if now - *self.shedding_since.get_or_insert(now) >= ticks(self.limits.request_timeout, self.limits.tick) {
+            self.timed_out_at = Some(now);
+        }
     }
 
     /// Returns the last deadline that leaves too little time for a commit behind a full window.
