@@ -216,7 +216,7 @@ impl Snapshotter {
         self.local.release_segments(core, wal);
     }
 
-    /// Takes the next steps of a [rewrite]. It keeps the entries that a reachable follower needs.
+    /// Takes the next steps of a rewrite. It keeps the entries that a reachable follower needs.
     pub fn advance_rewrite(
         &mut self,
         core: &mut Core,
