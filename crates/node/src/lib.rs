@@ -448,6 +448,9 @@ impl<A: Send + 'static> Node<A> {
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
         self.trends.tick(&self.core, &self.members, &self.peer_table, &connections, self.now);
         self.proposals.paths.tick(&connections, self.settings.election_timeout());
+        if self.now.ticks_since_start().is_multiple_of(self.settings.election_ticks as u64) {
+            self.proposals.paths.sample_followers(&self.core);
+        }
         let leader = self.core.status().leader;
         if !connections.iter().any(|peer| Some(peer.id) == leader && peer.queued_bytes > 0) {
             self.proposals.forget_ended_forwards();

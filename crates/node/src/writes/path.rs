@@ -29,6 +29,26 @@ pub struct Paths {
     /// The last receipt of each follower.
     receipts: BTreeMap<MemberId, Receipt>,
     sent_receipt: Option<Receipt>,
+    /// How far the log had come at the last sample, and whether a follower was catching up then.
+    sample: Sample,
+    is_follower_catching_up: bool,
+}
+
+#[derive(Default)]
+struct Sample {
+    commit: u64,
+    matched: BTreeMap<MemberId, u64>,
+}
+
+impl Sample {
+    /// Whether a follower lacks entries that were committed at the `previous` sample, but has taken
+    /// at least half as many as the quorum since. The two may then share one narrow link.
+    fn has_follower_catching_up(&self, previous: &Sample) -> bool {
+        self.matched.iter().any(|(id, &matched)| {
+            let progress = previous.matched.get(id).map_or(0, |before| matched.saturating_sub(*before));
+            matched < previous.commit && 2 * progress > self.commit - previous.commit
+        })
+    }
 }
 
 impl Paths {
@@ -37,6 +57,16 @@ impl Paths {
     pub fn tick(&mut self, connections: &[PeerStatus], election_timeout: Duration) {
         let round_trip = |peer: &PeerStatus| Duration::from_secs_f64(peer.round_trip_seconds.unwrap_or(0.0));
         self.round_trips = connections.iter().map(|peer| (peer.id, round_trip(peer).min(election_timeout))).collect();
+    }
+
+    /// Compares the progress of the followers with that of the quorum. Call it once per election
+    /// timeout.
+    pub fn sample_followers(&mut self, core: &Core) {
+        let voters = core.configuration().voters.iter().filter(|id| **id != core.status().id);
+        let matched = voters.filter_map(|id| Some((*id, core.progress(*id)?.matched))).collect();
+        let sample = Sample { commit: core.commit_index(), matched };
+        self.is_follower_catching_up = sample.has_follower_catching_up(&self.sample);
+        self.sample = sample;
     }
 
     pub fn leader_changed(&mut self) {
@@ -69,7 +99,8 @@ impl Paths {
         };
         // A follower whose disk has recovered acknowledges entries beyond its last receipt.
         let receipt = self.receipts.get(&id).filter(|receipt| receipt.index >= matched);
-        let path = Path { late_disks: [own_disk, receipt.map(|receipt| receipt.disk)], ..self.to_peer(id) };
+        let late_disks = [own_disk, receipt.map(|receipt| receipt.disk)];
+        let path = Path { late_disks, is_follower_catching_up: self.is_follower_catching_up, ..self.to_peer(id) };
         (path, own_index.min(receipt.map_or(matched, |receipt| receipt.index)))
     }
 }
@@ -83,4 +114,18 @@ fn last_of_quorum(core: &Core) -> Option<(MemberId, u64)> {
     let mut followers = Vec::from_iter(others.filter_map(|id| Some((*id, core.progress(*id)?.matched))));
     followers.sort_by_key(|(_, matched)| Reverse(*matched));
     followers.get(position).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lagging_follower_with_progress_catches_up() {
+        let sample = |commit, matched| Sample { commit, matched: [(MemberId(2), matched)].into() };
+        let catches_up = |before, now| sample(200, now).has_follower_catching_up(&sample(100, before));
+        assert!(catches_up(10, 90));
+        assert!(!catches_up(90, 190), "it is less than a sample behind");
+        assert!(!catches_up(10, 30), "its own link or disk is much slower");
+    }
 }

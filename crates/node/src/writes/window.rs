@@ -74,6 +74,9 @@ pub struct Path {
     /// The late disks that must store the write: the leader's, and a follower's. Acknowledgements
     /// come too late to measure these, so they measure themselves.
     pub late_disks: [Option<LateDisk>; 2],
+    /// A follower that shares a full link with the quorum cannot catch up. So the queue shrinks to a
+    /// quarter, and the link is sometimes free for that follower.
+    pub is_follower_catching_up: bool,
 }
 
 /// The batches that this member has appended or forwarded, and that are not acknowledged yet.
@@ -149,7 +152,8 @@ impl Window {
     /// Returns the bytes that a class may still send. Unless this is 0, a write of any size fits.
     pub fn room(&self, class: Class) -> usize {
         let bytes_min = if self.is_congested { WINDOW_BYTES_MIN } else { INITIAL_BYTES }.get();
-        let bytes = (self.bandwidth() * self.target_latency().as_secs_f64()) as usize;
+        let spared = if self.path.is_follower_catching_up { self.queue_delay * 3 / 4 } else { Duration::ZERO };
+        let bytes = (self.bandwidth() * (self.target_latency() - spared).as_secs_f64()) as usize;
         bytes.min(self.bytes_max).max(bytes_min).saturating_sub(self.in_flight_bytes[class as usize])
     }
 
