@@ -37,13 +37,13 @@ pub struct ClientActivity {
     pub new_leases: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
-    /// Requests of its connections in alphabetical order, each with the load that it stands for.
+    /// Requests of its connections in `sample_order`, each with the load that it stands for.
     samples: Vec<(Arc<str>, u64)>,
 }
 
 impl ClientActivity {
-    /// Returns the weighted median of the samples. So an operation, a prefix or a key that causes
-    /// most of the load appears in it, however many connections share that load.
+    /// Returns the weighted median of the samples. So a prefix or a key that causes most of the
+    /// load appears in it, however many connections share that load.
     pub fn recent_request(&self) -> Option<&str> {
         let total: u64 = self.samples.iter().map(|(_, weight)| weight).sum();
         let mut passed = 0;
@@ -59,7 +59,7 @@ impl ClientActivity {
     /// Adds a sample. If there are too many, the lightest two neighbors become one.
     fn add_sample(&mut self, request: Arc<str>, weight: u64) {
         let samples = &mut self.samples;
-        match samples.binary_search_by(|(other, _)| other.cmp(&request)) {
+        match samples.binary_search_by(|(other, _)| sample_order(other).cmp(&sample_order(&request))) {
             Ok(index) => samples[index].1 += weight,
             Err(index) => samples.insert(index, (request, weight)),
         }
@@ -72,9 +72,11 @@ impl ClientActivity {
         }
     }
 
-    /// Adds the request in a connection's `slot` as a sample, if there is one.
+    /// Adds the request in a connection's `slot` as a sample, if it has one and a `weight`.
     fn sample_from(&mut self, slot: &Mutex<Option<Arc<str>>>, weight: u64) {
-        if let Some(request) = slot.lock().clone() {
+        if weight > 0
+            && let Some(request) = slot.lock().clone()
+        {
             self.add_sample(request, weight);
         }
     }
@@ -95,6 +97,12 @@ impl ClientActivity {
             self.add_sample(request, weight);
         }
     }
+}
+
+/// Orders requests by key first, so that the reads and the writes of one key are neighbors.
+fn sample_order(request: &str) -> (&str, &str) {
+    let (operation, key) = request.split_once('"').unwrap_or((request, ""));
+    (key, operation)
 }
 
 /// What one connection has done since its counts last moved into the table.
@@ -161,9 +169,10 @@ impl Budget {
     /// Returns the clients that are connected or were recently active, and the time that their
     /// counts cover.
     pub fn clients(&self) -> (BTreeMap<ClientId, ClientActivity>, Duration) {
-        // An open connection or watcher weighs as much as a request per second.
+        // An open watcher weighs as much as a request per second.
         let seconds = self.clients.lock().previous.began.elapsed().as_secs().max(1);
         let mut clients = BTreeMap::<ClientId, ClientActivity>::new();
+        let mut last_requests = BTreeMap::<ClientId, ClientActivity>::new();
         for account in self.accounts() {
             let Account(usage) = &account;
             usage.move_counts();
@@ -174,13 +183,20 @@ impl Budget {
                 memory_bytes: account.used_bytes() as u64,
                 ..ClientActivity::default()
             };
-            activity.sample_from(&usage.counters.recent_request, seconds);
+            last_requests.entry(id.clone()).or_default().sample_from(&usage.counters.recent_request, 1);
             activity.sample_from(&usage.counters.recent_watch, seconds * activity.watchers);
             clients.entry(id).or_default().add(activity);
         }
         let table = self.clients.lock();
         for (id, activity) in table.previous.clients.iter().chain(&table.current.clients) {
             clients.entry(id.clone()).or_default().add(activity.clone());
+        }
+        // The last requests of the open connections may be old, so they count only without load.
+        for (id, idle) in last_requests {
+            let samples = &mut clients.entry(id).or_default().samples;
+            if samples.is_empty() {
+                *samples = idle.samples;
+            }
         }
         (clients, table.previous.began.elapsed())
     }

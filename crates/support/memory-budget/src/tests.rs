@@ -446,6 +446,29 @@ async fn short_connections_outweigh_a_busier_one() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn reads_and_writes_of_one_key_add_up() {
+    let budget = Budget::unlimited();
+    for (count, name, key) in [(100, "get", "stats/hits"), (10, "put", "heartbeat"), (100, "put", "stats/hits")] {
+        send(&connect(&budget, 1, "app"), count, name, key);
+    }
+    assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), Some(r#"get "stats/hits""#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_count_only_without_load() {
+    let budget = Budget::unlimited();
+    let pool = [(); 100].map(|()| connect(&budget, 1, "app"));
+    pool.iter().for_each(|account| send(account, 1, "get", "config"));
+    send(&pool[0], 1, "get", "address");
+    budget.begin_period();
+    budget.begin_period();
+    assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), Some(r#"get "config""#));
+
+    send(&pool[0], 5, "put", "stats/hits");
+    assert_eq!(activity(&budget, 1, "app").unwrap().recent_request(), Some(r#"put "stats/hits""#));
+}
+
 /// A gRPC client opens its watchers on the connection that also carries its writes.
 #[tokio::test(start_paused = true)]
 async fn leaked_watchers_outweigh_other_requests() {
