@@ -167,11 +167,12 @@ fn frozen_member_is_awaited_only_on_request() {
 /// The second endpoint passes its connections on after 3 s, like a distant site.
 #[test]
 fn status_waits_for_a_distant_healthy_member() {
-    let cluster = Cluster::start(1);
-    let address = cluster.nodes[0].address().to_string();
+    let mut cluster = Cluster::start(3);
+    let address = cluster.nodes[1].address().to_string();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let endpoints = format!("{address},{}", listener.local_addr().unwrap());
+    let distant = listener.local_addr().unwrap();
+    let endpoints = format!("{},{distant},{}", cluster.nodes[0].endpoint(), cluster.nodes[2].endpoint());
     runtime.spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut member = tokio::net::TcpStream::connect(&address).await.unwrap();
@@ -181,8 +182,14 @@ fn status_waits_for_a_distant_healthy_member() {
             });
         }
     });
-    let (code, _, stderr) = run(&["status", "--endpoints", &endpoints]);
-    assert_eq!(code, Some(0), "{stderr}");
+    let (_, _, stderr) = run(&["status", "-o", "plain", "--endpoints", &endpoints]);
+    assert!(!stderr.contains(" is unavailable"), "{stderr}");
+
+    // The dead member explains only its own endpoint.
+    cluster.nodes[2].kill();
+    let (_, _, stderr) = run(&["status", "-o", "plain", "--endpoints", &endpoints]);
+    assert!(stderr.contains(&format!("{} is unavailable", cluster.nodes[2].endpoint())), "{stderr}");
+    assert!(!stderr.contains(&format!("{distant} is unavailable")), "{stderr}");
 }
 
 /// The leak and the operator have the same address.

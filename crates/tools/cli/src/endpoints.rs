@@ -1,8 +1,12 @@
 //! Asks all endpoints at once, without a long wait for a frozen member.
 //!
 //! A silent endpoint may be frozen, or only distant. The verdicts of the other endpoints tell the
-//! two apart: if all members have reported there, the endpoint gets the whole timeout.
+//! two apart: the wait ends early only if the silent members can explain all endpoints that have
+//! failed or are still pending. For example, one dead member explains one refused connection, so a
+//! second endpoint gets the whole timeout.
 
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,29 +18,45 @@ use tokio_util::sync::CancellationToken;
 /// How long an endpoint may stay silent while a member is silent to its peers, too.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
+/// An endpoint's response, and its verdict. The verdict waits for other members, and may fail alone.
+type Response<T> = (T, Result<Verdict, Error>);
+
 /// Returns the response to `ask` and the verdict for each endpoint. `ask` must not wait for other
 /// members. If the user `has_set_timeout`, each endpoint gets all of that time.
 pub async fn ask_all<T>(
     client: &Client,
     has_set_timeout: bool,
     ask: impl AsyncFn(usize) -> Result<T, Error>,
-) -> Vec<Result<(T, Verdict), Error>> {
+) -> Vec<Result<Response<T>, Error>> {
     let deadline = Instant::now() + SILENCE_MAX;
-    let member_is_silent = CancellationToken::new();
-    let give_up = async || tokio::join!(member_is_silent.cancelled(), sleep_until(deadline));
+    let unanswered_endpoints = AtomicUsize::new(client.endpoints().len());
+    let silent_members = AtomicUsize::new(0);
+    let explained = CancellationToken::new();
+    let compare_counts = || {
+        if unanswered_endpoints.load(Relaxed) <= silent_members.load(Relaxed) {
+            explained.cancel();
+        }
+    };
+    let give_up = async || tokio::join!(explained.cancelled(), sleep_until(deadline));
     let response = async |index| {
-        tokio::select! {
+        let response = tokio::select! {
             biased;
             response = ask(index) => response,
             _ = give_up(), if !has_set_timeout => {
                 Err(Error::NotApplied(format!("no response within {SILENCE_MAX:?}; to wait longer, set --timeout").into()))
             }
+        };
+        if response.is_ok() {
+            unanswered_endpoints.fetch_sub(1, Relaxed);
+            compare_counts();
         }
+        response
     };
     let verdict = async |index| {
-        let verdict = client.verdict_at(index).await?;
-        if verdict.members.iter().any(|member| member.role.is_none()) {
-            member_is_silent.cancel();
+        let verdict = client.verdict_at(index).await;
+        if let Ok(verdict) = &verdict {
+            silent_members.fetch_max(verdict.members.iter().filter(|member| member.role.is_none()).count(), Relaxed);
+            compare_counts();
         }
         Ok(verdict)
     };

@@ -52,7 +52,7 @@ impl ClientCommand for Clients {
         let impatient = client.clone().timeout(client.current_timeout() / 3);
         let began = Instant::now();
         // The endpoints come first. They may work where the advertised URLs do not, as in a tunnel.
-        let outcomes = ask_all(client, self.has_set_timeout, async |index| impatient.clients_at(index).await).await;
+        let outcomes = ask_all(&impatient, self.has_set_timeout, async |index| impatient.clients_at(index).await).await;
         let mut lists = BTreeMap::new();
         let mut silent = BTreeSet::new();
         let mut responsive = client.clone();
@@ -60,8 +60,9 @@ impl ClientCommand for Clients {
             match outcome {
                 Ok((list, verdict)) => {
                     lists.insert(list.member, list);
-                    silent
-                        .extend(verdict.members.iter().filter(|member| member.role.is_none()).map(|member| member.id));
+                    // The verdict only shortens the wait for a frozen member, so it is optional.
+                    let members = verdict.map(|verdict| verdict.members).unwrap_or_default();
+                    silent.extend(members.iter().filter(|member| member.role.is_none()).map(|member| member.id));
                     responsive = client.for_member(endpoint)?;
                 }
                 Err(denied @ Error::Forbidden(_)) => return Err(denied.into()),

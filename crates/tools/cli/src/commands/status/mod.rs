@@ -109,7 +109,7 @@ async fn ask_endpoints(
     let outcomes = ask_all(client, has_set_timeout, async |index| client.status_at(index).await).await;
     let mut responses = Vec::new();
     for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
-        let json = match outcome {
+        let json = match outcome.and_then(|(status, verdict)| verdict.map(|verdict| (status, verdict))) {
             Ok((status, verdict)) => {
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
                 responses.push(EndpointResponse { status, verdict });
