@@ -317,14 +317,17 @@ impl<'a> Evidence<'a> {
              error names"
                 .to_owned()
         } else if self.reports.contains_key(&id) {
-            format!("it is running, so check its link to member {observer} for MTU problems with `ping -M do -s 1472`")
+            format!(
+                "it is running, so check whether its link to member {observer} is saturated, and test for MTU \
+                 problems with `ping -M do -s 1472`"
+            )
         } else if may_remove {
             format!(
-                "read its log, and start it or repair its network. If it is gone for good, run \
+                "read its log, and start it, or check for a broken or saturated link. If it is gone for good, run \
                  `raftkv member remove {id}`"
             )
         } else {
-            "start it, or repair the network".to_owned()
+            "start it, or repair the network, which may be broken or saturated".to_owned()
         };
         (detail, action)
     }
