@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode;
 use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_store::{Consistency, KeyRange};
+use serde_json::Value;
 
 type Decoded<'a> = Cow<'a, [u8]>;
 
@@ -31,6 +32,11 @@ impl<'a> Parameters<'a> {
             parameters.push((name, decode(value)));
         }
         Ok(Parameters { rest: parameters, accepted: Some(Vec::new()) })
+    }
+
+    /// Returns whether a parameter with this value is still unconsumed.
+    pub fn contains(&self, name: &[u8], value: &[u8]) -> bool {
+        self.rest.iter().any(|(other_name, other_value)| *other_name == name && *other_value == value)
     }
 
     /// Consumes a parameter with an arbitrary value.
@@ -128,6 +134,23 @@ pub fn range(fields: [Option<Vec<u8>>; 4]) -> Result<Option<KeyRange<'static>>, 
         [None, None, start, end] => Ok(Some(KeyRange::Span { start: start.unwrap_or_default(), end })),
         _ => Err(ApiError::bad_request("use either key=, or prefix=, or start= and end=")),
     }
+}
+
+/// Returns the names and values in a body: the fields of a JSON object, or else those of a form.
+pub fn in_body(body: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut parameters = Vec::new();
+    if let Ok(Value::Object(fields)) = serde_json::from_slice(body) {
+        for (name, value) in fields {
+            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            parameters.push((name.into_bytes(), value.into_bytes()));
+        }
+    } else {
+        let form = String::from_utf8_lossy(body);
+        for (name, value) in form.trim().split('&').filter_map(|pair| pair.split_once('=')) {
+            parameters.push((decode(name).into_owned(), decode(value).into_owned()));
+        }
+    }
+    parameters
 }
 
 fn decode(text: &str) -> Decoded<'_> {

@@ -583,15 +583,21 @@ async fn lock_and_lease_reject_parameters_in_a_body() {
     let server = Server::start().await;
     let long = format!(r#"{{"value": "{}"}}"#, "x".repeat(100));
     for target in ["leases?ttl=1m&id=1", "leases/1", "locks/report?lease=1"] {
-        for body in [r#"{"wait":"10s"}"#, "wait=10s", &long] {
+        for body in [r#"{"wait":"10s"}"#, "wait=10s", r#"{"lease":2}"#, &long] {
             let problem = server.client().await.json("POST", target, body).await;
             assert!(problem["status"] == 400 && problem["detail"].to_string().contains("takes no body"), "{problem}");
         }
     }
     let mut client = server.client().await;
-    for body in ["", "{}", "{ }\n", "null"] {
+    for body in ["", "{}", "{ }\n", "null", r#""""#, "[]"] {
         let lease = client.json("POST", "leases?ttl=1m", body).await["lease"].clone();
         assert_eq!(client.json("POST", &format!("locks/{lease}?lease={lease}"), body).await["lease"], lease);
+    }
+    assert_eq!(client.json("POST", "leases?ttl=1m&id=77", r#"{"ttl":"1m"}"#).await["lease"], 77);
+    for target in ["leases/77", "locks/report?lease=77"] {
+        for body in [r#"{"lease":77}"#, r#"{"lease":"77"}"#, "lease=77"] {
+            assert_eq!(client.json("POST", target, body).await["lease"], 77);
+        }
     }
 }
 

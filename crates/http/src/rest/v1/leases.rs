@@ -11,7 +11,7 @@ use crate::rest::headers::is_read;
 
 /// Responds to a request for the collection, `/v1/leases`.
 pub async fn all(mut request: ApiRequest<'_>) -> HandlerResult {
-    request.reject_body().await?;
+    request.reject_body(None).await?;
     match *request.method {
         Method::GET | Method::HEAD => list(request).await,
         Method::POST => grant(request).await,
@@ -39,7 +39,7 @@ async fn grant(mut request: ApiRequest<'_>) -> HandlerResult {
 }
 
 pub async fn respond(mut request: ApiRequest<'_>, id: &str) -> HandlerResult {
-    request.reject_body().await?;
+    request.reject_body(Some(id)).await?;
     let has_only_digits = id.bytes().all(|byte| byte.is_ascii_digit());
     let id = match id.parse() {
         Ok(id) if has_only_digits && id != 0 => id,

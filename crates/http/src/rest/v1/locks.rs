@@ -12,7 +12,7 @@ use super::{ApiRequest, HandlerResult, Success};
 use crate::rest::target;
 
 pub async fn respond(mut request: ApiRequest<'_>, path: &str) -> HandlerResult {
-    request.reject_body().await?;
+    request.reject_body(None).await?;
     let name = target::decode_key(path)?;
     // Only a release uses the key. The lease makes an acquisition safe to repeat, and a stored
     // response could tell a client that it holds a lock that it has lost since.

@@ -51,8 +51,8 @@ pub const PREFIX: &str = "/v1/";
 /// Describes this API. A test compares it with the handlers.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// The longest body that can count as empty.
-const EMPTY_BODY_BYTES_MAX: usize = 64;
+/// The longest body that a lock or lease request may have.
+const IGNORED_BODY_BYTES_MAX: usize = 1024;
 
 /// A request under `/v1`.
 struct ApiRequest<'a> {
@@ -195,14 +195,21 @@ impl ApiRequest<'_> {
         self.headers.reject_unused()
     }
 
-    /// Rejects a body, whose parameters would have no effect. Some libraries always send empty JSON.
-    async fn reject_body(&mut self) -> Result<(), ApiError> {
+    /// Rejects a body with a parameter that the URL lacks, because it would have no effect.
+    /// `path_lease` is the lease ID in the URL's path.
+    async fn reject_body(&mut self, path_lease: Option<&str>) -> Result<(), ApiError> {
         if self.body.is_end_stream() {
             return Ok(());
         }
         let unused = || ApiError::bad_request("this request takes no body; put its parameters into the URL's query");
-        let mut text = body::read(self.client, self.body, EMPTY_BODY_BYTES_MAX, unused).await?.bytes.to_vec();
-        text.retain(|byte| !byte.is_ascii_whitespace());
-        if matches!(&text[..], b"" | b"{}" | b"null") { Ok(()) } else { Err(unused()) }
+        let body = body::read(self.client, self.body, IGNORED_BODY_BYTES_MAX, unused).await?;
+        for (name, value) in crate::rest::parameters::in_body(&body.bytes) {
+            let is_in_path =
+                matches!(&name[..], b"lease" | b"id") && path_lease.is_some_and(|id| id.as_bytes() == value);
+            if !is_in_path && !self.parameters.contains(&name, &value) {
+                return Err(unused());
+            }
+        }
+        Ok(())
     }
 }
