@@ -11,6 +11,8 @@ use std::time::Duration;
 use raftkv_transport::DiskLatency;
 use tokio::time::Instant;
 
+use crate::formats::forward::LateDisk;
+
 /// Times that differ by less count as equal.
 pub const JITTER: Duration = Duration::from_millis(25);
 
@@ -39,14 +41,6 @@ pub struct DiskMeter {
     pub latency: Option<DiskLatency>,
     /// Set while the fixed latency is at least [`JITTER`].
     pub late: Option<LateDisk>,
-}
-
-/// The speed of a disk whose fsync is slow at any size.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LateDisk {
-    pub fixed_millis: u64,
-    /// A lower bound on the bandwidth.
-    pub bytes_per_second: u64,
 }
 
 struct QueuedAppend {

@@ -28,8 +28,6 @@ use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::MemberId;
 
 use super::call::to_json;
-use crate::disk::latency::LateDisk;
-use crate::writes::path::Receipt;
 
 const WRITES: u64 = 0;
 const QUERY: u64 = 1;
@@ -52,6 +50,21 @@ pub enum Forward {
     LateDisk,
     /// Says how much of the log has arrived, before a late disk has stored it.
     Receipt(Receipt),
+}
+
+/// Says that a follower has received the log up to `index`, and how fast its disk will store it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Receipt {
+    pub index: u64,
+    pub disk: LateDisk,
+}
+
+/// The speed of a disk whose fsync is slow at any size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LateDisk {
+    pub fixed_millis: u64,
+    /// A lower bound on the bandwidth.
+    pub bytes_per_second: u64,
 }
 
 /// How a forwarded batch has fared at the leader's window.

@@ -13,14 +13,7 @@ use raftkv_cluster::{MemberId, quorum};
 
 use super::window::Path;
 use crate::core::Core;
-use crate::disk::latency::LateDisk;
-
-/// Says that a follower has received the log up to `index`, and how fast its disk will store it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Receipt {
-    pub index: u64,
-    pub disk: LateDisk,
-}
+use crate::formats::forward::{LateDisk, Receipt};
 
 /// What this member knows about the links to its peers, and about their disks.
 #[derive(Default)]

@@ -27,7 +27,8 @@ use raftkv_channels::Space;
 use tokio::time::Instant;
 
 use crate::Rules;
-use crate::disk::latency::{JITTER, LateDisk};
+use crate::disk::latency::JITTER;
+use crate::formats::forward::LateDisk;
 
 /// How long a full window delays a write, unless the request timeout is below ten times that.
 const QUEUE_DELAY: Duration = Duration::from_millis(500);
