@@ -119,7 +119,7 @@ impl GrpcCall<'_> {
     /// Runs a call with a stream of requests and a stream of responses.
     pub async fn bidirectional<Req: Message, Resp: Message>(
         mut self,
-        handler: impl FnOnce(EtcdServices, Messages<Queued<Req>>) -> Messages<Resp>,
+        handler: impl FnOnce(EtcdServices, Messages<Queued<Req>>, Encoding) -> Messages<Resp>,
     ) -> Result<CallResponse, Status> {
         self.check_leader().await?;
         let CallInput::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
@@ -135,7 +135,7 @@ impl GrpcCall<'_> {
                 Ok(Queued { request: encoding.decode(request)?, revision })
             }
         });
-        let responses = handler(self.etcd.clone(), requests.boxed());
+        let responses = handler(self.etcd.clone(), requests.boxed(), encoding);
         Ok(self.stream(responses, charge))
     }
 

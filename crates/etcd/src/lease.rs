@@ -11,6 +11,7 @@ use raftkv_store::{Header, Revisioned};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
+use crate::encoding::Encoding;
 use crate::{EtcdServices, Messages, Queued, error};
 
 /// etcd's default minimum TTL, and its maximum.
@@ -63,6 +64,7 @@ impl EtcdServices {
     pub fn lease_keep_alive(
         self,
         requests: Messages<Queued<LeaseKeepAliveRequest>>,
+        _: Encoding,
     ) -> Messages<LeaseKeepAliveResponse> {
         let batches = requests.map_ok(|queued| queued.request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
         Box::pin(try_stream! {

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::convert::{key_value, keys};
+use crate::encoding::Encoding;
 use crate::ready_queue::ReadyQueue;
 use crate::{EtcdServices, Messages, Queued, error};
 
@@ -43,9 +44,10 @@ const EVENT_BYTES: usize = 256;
 const NO_WATCH_ID: i64 = -1;
 
 impl EtcdServices {
-    pub fn watch(self, requests: Messages<Queued<WatchRequest>>) -> Messages<WatchResponse> {
+    pub fn watch(self, requests: Messages<Queued<WatchRequest>>, encoding: Encoding) -> Messages<WatchResponse> {
         let stream = WatchStream {
             etcd: self,
+            encoding,
             requests: Some(requests),
             watches: HashMap::new(),
             ended: HashSet::new(),
@@ -64,6 +66,7 @@ impl EtcdServices {
 /// The watchers of one stream.
 struct WatchStream {
     etcd: EtcdServices,
+    encoding: Encoding,
     /// `None` after the last request.
     requests: Option<Messages<Queued<WatchRequest>>>,
     watches: HashMap<i64, Watch>,
@@ -339,8 +342,7 @@ impl WatchStream {
     }
 
     /// Reads a watcher's next events. All events of a revision come in one response, or in
-    /// consecutive fragments if the client accepts them. As in etcd, revisions share a response only
-    /// if the watcher has fallen behind, because some clients read only the first event.
+    /// consecutive fragments if the client accepts them.
     async fn read(&mut self, id: i64) -> Result<Option<WatchResponse>, Status> {
         let watch = self.watches.get_mut(&id).expect("the caller has found it");
         let was_fragmented = self.fragmented.take().is_some();
@@ -359,7 +361,12 @@ impl WatchStream {
         let mut bytes = 0;
         loop {
             watch.watcher.wait_for_turn().await;
-            let found = match watch.watcher.read_revision(revision_max) {
+            let found = match self.encoding {
+                // Some clients of the gateway read only the first event of a response.
+                Encoding::Json => watch.watcher.read_revision(revision_max),
+                Encoding::Grpc => watch.watcher.read_until(revision_max),
+            };
+            let found = match found {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
                 Err(ApplyError::Denied(denial @ (Denial::NoCredentials | Denial::InvalidCredentials))) => {

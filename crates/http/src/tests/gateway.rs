@@ -2,6 +2,7 @@
 //! makes them valid base64.
 
 use raftkv_cluster::MemberId;
+use raftkv_store::{Block, KeyRange, Op};
 use serde_json::Value;
 
 use super::*;
@@ -327,6 +328,25 @@ async fn responses_have_the_bytes_of_etcd() {
     ] {
         let line = format!("{{\"result\":{{{result}}}}}\n");
         assert_eq!(watch.read_until("\n\r\n").await, format!("{:X}\r\n{line}\r\n", line.len()));
+    }
+}
+
+/// Some clients read only the first event of a response.
+#[tokio::test]
+async fn watch_merges_revisions_only_while_far_behind() {
+    let server = Server::start().await;
+    let kv = server.other_client();
+    for key in 0..1010_u16 {
+        kv.put(&[&b"a"[..], &key.to_be_bytes()].concat(), b"v").await.unwrap();
+    }
+    let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
+    kv.transact(vec![Block { then: vec![delete], ..Block::default() }], None).await.unwrap();
+    let mut watch = server.client().await;
+    let create = r#"{"create_request": {"key": "YQ==", "range_end": "Yg==", "start_revision": 2}}"#;
+    watch.send(post("/v3/watch", create)).await;
+    watch.head().await;
+    for events in [vec![0, 12], vec![1; 998], vec![1010]].concat() {
+        assert_eq!(watch.read_until("\n\r\n").await.matches(r#""kv":"#).count(), events);
     }
 }
 

@@ -92,25 +92,6 @@ async fn watch_fragments_are_not_interleaved() {
     }
 }
 
-/// Some clients read only the first event of a response.
-#[tokio::test]
-async fn watch_merges_revisions_only_while_far_behind() {
-    let server = Server::start().await;
-    let kv = server.other_client();
-    for key in 0..1010_u16 {
-        kv.put(&[&b"a"[..], &key.to_be_bytes()].concat(), b"v").await.unwrap();
-    }
-    let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
-    kv.transact(vec![Block { then: vec![delete], ..Block::default() }], None).await.unwrap();
-    let client = connect(&server).await;
-    let request = watch(b"a", WatchCreateRequest { range_end: "b".into(), start_revision: 2, ..Default::default() });
-    let mut responses = client.open(WATCH, &[request]).await.unwrap();
-    assert!(responses.must_next::<WatchResponse>().await.created);
-    for events in [vec![12], vec![1; 998], vec![1010]].concat() {
-        assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), events);
-    }
-}
-
 /// After reconnecting, the JavaScript client resumes after the last header's revision.
 #[tokio::test]
 async fn watch_header_has_the_revision_of_the_last_event() {
