@@ -51,12 +51,14 @@ fn member_relies_only_on_synced_files_and_names() {
     }
     stop(traced, &trace);
 
-    // After their restart, the others have only the end of the log in memory.
-    (0..4).for_each(|_| first.put_with_retries("key", &"x".repeat(1 << 20)));
-    for node in [first, second] {
-        node.kill();
-        node.start();
-    }
+    // The others drop the entries that it misses, from the memory and from the WAL.
+    first.put_with_retries("key", "missed");
+    let missed = first.status().unwrap()["applied"].as_u64();
+    wait_for("the compaction", || {
+        first.put_with_retries("key", &"x".repeat(1 << 20));
+        let log_from = |node: &Node| node.status()?["snapshot"]["log_from"].as_u64();
+        (log_from(first).min(log_from(second)) > missed).then_some(())
+    });
     traced.start();
     traced.wait_logged("snapshot installed", 1);
     traced.wait_ready();
