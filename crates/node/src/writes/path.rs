@@ -84,7 +84,8 @@ impl Paths {
 
     /// Returns the path from this leader to a quorum, and the last index that has arrived there.
     ///
-    /// Only the follower that completes the quorum counts, so a slow minority holds back no write.
+    /// Only the follower that completes the quorum is measured. A slower one shrinks the window only
+    /// while it is catching up.
     pub fn to_quorum(&self, core: &Core, own_disk: Option<LateDisk>) -> (Path, u64) {
         let own_index = if own_disk.is_some() { core.last_index() } else { core.durable_index() };
         let Some((id, matched)) = last_of_quorum(core) else {
