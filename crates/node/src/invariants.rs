@@ -18,11 +18,11 @@ impl<A> Node<A> {
             return;
         }
         self.core.check_invariants();
-        self.wal.check_invariants();
-        self.commits.check_invariants(&self.core);
-        self.proposals.pending.check_invariants(self.now);
+        self.disk.wal.check_invariants();
+        self.service.commits.check_invariants(&self.core);
+        self.requests.proposals.pending.check_invariants(self.now);
         self.changes.check_invariants(&self.core, self.now);
-        self.snapshotter.check_invariants(&self.core, self.commits.published());
+        self.snapshotter.check_invariants(&self.core, self.service.commits.published());
         self.integrity.check_invariants();
         // The two memberships differ during a restore: raft adopts that of a received snapshot
         // immediately, while the node waits until the snapshot is durable.

@@ -7,7 +7,11 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval, sleep_until};
+
+/// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
+/// needs a round trip and a sync, so a higher rate would start the next election too early.
+const FAST_TICKS_PER_TICK: u32 = 10;
 
 /// A point in the node's time: the number of ticks since startup.
 ///
@@ -67,6 +71,19 @@ pub fn ticks(time: Duration, tick: Duration) -> u64 {
 /// Converts ticks to a duration.
 pub fn duration(ticks: u64, tick: Duration) -> Duration {
     tick.saturating_mul(ticks.try_into().unwrap_or(u32::MAX))
+}
+
+/// Returns the intervals of the ticks and of the fast ticks.
+pub async fn intervals(tick: Duration) -> (Interval, Interval) {
+    let mut ticks = interval(tick);
+    // Skip missed ticks after a pause. Otherwise the node would start an election before it reads
+    // the queued heartbeats.
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    // An interval's first tick completes at once.
+    ticks.tick().await;
+    let mut fast_ticks = interval(tick / FAST_TICKS_PER_TICK);
+    fast_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    (ticks, fast_ticks)
 }
 
 /// A timer that waits forever while it is not set.

@@ -17,7 +17,7 @@ use raftkv_wal::Append;
 
 use super::*;
 use crate::fixtures::{new_core, settle};
-use crate::messages::admit::admit;
+use crate::network::admit::admit;
 use crate::timer::Tick;
 
 /// Returns the synthetic snapshot that every initial member starts from.

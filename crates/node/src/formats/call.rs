@@ -1,6 +1,6 @@
 //! Requests from one node to another, besides raft messages and forwarded writes.
 //!
-//! The transport carries a call and its response as opaque bytes. `messages` serves the calls.
+//! The transport carries a call and its response as opaque bytes. `Node::on_call` serves it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -4,11 +4,9 @@
 //! learner, so that the cluster stays available while it catches up (section 4.2.1).
 //!
 //! `changes` tracks each change from request to commit. The leader validates it with `decision`,
-//! and waits for a `liveness_check` or a learner's `catch_up`. `replaced` is the view of a member
-//! that was removed.
+//! and waits for a `liveness_check` or a learner's `catch_up`.
 
 pub mod catch_up;
 pub mod changes;
 pub mod decision;
 pub mod liveness_check;
-pub mod replaced;

@@ -23,7 +23,7 @@ use crate::formats::forward::{Admission, Forward};
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::membership::members::Members;
-use crate::messages::admit::{AdmitError, admit};
+use crate::network::admit::{AdmitError, admit};
 use crate::reconfiguration::decision::Decision;
 use crate::snapshots::meta::{configuration, metadata};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftkv_channels as channel;
 use raftkv_cluster::discovery::ClusterView;
-use raftkv_cluster::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
+use raftkv_cluster::status::{Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
 use raftkv_cluster::{ClusterId, LogPosition, MemberId};
 use tokio::sync::oneshot;
 
@@ -28,7 +28,7 @@ const LOG_TERMS_MAX: usize = 16;
 impl<A: Send + 'static> Node<A> {
     pub(crate) fn status(&self) -> NodeStatus {
         let core = self.core.status();
-        let connections = self.peers.status();
+        let connections = self.network.peers.status();
         let members = self.members.iter().map(|member| MemberStatus {
             id: member.id,
             urls: member.urls.clone(),
@@ -54,12 +54,12 @@ impl<A: Send + 'static> Node<A> {
             members: members.collect(),
             upgrade_waits_for: self.outdated_members(),
             snapshot: self.snapshotter.local.status(),
-            wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
+            wal: WalStatus { hung: self.disk.hung.hangs(), ..self.disk.wal.status() },
             queues: Queues {
-                proposals: self.proposals.len(),
-                proposed_bytes: self.proposals.bytes(),
-                reads: self.reads.len(),
-                unapplied_bytes: self.commits.backlog_bytes(),
+                proposals: self.requests.proposals.len(),
+                proposed_bytes: self.requests.proposals.bytes(),
+                reads: self.requests.reads.len(),
+                unapplied_bytes: self.service.commits.backlog_bytes(),
             },
             findings: self.integrity.findings.open_after(oldest_finding),
             verify_error: self.integrity.verifier.error.clone(),
@@ -81,7 +81,7 @@ impl<A: Send + 'static> Node<A> {
         let last = LogPosition { term: self.core.term_at(index).unwrap_or(0), index };
         let view =
             self.members.view(self.election.leader(), self.core.status().commit, last, self.settings.is_temporary);
-        ClusterView { is_fully_connected: self.peers.status().iter().all(|peer| peer.stream_in), ..view }
+        ClusterView { is_fully_connected: self.network.peers.status().iter().all(|peer| peer.stream_in), ..view }
     }
 
     /// Returns the first retained entry of each recent term, newest first.
@@ -118,9 +118,9 @@ impl<A: Send + 'static> Node<A> {
     /// Serves a lag request from a local client.
     pub(crate) fn find_lags(&self, reply: oneshot::Sender<Option<Lags>>) {
         let Some(leader) = self.election.leader().filter(|_| !self.core.is_leader()) else {
-            return channel::respond(reply, self.lags());
+            return channel::respond(reply, self.network.lags(&self.core, &self.members, self.now));
         };
-        let asked = self.peers.call(leader, to_json(&Call::Lags));
+        let asked = self.network.peers.call(leader, to_json(&Call::Lags));
         // The task ends when the leader responds or the connection closes.
         tokio::spawn(async move {
             let lags: Option<Lags> = match asked.await {
@@ -134,39 +134,21 @@ impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their positions.
     pub(crate) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let own = Positions::from([(self.settings.id, self.position())]);
-        ask_members(&*self.peers, &Call::Position, self.settings.status_timeout(POSITION_TIMEOUT), own, reply);
+        ask_members(&*self.network.peers, &Call::Position, self.settings.status_timeout(POSITION_TIMEOUT), own, reply);
     }
 
     pub(crate) fn position(&self) -> Position {
         let core = self.core.status();
-        let to_leader = self.peers.status().into_iter().find(|peer| Some(peer.id) == core.leader);
+        let to_leader = self.network.peers.status().into_iter().find(|peer| Some(peer.id) == core.leader);
         Position {
             role: self.core.role(),
             term: core.term,
             leader: core.leader,
             stored: self.core.durable_index(),
             committed: core.commit,
-            applied: self.commits.applied(),
+            applied: self.service.commits.applied(),
             log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
         }
-    }
-
-    /// Returns the lag of each member, or `None` unless this member is the leader.
-    pub(crate) fn lags(&self) -> Option<Lags> {
-        let last = self.core.last_index();
-        let mut lags = Lags::new();
-        for id in self.members.iter().map(|member| member.id) {
-            let progress = self.core.progress(id)?;
-            let lag = Lag {
-                entries: last.saturating_sub(progress.matched),
-                health: self.peer_table.health(id, self.now),
-                votes: self.core.configuration().voters.contains(&id),
-                is_receiving_snapshot: self.core.is_sending_snapshot(id),
-                trend: self.trends.get(id),
-            };
-            lags.insert(id, lag);
-        }
-        Some(lags)
     }
 }

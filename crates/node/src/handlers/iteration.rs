@@ -12,11 +12,13 @@ use raftkv_channels::{ClusterChange, Failure, JoinRequest, Rejection};
 use raftkv_cluster::{ClusterId, MemberId};
 use raftkv_wal::Append;
 use tracing::{debug, info, warn};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::commits::deadlines::with_deadline;
 use crate::core::Effects;
 use crate::core::memory_log::entry_writes;
 use crate::formats::logged_change::LoggedChange;
+use crate::formats::notice::Notice;
 use crate::timer::duration;
 use crate::writes::proposals::Log;
 use crate::{Node, Stopped};
@@ -43,28 +45,58 @@ impl<A: Send + 'static> Node<A> {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
         let at_tick = false;
-        self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, at_tick);
+        self.election.campaign_at_start(&mut self.core, &self.members, &self.network.table, at_tick);
         // The next steps forward requests to the leader.
         self.note_leadership();
-        self.note_full_followers();
+        self.disk.note_full_followers(&self.core, &self.network.table, now);
         self.changes.respond(&self.core);
         // A request that stays here until its deadline is certainly not applied.
-        if self.hung_disk.hangs() {
+        if self.disk.hung.hangs() {
             // Their senders keep these writes for the next leader.
-            self.proposals.reject_forwarded(Rejection::DiskHung);
+            self.requests.proposals.reject_forwarded(Rejection::DiskHung);
         } else {
-            let mut log = Log { core: &mut self.core, wal: &mut self.wal, members: &self.members };
-            if let Some(forwarded_index) = self.proposals.propose(&mut log, &*self.peers, now) {
-                self.commits.notifier.await_commit(forwarded_index);
+            let mut log = Log { core: &mut self.core, wal: &mut self.disk.wal, members: &self.members };
+            if let Some(forwarded_index) = self.requests.proposals.propose(&mut log, &*self.network.peers, now) {
+                self.service.commits.notifier.await_commit(forwarded_index);
             }
-            self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
+            self.changes.propose(
+                &mut self.core,
+                &self.members,
+                &self.network.table,
+                &self.succession,
+                &*self.network.peers,
+                now,
+            );
         }
-        self.queries.send(&self.core, &mut self.reads, now);
+        self.requests.queries.send(&self.core, &mut self.requests.reads, now);
         // Reads wait for the cluster ID, because a reader may need it.
         if self.members.cluster_id().is_some() {
-            self.reads.request_index(&mut self.core, now);
+            self.requests.reads.request_index(&mut self.core, now);
         }
-        self.commits.notify_followers(&mut self.core, &self.peer_table, now);
+        self.service.commits.notify_followers(&mut self.core, &self.network.table, now);
+    }
+
+    /// Tells the parts of the node if the term or the leader has changed.
+    pub(crate) fn note_leadership(&mut self) {
+        let Some(leadership) = self.election.publish_change(&self.core) else { return };
+        self.network.leader_changed(leadership, &self.core);
+        if self.core.is_leader() && self.members.cluster_id().is_none() {
+            self.propose_cluster_id(leadership.term);
+        }
+        self.succession.leader_changed(leadership.leader, &self.core, &self.network.table, self.now);
+        self.network.table.leader_changed();
+        self.changes.leader_changed();
+        self.requests.leader_changed(leadership.leader);
+    }
+
+    /// Proposes the notice that bootstraps the cluster.
+    fn propose_cluster_id(&mut self, term: u64) {
+        let process = &self.settings.process;
+        // Each leader proposes a different ID. The first one to commit wins.
+        let random = xxh3_64_with_seed(&process.directory_id.to_le_bytes(), self.settings.seed ^ term);
+        let id = ClusterId::new(random.max(1)).expect("the number is not 0");
+        let command_format = process.profile.command_format;
+        self.core.propose_notice(&Notice::Bootstrap { id, command_format }).expect("a new leader accepts an entry");
     }
 
     /// Queues the disk writes and the messages, so that the disk and the peers work in parallel.
@@ -72,11 +104,10 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// Returns the snapshot messages, which cannot leave without a copy of the state.
     fn dispatch(&mut self, disk_writes: Vec<Append>, mut messages: Vec<Message>) -> Vec<Message> {
-        self.wal.write(disk_writes);
+        self.disk.wal.write(disk_writes);
         let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
         let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
-        messages.append(&mut self.proposals.outbox);
-        messages.append(&mut self.queries.outbox);
+        self.requests.take_messages(&mut messages);
         self.send(messages);
         snapshot_messages
     }
@@ -91,7 +122,6 @@ impl<A: Send + 'static> Node<A> {
         changes: Vec<(u64, ConfChangeV2)>,
     ) -> Result<bool, Stopped> {
         let had_cluster_id = self.members.cluster_id().is_some();
-        let old_format = self.members.command_format();
         let has_changes = !changes.is_empty();
         // A received snapshot replaces the state before any later entry is applied.
         if let Some(metadata) = restored {
@@ -99,8 +129,8 @@ impl<A: Send + 'static> Node<A> {
         }
         self.snapshotter.drop_unused(&self.core);
         self.add_entries(committed, changes)?;
-        self.check_command_format(old_format)?;
-        self.proposals.note_committed();
+        self.service.set_command_format(self.members.command_format(), self.settings.process.profile.command_format)?;
+        self.requests.proposals.note_committed();
         if !had_cluster_id && let Some(cluster_id) = self.members.cluster_id() {
             self.on_cluster_id(cluster_id);
             return Ok(true);
@@ -110,11 +140,11 @@ impl<A: Send + 'static> Node<A> {
 
     fn add_snapshot(&mut self, metadata: &SnapshotMetadata) {
         let was_joining = self.members.is_joining();
-        self.snapshotter.restore(metadata, &mut self.core, &mut self.members, &mut self.commits);
+        self.snapshotter.restore(metadata, &mut self.core, &mut self.members, &mut self.service.commits);
         if was_joining && !self.members.is_joining() {
-            self.commits.note_joined();
+            self.service.commits.note_joined();
         }
-        self.connect_members();
+        self.network.connect_members(&mut self.members);
     }
 
     /// Updates the membership entry by entry, because a snapshot records it at an exact index.
@@ -128,21 +158,21 @@ impl<A: Send + 'static> Node<A> {
             }
             self.core.record_term_hash(&entry);
             self.snapshotter.local.count_published(entry_writes(&entry));
-            if self.wal.is_full() && self.rules.may_free_space(&entry) {
+            if self.disk.wal.is_full() && self.service.rules.may_free_space(&entry) {
                 self.snapshotter.local.note_free_space();
             }
             // A diverged state would give wrong results. Dropping the reply channel instead tells
             // the client that the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
-            let is_loading = self.commits.is_loading();
+            let is_loading = self.service.commits.is_loading();
             let reply_to = |request| {
-                let (mut reply, deadline) = self.proposals.committed(request)?;
+                let (mut reply, deadline) = self.requests.proposals.committed(request)?;
                 if is_loading {
                     reply = with_deadline(reply, duration(deadline - self.now, self.settings.tick), Failure::Unknown);
                 }
                 if has_diverged { None } else { Some(reply) }
             };
-            self.commits.add(entry, &mut self.members, reply_to)?;
+            self.service.commits.add(entry, &mut self.members, reply_to)?;
         }
         Ok(())
     }
@@ -156,7 +186,7 @@ impl<A: Send + 'static> Node<A> {
         let was_joining = self.members.is_joining();
         self.members.apply(change, self.core.configuration());
         if was_joining && !self.members.is_joining() {
-            self.commits.note_joined();
+            self.service.commits.note_joined();
         }
         info!(id = change.member().0, "members changed: {change}");
         // A joining member also applies old replacements, which deserve no new warning.
@@ -166,32 +196,16 @@ impl<A: Send + 'static> Node<A> {
             warn!("member {old} has lost its data, and its machine has rejoined as member {id}; check its disk");
             self.metrics.member_replacements.inc();
         }
-        self.connect_members();
+        self.network.connect_members(&mut self.members);
         self.changes.on_applied(&logged);
-    }
-
-    /// Fails if the members use commands that this version does not know. Logs an upgrade.
-    fn check_command_format(&self, old_format: u32) -> Result<(), Stopped> {
-        let format = self.members.command_format();
-        if format > self.settings.process.profile.command_format {
-            return Err(Stopped::TooOld { format });
-        }
-        if format != old_format {
-            self.command_format.store(format, Ordering::Relaxed);
-        }
-        // The format is 0 until the cluster is bootstrapped.
-        if old_format != 0 && old_format < format {
-            info!(format, "all members are upgraded: the previous version can no longer run in this cluster");
-        }
-        Ok(())
     }
 
     fn on_cluster_id(&mut self, cluster_id: ClusterId) {
         debug!(%cluster_id, "cluster ID established");
-        self.peers.set_cluster_id(cluster_id);
+        self.network.peers.set_cluster_id(cluster_id);
         self.members.forget_older_cluster();
-        self.write_directory_ids();
-        self.proposals.retry_now();
+        self.handshakes().write_directory_ids();
+        self.requests.proposals.retry_now();
     }
 
     /// Releases the reads whose index is among the commits so far, and the confirmed queries.
@@ -200,13 +214,13 @@ impl<A: Send + 'static> Node<A> {
     /// Returns whether other reads have waited for these responses to make their own request.
     fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
         let has_responses = !reads.is_empty();
-        let released = self.reads.release(reads, self.commits.published());
+        let released = self.requests.reads.release(reads, self.service.commits.published());
         if !released.is_empty() {
             // A leader has responded, so it has compared this member's log. Stale reads wait for
             // that after a restart.
             self.integrity.checks.is_unconfirmed.store(false, Ordering::Release);
         }
-        let is_loading = self.commits.is_loading();
+        let is_loading = self.service.commits.is_loading();
         let mut replies = Vec::with_capacity(released.len());
         for (mut reply, deadline) in released {
             if is_loading {
@@ -214,41 +228,36 @@ impl<A: Send + 'static> Node<A> {
             }
             replies.push(reply);
         }
-        self.commits.release_reads(replies);
-        self.queries.release(&self.core, &self.reads, self.commits.applied());
-        has_responses && self.reads.need_request(self.now)
+        self.service.commits.release_reads(replies);
+        self.requests.queries.release(&self.core, &self.requests.reads, self.service.commits.applied());
+        has_responses && self.requests.reads.need_request(self.now)
     }
 
     /// Requests the snapshots that are due or that followers need, and frees or fetches old entries.
     fn maintain(&mut self, snapshot_messages: Vec<Message>) {
         let now = self.now;
-        self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.wal, now);
+        self.snapshotter.take_if_due(&self.core, &self.members, &mut self.service.commits, &self.disk.wal, now);
         for message in snapshot_messages {
             let to = MemberId(message.to);
-            if self.peer_table.get(to).health.is_hung {
+            if self.network.table.get(to).health.is_hung {
                 // The transfer would stall, so it fails without a copy of the state.
                 self.snapshotter.sender.on_sent(to, false, &mut self.core, now);
             } else {
-                self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
+                self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.service.commits);
             }
         }
-        let published = self.commits.published();
-        // The entries found at startup may have listed other members. Update the connections once
-        // they are all committed or replaced. A leader may have truncated the log below `last`.
-        if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
-            self.last_index_at_start = None;
-            self.connect_members();
-        }
+        let published = self.service.commits.published();
+        self.network.reconnect_after_startup(&self.core, &mut self.members, published);
         let has_shrunk = self.snapshotter.shrink_memory(&mut self.core, published);
         if has_shrunk {
             self.trim_log();
         }
-        self.fetcher.fetch_missing(&mut self.core, now);
+        self.disk.fetcher.fetch_missing(&mut self.core, now);
     }
 
     /// Sends the batch of this iteration into the commit channel.
     fn publish(&mut self) -> Result<(), Stopped> {
-        let has_published = self.commits.publish()?;
+        let has_published = self.service.commits.publish()?;
         if has_published {
             self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
         }

@@ -1,0 +1,109 @@
+//! Collects the reports from which a member computes the *verdict*: its summary of the cluster's
+//! health for the operator.
+//!
+//! Each member reports what only it can know, such as a failed snapshot. The leader adds the health
+//! of all members. The node only observes symptoms, and leaves the advice to the service.
+
+use std::time::Duration;
+
+use raftkv_cluster::health::{HealthReport, HealthReports, Symptom};
+use raftkv_cluster::status::MemberHealth;
+use raftkv_cluster::{MemberId, format_urls};
+use tokio::sync::oneshot;
+
+use crate::Node;
+use crate::formats::call::{Call, ask_members};
+use crate::network::clock_skew;
+use crate::reconfiguration::changes::promotion_obstacle;
+
+/// How long to wait for the reports. A member that does not respond is left out.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A disk counts as too small after this many measurements in a row. A single one can miss the
+/// space of a file that is being deleted.
+const SHORTFALLS_MIN: u64 = 3;
+
+impl<A: Send + 'static> Node<A> {
+    /// Asks all connected members for their reports.
+    pub(crate) fn find_health_reports(&self, reply: oneshot::Sender<HealthReports>) {
+        let own = HealthReports::from([(self.settings.id, self.health_report())]);
+        ask_members(&*self.network.peers, &Call::Health, self.settings.status_timeout(REPORT_TIMEOUT), own, reply);
+    }
+
+    pub(crate) fn health_report(&self) -> HealthReport {
+        let core = self.core.status();
+        HealthReport {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            role: self.core.role(),
+            term: core.term,
+            leader: core.leader,
+            applied: self.service.commits.applied(),
+            // The peer table lists a disk as hung when other members are faster, so it misses the
+            // case in which all disks hang.
+            health: if self.disk.hung.hangs() {
+                MemberHealth::HungDisk
+            } else {
+                self.network.table.health(core.id, self.now)
+            },
+            writes_fail: self.integrity.has_diverged()
+                || self.service.hung.hangs()
+                || self.requests.are_writes_timing_out(self.now)
+                || self.requests.backlog.is_overdue(&self.core),
+            lags: self.network.lags(&self.core, &self.members, self.now),
+            connection_errors: self.network.connection_errors(),
+            problems: self.service.advisor.problems(self.symptoms()),
+            delays: Some(self.service.usage.delays.lock().clone()),
+        }
+    }
+
+    fn symptoms(&self) -> Vec<Symptom> {
+        let mut symptoms = Vec::new();
+        if self.service.hung.hangs() {
+            symptoms.push(Symptom::ServiceHung);
+        }
+        if self.requests.backlog.is_overdue(&self.core) {
+            let waiting_bytes = self.core.log_memory_bytes_after(self.core.commit_index());
+            symptoms.push(Symptom::CommitsOverdue { waiting_bytes });
+        } else if self.requests.are_writes_timing_out(self.now) && self.election.leader().is_some() {
+            // Without a leader, the verdict has a better explanation.
+            symptoms.push(Symptom::WriteTimedOut);
+        }
+        symptoms.extend(self.snapshotter.local.error.clone().map(Symptom::SnapshotFailed));
+        symptoms.extend(self.disk.wal.spare_error().map(|error| Symptom::SegmentFailed { error }));
+        let disk = *self.service.usage.disk.lock();
+        if disk.shortfalls >= SHORTFALLS_MIN && !self.disk.wal.is_full() {
+            symptoms.push(Symptom::DiskLow(disk));
+        }
+        symptoms.extend(clock_skew(&self.network.peers.status()).map(|seconds| Symptom::ClockSkewed { seconds }));
+        // A change of this member's peer URLs begins at startup, and needs a leader to commit it.
+        if let Some(own) = self.members.pending_move()
+            && self.now.ticks_since_start() > self.requests.timeout_ticks
+            && self.election.leader().is_some()
+        {
+            symptoms.push(Symptom::MoveOverdue { urls: format_urls(&own.urls) });
+        }
+        if let Some(error) = self.integrity.verifier.error.clone() {
+            symptoms.push(Symptom::VerificationFailed { error });
+        }
+        symptoms.extend(self.network.foreign_members.first().cloned().map(Symptom::ForeignMember));
+        let open_findings = self.integrity.findings.open_after(self.now).into_iter().filter(|finding| finding.is_open);
+        symptoms.extend(open_findings.map(Symptom::OpenFinding));
+        if self.core.is_leader() {
+            symptoms.extend(self.core.configuration().learners.iter().filter_map(|id| self.learner_symptom(*id)));
+        }
+        symptoms
+    }
+
+    /// Returns what keeps this leader from promoting a learner that should vote.
+    fn learner_symptom(&self, learner: MemberId) -> Option<Symptom> {
+        if self.members.check_memory(learner).is_err() {
+            return Some(Symptom::LearnerTooSmall { learner });
+        }
+        if self.members.awaits_operator(learner) || !self.network.table.is_reachable(learner, self.now) {
+            return None;
+        }
+        let (member, health) =
+            promotion_obstacle(learner, &self.core.configuration().voters, &self.network.table, self.now)?;
+        Some(Symptom::PromotionBlocked { learner, member, health })
+    }
+}

@@ -1,0 +1,141 @@
+//! Accepts or rejects the requests of this member's clients, and the writes that followers forward.
+
+use std::time::Duration;
+
+use raftkv_channels as channel;
+use raftkv_channels::{COMMAND_BYTES_MAX, ChangeFailure, Failure, Rejection, Request, Space};
+use raftkv_cluster::MemberId;
+use tracing::warn;
+
+use crate::Node;
+use crate::formats::forward::Admission;
+use crate::timer::ticks;
+use crate::writes::pending::Proposed;
+use crate::writes::queue::ForwardedBatch;
+
+impl<A: Send + 'static> Node<A> {
+    pub(crate) fn on_request(&mut self, request: Request<A>) {
+        let deadline = self.requests.deadline(self.now);
+        match request {
+            Request::Write { command, reply } => match self.write_rejection(|| (self.service.rules.space)(&command)) {
+                Some(rejection) => self.requests.proposals.reject(reply, rejection, self.now),
+                None => self.requests.proposals.accept(command, reply, deadline),
+            },
+            Request::Read { reply } => match self.member_rejection() {
+                Some(rejection) => channel::respond(reply, Err(rejection)),
+                None => self.requests.reads.accept(reply, deadline),
+            },
+            Request::Query { body, reply } => match self.member_rejection() {
+                Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
+                None => self.requests.queries.accept(body, reply, deadline),
+            },
+            Request::Batch(requests) => {
+                for request in requests {
+                    self.on_request(request);
+                }
+            }
+            // A change may be the remedy for a full disk or an overload, so neither rejects it. The
+            // same holds for a change that a follower forwards.
+            Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
+                None | Some(Rejection::Busy) => self.changes.accept(change, reply, deadline),
+                Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
+            },
+            Request::Status { reply } => channel::respond(reply, self.status()),
+            Request::Describe { reply } => channel::respond(reply, self.view()),
+            Request::Lags { reply } => self.find_lags(reply),
+            Request::Positions { reply } => self.find_positions(reply),
+            Request::HealthReports { reply } => self.find_health_reports(reply),
+            Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
+            Request::RewriteFiles { reply } => self.snapshotter.rewriter.request(reply),
+            Request::Copy { reply } => channel::respond(reply, self.service.copy_state(&self.core, &self.members)),
+        }
+    }
+
+    /// Queues forwarded writes for the log, or rejects them all.
+    pub(crate) fn on_forwarded_writes(
+        &mut self,
+        from: MemberId,
+        number: u64,
+        writes: Vec<Proposed>,
+        timeout_millis: u64,
+    ) {
+        // A change of leader returns the earlier batches, so it must be noted first.
+        self.note_leadership();
+        let timeout_ticks = match ticks(Duration::from_millis(timeout_millis), self.settings.tick) {
+            // Version 0.5 does not say when its writes time out.
+            0 => self.requests.timeout_ticks,
+            timeout_ticks => timeout_ticks.min(self.requests.timeout_ticks),
+        };
+        let mut batch = ForwardedBatch::new(from, number, writes, self.now + timeout_ticks);
+        if let Some(rejection) = self.forward_rejection(&batch) {
+            batch.reject(rejection);
+        }
+        batch.reject_if(Rejection::NotUnderstood { member: self.settings.id }, |command| {
+            !(self.service.rules.is_valid)(command)
+        });
+        if batch.writes.is_empty() {
+            self.requests.proposals.respond(&batch, Admission::Done);
+        } else {
+            self.requests.proposals.accept_forwarded(batch, self.now);
+        }
+    }
+
+    /// Returns why this member rejects a whole forwarded batch, if it does.
+    fn forward_rejection(&self, batch: &ForwardedBatch) -> Option<Rejection> {
+        // Every member must be able to store and apply each command in the log.
+        let is_valid = |(request, command): &Proposed| request.node == batch.from && command.len() <= COMMAND_BYTES_MAX;
+        if !batch.writes.iter().all(is_valid) {
+            warn!(
+                from = batch.from.0,
+                "rejected writes forwarded by a peer: they are too large, or have another member's request ID; \
+                 check that peer's version"
+            );
+            self.count_rejected("forwarded command");
+            return Some(Rejection::NotUnderstood { member: self.settings.id });
+        }
+        // `Space::Frees` skips the check for a full disk, which each command must still pass.
+        let is_leader = self.core.is_leader();
+        self.write_rejection(|| Space::Frees).or((!is_leader).then_some(Rejection::NoLeader))
+    }
+
+    /// Returns why this member currently rejects all reads, writes and queries, if it does.
+    pub(crate) fn member_rejection(&self) -> Option<Rejection> {
+        if self.stop_by.is_some() {
+            Some(Rejection::Stopping)
+        } else if self.integrity.has_diverged() {
+            Some(Rejection::Diverged)
+        } else {
+            None
+        }
+    }
+
+    /// Returns why local and forwarded writes are currently rejected, if they are.
+    ///
+    /// `space` tells whether the write grows the state. It is called only if a disk is full.
+    fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
+        if let Some(rejection) = self.member_rejection() {
+            Some(rejection)
+        } else if let Some(member) = self.disk.wal.lacks_space_for(self.settings.id, space) {
+            Some(Rejection::DiskFull { member })
+        } else if self.disk.hung.has_timed_out() {
+            Some(Rejection::DiskHung)
+        } else if self.requests.backlog.is_overdue(&self.core)
+            || self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max()
+        {
+            Some(Rejection::Busy)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the size of the writes that this member has not yet stored and applied. Its own
+    /// count only once the window has admitted them.
+    fn in_flight_bytes(&self) -> u64 {
+        let unapplied = self.service.commits.backlog_bytes() as u64;
+        // A write can be pending, in the log and queued for the disk at the same time. Taking the
+        // maximum counts it only once.
+        let in_log = self.core.log_memory_bytes_after(self.service.commits.published());
+        let unpublished = in_log.max(self.requests.proposals.pending.bytes() as u64);
+        (unpublished + unapplied).max(self.disk.wal.queued_bytes())
+    }
+}

@@ -1,0 +1,165 @@
+//! Runs the work that is due once per tick: measurements, timeouts and the leader's policies.
+
+use std::sync::atomic::Ordering;
+
+use raftkv_channels::Rejection;
+use raftkv_cluster::status::PeerStatus;
+
+use crate::formats::forward::Forward;
+use crate::{Node, Stopped};
+
+impl<A: Send + 'static> Node<A> {
+    /// Runs the steps of one tick. Their order matters:
+    ///
+    /// - `observe` comes first, because all other steps read its results.
+    /// - The election clock is next. A leader without a quorum then steps down before it proposes.
+    /// - Membership changes come before a leadership transfer, which would block them.
+    pub(crate) fn tick(&mut self) -> Result<(), Stopped> {
+        self.now += 1;
+        self.observe();
+        self.advance_election_clock();
+        self.maintain_members();
+        self.succession.tick(&mut self.core, &self.network.table, self.now);
+        if self.requests.backlog.is_overdue(&self.core) {
+            self.succession.transfer_to_better_connected(&mut self.core, &self.network.table, self.now);
+        }
+        self.expire_requests();
+        self.trim_log();
+        let published = self.service.commits.published();
+        self.snapshotter.advance_rewrite(
+            &mut self.core,
+            &self.members,
+            &self.network.table,
+            &self.disk.wal,
+            published,
+            self.now,
+        );
+        self.check_integrity()
+    }
+
+    /// Updates what this member knows about the time, its memory, disk and service, and its peers.
+    fn observe(&mut self) {
+        if self.core.is_leader() {
+            self.network.clock.synchronize(self.network.peers.system_clocks());
+        }
+        self.service.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
+        self.requests.backlog.tick(&self.core);
+        self.observe_disk();
+        self.observe_service();
+        let connections = self.network.peers.status();
+        self.observe_peers(&connections);
+        self.observe_delays(&connections);
+    }
+
+    fn observe_disk(&mut self) {
+        self.disk.tick(&mut self.core, self.now);
+        self.service.usage.is_disk_hung.store(self.disk.hung.hangs(), Ordering::Relaxed);
+        if self.disk.hung.is_late() {
+            let id = self.settings.id;
+            self.network.table.note_late_disk(id, self.now);
+            // Raft's messages cannot tell the leader, because they may be waiting for this disk.
+            if let Some(leader) = self.election.leader().filter(|leader| *leader != id) {
+                self.send(vec![Forward::LateDisk.into_message(id, leader)]);
+            }
+        }
+    }
+
+    fn observe_service(&mut self) {
+        self.service.tick(&self.integrity.checks, self.requests.queries.service.oldest_waiting(), &self.network.table);
+        self.network.table.note_hung_service(self.service.hung.should_not_lead());
+        // This member must still campaign in the end, because it may have the only up-to-date log.
+        self.core.delay_campaigns(self.settings.is_last_resort || self.service.hung.is_late());
+    }
+
+    fn observe_peers(&mut self, connections: &[PeerStatus]) {
+        self.network.count_connected_voters(connections, &self.core.configuration().voters);
+        self.network.table.note_health(self.settings.id, self.health());
+        self.network.table.tick(&self.core, &self.members, self.service.commits.published(), self.now);
+        self.network.trends.tick(&self.core, &self.members, &self.network.table, connections, self.now);
+
+        let proposals = &mut self.requests.proposals;
+        proposals.paths.tick(connections, self.settings.election_timeout());
+        if self.now.ticks_since_start().is_multiple_of(self.settings.election_ticks as u64) {
+            proposals.paths.sample_followers(&self.core);
+        }
+        let leader = self.core.status().leader;
+        if !connections.iter().any(|peer| Some(peer.id) == leader && peer.queued_bytes > 0) {
+            proposals.forget_ended_forwards();
+        }
+    }
+
+    fn observe_delays(&mut self, connections: &[PeerStatus]) {
+        self.delays.record_tick(self.settings.tick);
+        if let Some(longest) = self.disk.wal.meter.take_longest_fsync() {
+            self.delays.record_fsync(longest);
+        }
+        self.delays.record_round_trips(connections);
+        self.delays.record_acknowledgements(&self.core, &self.network.table, self.now);
+        if let Some(delays) = self.delays.sample_if_due() {
+            *self.service.usage.delays.lock() = delays;
+        }
+    }
+
+    fn advance_election_clock(&mut self) {
+        // A candidate must be able to persist its vote.
+        if self.core.is_leader() || !self.disk.hung.is_late() {
+            self.election.tick(&mut self.core, &self.members, &self.network.table, self.now);
+        }
+    }
+
+    /// Proposes the membership changes that are due, and sends snapshots to members that need one.
+    fn maintain_members(&mut self) {
+        self.changes.tick(&mut self.core, &self.members, self.now);
+        self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.network.table, self.now);
+
+        let configuration = self.core.configuration();
+        let is_learner = !configuration.voters.contains(&self.settings.id);
+        self.metrics.raft_voters.set(configuration.voters.len() as i64);
+        self.metrics.raft_learners.set(configuration.learners.len() as i64);
+        self.metrics.raft_is_learner.set(is_learner.into());
+    }
+
+    /// Fails the requests and the membership changes that have reached their deadline.
+    fn expire_requests(&mut self) {
+        let hung_disk = self.disk.hung.hangs().then_some(Rejection::DiskHung);
+        let why = if self.election.leader().is_none() { Rejection::NoLeader } else { Rejection::Busy };
+        self.requests.expire(self.now, hung_disk.unwrap_or(why), &self.metrics);
+        self.changes.expire(self.now, hung_disk.unwrap_or(Rejection::NoLeader));
+    }
+
+    /// Verifies this member's data, and compares it with that of its peers. This may stop the node.
+    fn check_integrity(&mut self) -> Result<(), Stopped> {
+        let summary = self.handshakes().log_summary();
+        self.network.peers.set_log_summary(summary);
+        let header = self.header();
+        self.verify();
+        self.integrity.tick(header, &self.core, &self.members, &*self.network.peers, self.now)
+    }
+
+    /// Begins a repair if a verification has just found a bad file, or starts the next
+    /// verification.
+    fn verify(&mut self) {
+        let is_complete = self.integrity.verifier.collect(self.now);
+        if is_complete {
+            self.metrics.integrity_verifications.inc();
+            if self.integrity.needs_new_files() {
+                return self.snapshotter.local.repair.begin(&self.core, &self.disk.wal);
+            }
+        }
+        if let Some(snapshot) = self.snapshotter.local.snapshot_to_verify() {
+            self.integrity.verifier.start_if_due(&mut self.service.commits, snapshot, self.now);
+        }
+    }
+
+    /// Compacts the entries that are no longer worth keeping for followers.
+    pub(crate) fn trim_log(&mut self) {
+        self.snapshotter.trim_log(
+            &mut self.core,
+            &self.members,
+            &self.network.table,
+            &self.disk.wal,
+            &self.service.usage,
+            self.now,
+        );
+    }
+}

@@ -1,0 +1,184 @@
+//! The node's side of the transport.
+//!
+//! `admit` validates raft's messages, and `handshakes` decides which peers may connect.
+
+pub mod admit;
+pub mod handshakes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use raft::eraftpb::{Message, MessageType};
+use raftkv_channels::Leadership;
+use raftkv_channels::clock::{Clock, ClockRole};
+use raftkv_cluster::health::ConnectionError;
+use raftkv_cluster::status::{CLOCK_DRIFT_SECONDS_MAX, Lag, Lags, PeerStatus};
+use raftkv_cluster::{MemberId, PeerUrl};
+use raftkv_transport::{MessageHeader, Packet, PeerEvent, Peers};
+use tokio::sync::mpsc;
+
+use crate::core::{Core, raft_rs};
+use crate::membership::members::Members;
+use crate::membership::peer_table::PeerTable;
+use crate::membership::trends::Trends;
+use crate::timer::Tick;
+
+/// The connections to the peers, and what this member has observed through them.
+pub struct Network {
+    pub peers: Box<dyn Peers>,
+    pub events: mpsc::Receiver<PeerEvent>,
+    pub table: PeerTable,
+    pub trends: Trends,
+    /// The cluster's clock. The leader's messages carry its time.
+    pub clock: Arc<Clock>,
+    /// A follower passes this flag on to the leader, which then announces each commit at once.
+    pub has_watchers: Arc<AtomicBool>,
+    /// The number of other voters from which a stream was open at the last tick.
+    pub connected_voters: u8,
+    /// The members of other clusters that this member lists, or that list it.
+    pub foreign_members: Vec<PeerUrl>,
+    /// The last log index at startup, until that entry is applied or overwritten.
+    pub last_index_at_start: Option<u64>,
+}
+
+impl Network {
+    /// Sends each message with this member's `header`.
+    pub fn send(&self, messages: Vec<Message>, header: MessageHeader, core: &Core) {
+        let has_watchers = self.has_watchers.load(Ordering::Relaxed);
+        let add_header = |mut message: Message| {
+            if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {
+                raft_rs::tag_watchers(&mut message);
+            }
+            // The receiver would ignore the time and the hashes.
+            if message.get_msg_type() == MessageType::MsgPropose {
+                return Packet { header: MessageHeader { time: None, hashes: None, ..header }, message };
+            }
+            // The log may have changed while a former leader's append waited for the disk.
+            let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
+            let previous_log_hash = if is_append { core.previous_log_hash(&message) } else { None };
+            Packet { header: MessageHeader { previous_log_hash, ..header }, message }
+        };
+        self.peers.send(messages.into_iter().map(add_header).collect());
+    }
+
+    /// Connects the transport to all members and disconnects removed ones.
+    pub fn connect_members(&self, members: &mut Members) {
+        // A peer that connected before the log listed it must repeat its handshake.
+        for id in members.take_newly_listed() {
+            self.peers.drop_peer(id);
+        }
+        self.peers.set_peers(members.addresses(), members.list());
+        for id in members.removed() {
+            self.peers.drop_peer(id);
+        }
+    }
+
+    /// Resets the connections once the entries found at startup are all committed or replaced,
+    /// because those may have listed other members.
+    pub fn reconnect_after_startup(&mut self, core: &Core, members: &mut Members, published: u64) {
+        // A leader may have truncated the log below `last`.
+        if self.last_index_at_start.is_some_and(|last| published >= last.min(core.last_index())) {
+            self.last_index_at_start = None;
+            self.connect_members(members);
+        }
+    }
+
+    /// Tells the clock whose time counts from now on, and the transport which member leads.
+    pub fn leader_changed(&self, Leadership { term, leader, is_transferred }: Leadership, core: &Core) {
+        if core.is_leader() {
+            self.clock.set_role(ClockRole::Leader { term, is_transferred });
+            self.clock.synchronize(self.peers.system_clocks());
+        } else {
+            self.clock.set_role(if leader.is_none() { ClockRole::NoLeader } else { ClockRole::Follower });
+        }
+        self.peers.set_leader(leader);
+    }
+
+    /// Updates the number of other voters from which a stream is open.
+    pub fn count_connected_voters(&mut self, connections: &[PeerStatus], voters: &[MemberId]) {
+        let connected = connections.iter().filter(|peer| peer.stream_in && voters.contains(&peer.id));
+        self.connected_voters = connected.count().try_into().unwrap_or(u8::MAX);
+    }
+
+    /// Counts a follower toward this leader's quorum while its forwarded writes keep arriving. On a
+    /// slow link, they delay its heartbeat responses.
+    pub fn note_active(&mut self, follower: MemberId, core: &mut Core, now: Tick) {
+        if core.is_leader() && core.is_member(follower) {
+            core.mark_active(follower);
+            self.table.note_message(follower, now);
+        }
+    }
+
+    /// Returns the lag of each member, or `None` unless this member is the leader.
+    pub fn lags(&self, core: &Core, members: &Members, now: Tick) -> Option<Lags> {
+        let last = core.last_index();
+        let mut lags = Lags::new();
+        for id in members.iter().map(|member| member.id) {
+            let progress = core.progress(id)?;
+            let lag = Lag {
+                entries: last.saturating_sub(progress.matched),
+                health: self.table.health(id, now),
+                votes: core.configuration().voters.contains(&id),
+                is_receiving_snapshot: core.is_sending_snapshot(id),
+                trend: self.trends.get(id),
+            };
+            lags.insert(id, lag);
+        }
+        Some(lags)
+    }
+
+    /// Returns why each peer without a stream to this member is not connected.
+    pub fn connection_errors(&self) -> BTreeMap<MemberId, ConnectionError> {
+        let mut errors = BTreeMap::new();
+        for peer in self.peers.status().into_iter().filter(|peer| !peer.stream_in) {
+            let message = peer.last_error.unwrap_or_else(|| "not connected yet".to_owned());
+            errors.insert(peer.id, ConnectionError { message, is_rejection: peer.is_rejected });
+        }
+        errors
+    }
+}
+
+/// Returns by how many seconds this member's clock differs from those of most connected peers, if
+/// that is too much.
+pub fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
+    // The peer may have read its clock at any moment of the round trip, so subtract that
+    // uncertainty.
+    let proven_drift = |peer: &PeerStatus| Some(peer.clock_drift_seconds?.abs() - peer.round_trip_seconds? / 2.0);
+    let mut drifts = Vec::from_iter(peers.iter().filter(|peer| peer.stream_in).filter_map(proven_drift));
+    drifts.sort_by(|one, other| other.total_cmp(one));
+    drifts.get(drifts.len() / 2).copied().filter(|seconds| *seconds > CLOCK_DRIFT_SECONDS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_is_skewed_if_most_peers_disagree() {
+        for (drifts, round_trip, expected) in [
+            (&[][..], 0.0, None),
+            (&[0.0, 5.0], 0.0, None),
+            (&[-5.0, -6.0], 0.0, Some(5.0)),
+            (&[0.0, 5.0, 5.0, 5.0], 0.0, Some(5.0)),
+            (&[2.0, 2.0], 4.0, None),
+        ] {
+            let peer = |drift: &f64| PeerStatus {
+                id: MemberId(2),
+                urls: Vec::new(),
+                stream_in: true,
+                stream_out: true,
+                round_trip_seconds: Some(round_trip),
+                round_trip_count: 1,
+                clock_drift_seconds: Some(*drift),
+                queued_messages: 0,
+                queued_bytes: 0,
+                snapshot: None,
+                last_error: None,
+                is_rejected: false,
+                secrets: Vec::new(),
+            };
+            assert_eq!(clock_skew(&Vec::from_iter(drifts.iter().map(peer))), expected, "{drifts:?}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! The clients' reads and writes, from the propose channel to their outcome.
+
+use raft::eraftpb::Message;
+use raftkv_channels::{ProposeReceiver, Rejection, Request};
+use raftkv_cluster::MemberId;
+use raftkv_cluster::metrics::{Metrics, ReasonLabel};
+
+use crate::queries::Queries;
+use crate::reads::Reads;
+use crate::timer::Tick;
+use crate::writes::backlog::UncommittedBacklog;
+use crate::writes::proposals::Proposals;
+
+/// How long a timed-out write is reported, in request timeouts. A later successful write ends that
+/// early.
+const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
+
+/// The propose channel, and the requests of each kind that have no outcome yet.
+pub struct Requests<A> {
+    pub channel: ProposeReceiver<A>,
+    /// The request timeout in ticks.
+    pub timeout_ticks: u64,
+    pub proposals: Proposals<A>,
+    pub backlog: UncommittedBacklog,
+    pub reads: Reads,
+    pub queries: Queries,
+}
+
+impl<A> Requests<A> {
+    /// Waits for a new request. Returns `None` instead if the next iteration has work to do for the
+    /// waiting ones.
+    pub async fn next(&mut self, own_id: MemberId) -> Option<Request<A>> {
+        tokio::select! {
+            biased;
+            () = self.queries.forward_response(own_id) => None,
+            () = self.proposals.group_commit.due() => None,
+            () = self.reads.due() => None,
+            Some(request) = self.channel.recv() => Some(request),
+        }
+    }
+
+    /// Returns the deadline of a request that arrives now.
+    pub fn deadline(&self, now: Tick) -> Tick {
+        // The current tick has partly passed. Without the 1, a request could time out too early.
+        now + self.timeout_ticks + 1
+    }
+
+    /// Moves the forwarded requests, and the leader's responses to them, to `messages`.
+    pub fn take_messages(&mut self, messages: &mut Vec<Message>) {
+        messages.append(&mut self.proposals.outbox);
+        messages.append(&mut self.queries.outbox);
+    }
+
+    /// Repeats the requests to the leader, because they or their responses may be lost.
+    pub fn messages_lost(&mut self, now: Tick) {
+        self.proposals.retry_forwards(now);
+        self.reads.messages_lost(now);
+    }
+
+    /// Repeats the requests with a new leader.
+    pub fn leader_changed(&mut self, leader: Option<MemberId>) {
+        self.proposals.leader_changed(leader);
+        self.queries.leader_changed();
+        if leader.is_some() {
+            self.reads.leader_changed();
+        }
+    }
+
+    /// Fails the requests that have reached their deadline. `why` is the reason for the writes that
+    /// were never proposed.
+    pub fn expire(&mut self, now: Tick, why: Rejection, metrics: &Metrics) {
+        self.queries.tick(now);
+        self.proposals.expire(now, why);
+        let reads = self.reads.expire(now);
+        if reads > 0 {
+            metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason: "read" }).inc_by(reads);
+        }
+    }
+
+    /// Whether a write has timed out recently, and none has succeeded since.
+    pub fn are_writes_timing_out(&self, now: Tick) -> bool {
+        self.proposals.timed_out_at.is_some_and(|tick| now - tick <= FAILURE_WINDOW_TIMEOUTS * self.timeout_ticks)
+    }
+}

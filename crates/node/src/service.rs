@@ -1,0 +1,79 @@
+//! The node's side of the *service*: the replicated application, which applies the commits.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use raftkv_channels::advisor::Advisor;
+use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::usage::Usage;
+use raftkv_channels::{Rejection, StateCopy};
+use raftkv_cluster::LogPosition;
+use tokio::sync::oneshot;
+use tracing::info;
+
+use crate::commits::Commits;
+use crate::commits::hung_service::{HungService, ServiceProgress};
+use crate::core::Core;
+use crate::membership::members::Members;
+use crate::membership::peer_table::PeerTable;
+use crate::{Rules, Stopped};
+
+/// The commit channel, and all else that the node and the service tell each other.
+pub struct Service<A> {
+    pub commits: Commits<A>,
+    pub hung: HungService,
+    pub rules: Rules,
+    pub usage: Arc<Usage>,
+    pub advisor: Arc<Advisor>,
+    /// The newest command format that all members support.
+    pub command_format: Arc<AtomicU32>,
+}
+
+impl<A> Service<A> {
+    /// Checks whether the service has advanced. `waiting_query` is the number of the oldest query
+    /// that it has not taken yet.
+    pub fn tick(&mut self, checks: &StateChecks, waiting_query: Option<u64>, table: &PeerTable) {
+        // The commit channel counts only whole batches, which may be long.
+        let applied = checks.applied().max(self.commits.applied());
+        self.hung.tick(ServiceProgress {
+            pulses: checks.pulses.load(Ordering::Relaxed),
+            applied,
+            has_entries: applied < self.commits.published() && !self.commits.is_loading(),
+            waiting_query,
+            is_behind: table.highest_applied() > applied,
+        });
+    }
+
+    /// Asks the service for its state after everything that was published.
+    pub fn copy_state(&mut self, core: &Core, members: &Members) -> Result<StateCopy, Rejection> {
+        let index = self.commits.published();
+        // A snapshot from the leader may be about to replace the state.
+        if core.is_restoring() {
+            return Err(Rejection::Busy);
+        }
+        let term = core.term_at(index).ok_or(Rejection::Busy)?;
+        let (reply, data) = oneshot::channel();
+        self.commits.request_snapshot(reply);
+        let cluster_id = members.cluster_id();
+        let command_format = members.command_format();
+        let position = LogPosition { index, term };
+        Ok(StateCopy { position, cluster_id, command_format, members: members.list(), data })
+    }
+
+    /// Tells the service which command format the members use, and logs an upgrade. Fails if that
+    /// format is newer than `newest`, the last one that this version knows.
+    pub fn set_command_format(&self, format: u32, newest: u32) -> Result<(), Stopped> {
+        if format > newest {
+            return Err(Stopped::TooOld { format });
+        }
+        let old_format = self.command_format.load(Ordering::Relaxed);
+        if format != old_format {
+            self.command_format.store(format, Ordering::Relaxed);
+        }
+        // The format is 0 until the cluster is bootstrapped.
+        if old_format != 0 && old_format < format {
+            info!(format, "all members are upgraded: the previous version can no longer run in this cluster");
+        }
+        Ok(())
+    }
+}

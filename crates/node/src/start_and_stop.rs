@@ -1,0 +1,202 @@
+//! Assembles a node from its parts, runs it, and shuts it down.
+
+use std::sync::atomic::Ordering;
+
+use raftkv_base::blocking;
+use tokio::runtime;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::commits::Commits;
+use crate::commits::hung_service::HungService;
+use crate::delays::DelayMeter;
+use crate::disk::Disk;
+use crate::disk::durable_log::DurableLog;
+use crate::disk::fetcher::Fetcher;
+use crate::disk::hung_disk::HungDisk;
+use crate::integrity::Integrity;
+use crate::leadership::election::Election;
+use crate::leadership::succession::Succession;
+use crate::membership::peer_table::PeerTable;
+use crate::membership::trends::Trends;
+use crate::network::Network;
+use crate::queries::Queries;
+use crate::reads::Reads;
+use crate::reconfiguration::changes::Changes;
+use crate::replay::Replayed;
+use crate::requests::Requests;
+use crate::service::Service;
+use crate::snapshots::Snapshotter;
+use crate::timer::Tick;
+use crate::writes::backlog::UncommittedBacklog;
+use crate::writes::proposals::{Proposals, WriteLimits};
+use crate::{Node, NodeIo, Replay, Settings, Stopped};
+
+impl<A: Send + 'static> Node<A> {
+    /// Creates a node that continues where `replay` left off.
+    pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
+        let integrity = Integrity::new(&settings, &io);
+        // After a restart, stale reads first wait for a leader to compare this member's log.
+        io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
+        let limits = WriteLimits {
+            batch_bytes: settings.message_bytes_max as usize,
+            in_flight_bytes: replay.policy.in_flight_bytes_max() as usize,
+            request_timeout: settings.request_timeout,
+            tick: settings.tick,
+        };
+        let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
+        members.set_own(settings.process.clone());
+        members.usage = io.usage.clone();
+        io.command_format.store(members.command_format(), Ordering::Relaxed);
+        core.delay_campaigns(settings.is_last_resort);
+        let metrics = io.metrics;
+        metrics.raft_commit_index.set(core.status().commit.cast_signed());
+
+        let Settings { id, tick, .. } = settings;
+        let boot = settings.process.boot;
+        let election_ticks = settings.election_ticks as u64;
+        let request_ticks = settings.request_ticks();
+        let requests = Requests {
+            channel: io.propose_channel,
+            timeout_ticks: request_ticks,
+            proposals: Proposals::new(id, boot, limits, io.rules, io.clock.clone(), metrics.clone()),
+            backlog: UncommittedBacklog::new(request_ticks),
+            reads: Reads::new(id, boot, election_ticks),
+            queries: Queries::new(boot, election_ticks, io.query_channel),
+        };
+        let network = Network {
+            peers: io.peers,
+            events: io.peer_events,
+            table: PeerTable::new(id, election_ticks),
+            trends: Trends::default(),
+            clock: io.clock,
+            has_watchers: io.has_watchers,
+            connected_voters: 0,
+            foreign_members: Vec::new(),
+            // Only unapplied entries make it necessary to reset the transport's members later. A
+            // needless reset would harm a joining member: it has the current URLs from a peer, while
+            // its own log only has the initial members' original URLs.
+            last_index_at_start: (core.last_index() > applied).then(|| core.last_index()),
+        };
+        let disk = Disk {
+            fetcher: Fetcher::new(io.wal.reader()),
+            wal: DurableLog::new(io.wal, io.wal_events, settings.reserve_bytes),
+            hung: HungDisk::new(election_ticks, request_ticks, metrics.clone()),
+        };
+        let service = Service {
+            commits: Commits::new(io.commit_channel, applied),
+            hung: HungService::new(election_ticks, request_ticks, tick),
+            rules: io.rules,
+            usage: io.usage,
+            advisor: io.advisor,
+            command_format: io.command_format,
+        };
+
+        Node {
+            now: Tick::START,
+            stop_by: None,
+            core,
+            requests,
+            network,
+            disk,
+            service,
+            members,
+            changes: Changes::new(id, boot, applied_changes),
+            election: Election::new(id, settings.election_ticks, tick, io.leadership, metrics.clone()),
+            succession: Succession::default(),
+            snapshotter: Snapshotter::new(id, io.snapshots, origin, tick, settings.is_temporary),
+            integrity,
+            delays: DelayMeter::default(),
+            metrics,
+            settings,
+        }
+    }
+
+    /// Runs until `stop` is cancelled and leadership is transferred.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node had to stop by itself.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), Stopped> {
+        let outcome = self.serve(&stop, |_| false).await;
+        self.close(outcome).await
+    }
+
+    /// Like [`Node::run`], but moves to `runtime` once the cluster has another member.
+    ///
+    /// A single member stays on the current runtime, which saves two thread wake-ups per request.
+    /// It sends no heartbeats that a busy thread could delay.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::run`].
+    pub async fn run_and_migrate(mut self, runtime: runtime::Handle, stop: CancellationToken) -> Result<(), Stopped> {
+        match self.serve(&stop, Self::has_peers).await {
+            Ok(()) if !self.has_stopped() => blocking::finished(runtime.spawn(self.run(stop))).await,
+            outcome => self.close(outcome).await,
+        }
+    }
+
+    fn has_peers(&self) -> bool {
+        self.members.iter().any(|member| member.id != self.settings.id)
+    }
+
+    /// Prepares the first iteration. Fails if this member has replayed its own removal.
+    pub(crate) fn begin(&mut self) -> Result<(), Stopped> {
+        let id = self.settings.id;
+        if self.members.is_removed(id) {
+            return Err(if self.members.replaced(id).is_some() { Stopped::MemberReplaced } else { Stopped::Removed });
+        }
+        // This member may lead before its first tick, and must know its own health by then.
+        self.network.table.note_health(id, self.health());
+        Ok(())
+    }
+
+    /// Begins a graceful shutdown. A leader first transfers leadership.
+    pub(crate) fn begin_stop(&mut self) {
+        let has_successor = self.succession.transfer_to_best(&mut self.core, &self.network.table, self.now);
+        let wait_ticks = if has_successor { self.settings.election_ticks as u64 } else { 0 };
+        self.stop_by = Some(self.now + wait_ticks);
+    }
+
+    /// Whether a graceful shutdown is complete.
+    ///
+    /// A former leader stays until its successor is elected, because that may need its vote.
+    pub(crate) fn has_stopped(&self) -> bool {
+        let Some(stop_by) = self.stop_by else { return false };
+        let has_successor = self.core.status().leader.is_some_and(|leader| leader != self.settings.id);
+        has_successor || stop_by <= self.now
+    }
+
+    /// Disconnects from the peers, then waits until all appends are durable.
+    ///
+    /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
+    async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
+        // A leader may just have found that this member lost entries. That must become the outcome,
+        // or the member would forget the loss in the restart, and vote.
+        let outcome = outcome.and_then(|()| self.integrity.resolve_loss());
+        if let Err(Stopped::Removed) = &outcome {
+            self.changes.on_own_removal();
+        }
+        if outcome.is_ok()
+            && let Some(hard_state) = self.core.unwritten_hard_state()
+        {
+            self.disk.wal.append_last(hard_state);
+        }
+
+        let peers = self.network.peers;
+        let wal = self.disk.wal;
+        let closed = async move {
+            peers.close().await;
+            wal.close().await
+        };
+        match timeout(self.settings.election_timeout(), closed).await {
+            Ok(closed) => outcome.and(closed),
+            Err(_) => {
+                warn!("the disk is not responding: exiting without the last writes, none of which was acknowledged");
+                outcome
+            }
+        }
+    }
+}
