@@ -151,66 +151,63 @@ impl Members {
         Ok(())
     }
 
-    /// Chooses the ID of a new member. The first of these cases that applies decides:
-    ///
-    /// 1. The data directory has joined before, so it keeps its ID.
-    /// 2. The request replaces a member at the same URLs. The replacement gets an unused ID.
-    /// 3. An operator adds the URLs of a member that has not started yet, which changes nothing.
-    /// 4. A member that has not started yet has these URLs. The directory gets its ID, unless that
-    ///    member is a voter and the request asks for another ID.
-    /// 5. Any other request gets an unused ID.
+    /// Checks a join, and chooses the member's ID.
     fn validate_join(
         &self,
-        join_request: &JoinRequest,
+        request: &JoinRequest,
         logged: &LoggedChange,
         configuration: &Configuration,
     ) -> Result<Decision, ChangeFailure> {
-        if let Some(directory) = join_request.directory {
+        let validate = |id, change| {
+            let member = Member { id, urls: request.urls.clone() };
+            self.validate_addition(&member, &LoggedChange { change, ..logged.clone() }, configuration)
+        };
+        if let Some(directory) = request.directory {
             let newest = directory.command_format;
             let used = self.command_format();
             if newest < used {
                 return Err(Conflict::TooOld { newest, used }.into());
             }
+            // A data directory that has joined before keeps its ID.
             if let Some(id) = self.id_of_directory(directory.directory_id) {
-                let member = Member { id, urls: join_request.urls.clone() };
-                let moved = LoggedChange { change: ClusterChange::Add(member.clone()), ..logged.clone() };
-                return self.validate_addition(&member, &moved, configuration);
+                return validate(id, ClusterChange::Add(Member { id, urls: request.urls.clone() }));
             }
         }
 
-        let at_address: Vec<_> = self.iter().filter(|member| member.is_at(&join_request.urls)).collect();
-        let mut stays_learner = join_request.stays_learner;
-        let id = match (&at_address[..], join_request.replaces) {
-            (_, Some(old)) => {
-                let old = at_address.iter().find(|member| member.id == old).ok_or(Conflict::NoMember(old))?;
-                // Several members have the same URLs if one has moved to the address of a dead one.
-                if let Some(other) = at_address.iter().find(|other| other.urls != old.urls) {
-                    return Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }.into());
-                }
-                // If the old member waited for an operator to promote it, so does the new one.
-                stays_learner |= self.awaits_operator(old.id);
-                self.unused_id(join_request.id)
-            }
+        let mut chosen = JoinRequest { id: self.unused_id(request.id), ..request.clone() };
+        if let Some(old) = request.replaces {
+            self.check_replacement(old, &request.urls)?;
+            // If the old member waited for an operator to promote it, so does the new one.
+            chosen.stays_learner |= self.awaits_operator(old);
+        } else if let Some(listed) = self.unstarted_member_at(&request.urls) {
             // An operator adds the same URLs a second time.
-            ([member], None) if !self.has_started(member.id) && join_request.directory.is_none() => {
-                return Ok(Decision::AlreadyApplied(member.id));
+            if request.directory.is_none() {
+                return Ok(Decision::AlreadyApplied(listed));
             }
-            // A listed member starts for the first time. It gets a voter's ID only if it asks for
-            // it.
-            ([member], None)
-                if !self.has_started(member.id)
-                    && (member.id == join_request.id || !configuration.voters.contains(&member.id)) =>
-            {
-                member.id
+            // The listed member starts for the first time. It gets a voter's ID only if it asks for it.
+            if listed == request.id || !configuration.voters.contains(&listed) {
+                chosen.id = listed;
             }
-            _ => self.unused_id(join_request.id),
-        };
+        }
+        validate(chosen.id, ClusterChange::Join(chosen))
+    }
 
-        let chosen = LoggedChange {
-            change: ClusterChange::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
-            ..logged.clone()
-        };
-        self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, configuration)
+    /// Checks that a new member at `urls` can take the place of member `old`.
+    fn check_replacement(&self, old: MemberId, urls: &[PeerUrl]) -> Result<(), Conflict> {
+        let old = self.get(old).filter(|member| member.is_at(urls)).ok_or(Conflict::NoMember(old))?;
+        // Several members have the same URLs if one has moved to the address of a dead one.
+        match self.iter().find(|other| other.is_at(urls) && other.urls != old.urls) {
+            Some(other) => Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the only member at `urls`, if it has not started yet.
+    fn unstarted_member_at(&self, urls: &[PeerUrl]) -> Option<MemberId> {
+        match Vec::from_iter(self.iter().filter(|member| member.is_at(urls)))[..] {
+            [member] if !self.has_started(member.id) => Some(member.id),
+            _ => None,
+        }
     }
 }
 
