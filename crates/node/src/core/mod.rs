@@ -510,8 +510,8 @@ impl Core {
     }
 
     /// Sends a heartbeat to every peer. The responses echo `number` as their context.
-    pub fn send_liveness_probes(&mut self, number: u64) {
-        self.raft.send_liveness_probes(number);
+    pub fn send_liveness_check(&mut self, number: u64) {
+        self.raft.send_liveness_check(number);
     }
 
     /// Starts a leadership transfer to the voter with the longest log among the candidates. Ties

@@ -284,8 +284,8 @@ impl RaftRs {
 
 /// Interventions in the outbox.
 impl RaftRs {
-    /// Sends each peer a heartbeat whose response echoes `number`. See [`liveness_probe_number`].
-    pub fn send_liveness_probes(&mut self, number: u64) {
+    /// Sends each peer a heartbeat whose response echoes `number`. See [`liveness_check_number`].
+    pub fn send_liveness_check(&mut self, number: u64) {
         let mut heartbeats = Vec::new();
         for (to, progress) in self.peers() {
             let mut heartbeat = self.new_message(MessageType::MsgHeartbeat, to);
@@ -364,8 +364,8 @@ pub fn forge_heartbeat(leader: MemberId, follower: MemberId, term: u64) -> Messa
     Message { msg_type: MessageType::MsgHeartbeat, from: leader.0, to: follower.0, term, ..Message::default() }
 }
 
-/// Returns the number that a heartbeat response echoes, if it responds to a liveness probe.
-pub fn liveness_probe_number(response: &Message) -> Option<u64> {
+/// Returns the number that a heartbeat response echoes, if it responds to a liveness check.
+pub fn liveness_check_number(response: &Message) -> Option<u64> {
     // Other heartbeats have no context, or the longer context of a read.
     let bytes: [u8; 8] = response.context[..].try_into().ok()?;
     Some(u64::from_le_bytes(bytes))

@@ -127,7 +127,7 @@ impl HungDisk {
             self.write.others_took.is_none() && (self.write.has_timed_out || (self.write.is_late && is_behind));
         if needs_evidence && core.is_leader() && core.commit_index() == core.last_index() {
             // The next tick retries on failure.
-            core.propose_notice(&Notice::Probe).ok();
+            core.propose_notice(&Notice::NoOp).ok();
         }
     }
 
@@ -237,10 +237,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn leader_probes_if_others_committed_early() {
+    async fn no_op_follows_an_early_commit_of_the_others() {
         let (mut hung_disk, wal, mut core) = stall(Some(1), 11).await;
-        let probe = core.handle_ready().messages;
-        probe.iter().filter_map(agree).for_each(|response| core.step(response));
+        let appends = core.handle_ready().messages;
+        appends.iter().filter_map(agree).for_each(|response| core.step(response));
         hung_disk.tick(&wal, &mut core, Tick(12));
         hung_disk.tick(&wal, &mut core, Tick(13));
         assert!(hung_disk.should_not_lead() && hung_disk.hangs());
@@ -248,7 +248,7 @@ mod tests {
 
     /// The disk hangs in a compaction, so no entry shows whether the other disks work.
     #[tokio::test]
-    async fn idle_leader_with_hung_disk_proposes_one_probe() {
+    async fn idle_leader_with_hung_disk_proposes_one_no_op() {
         let (wal, mut disk) = new_log(64 << 10, 0);
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();

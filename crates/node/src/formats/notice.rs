@@ -16,8 +16,9 @@ pub enum Notice {
     Bootstrap { id: ClusterId, command_format: u32 },
     /// Announces a process of member `id`: its name, its URLs, and the formats that it can apply.
     Member { id: MemberId, process: Process },
-    /// A no-op. Its commit shows a leader with a hung disk that the other disks work.
-    Probe,
+    /// Changes nothing. Its commit shows a leader with a hung disk that the other disks work.
+    #[serde(rename = "probe")]
+    NoOp,
 }
 
 impl Notice {

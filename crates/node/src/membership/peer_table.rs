@@ -239,7 +239,7 @@ impl PeerTable {
 
     /// Records a heartbeat response from the current term, if it belongs to a liveness check.
     pub fn note_heartbeat_response(&mut self, response: &Message) {
-        if let Some(number) = raft_rs::liveness_probe_number(response) {
+        if let Some(number) = raft_rs::liveness_check_number(response) {
             let peer = self.row(MemberId(response.from));
             peer.last_check = peer.last_check.max(number);
         }

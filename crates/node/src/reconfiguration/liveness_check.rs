@@ -95,7 +95,7 @@ impl LivenessCheck {
         // The network may lose a heartbeat, so each tick sends another one.
         if check.sent_at != Some(now) {
             check.sent_at = Some(now);
-            core.send_liveness_probes(check.number);
+            core.send_liveness_check(check.number);
         }
         Liveness::Unknown
     }

@@ -109,36 +109,36 @@ fn replication_resumes_after_the_sent_snapshot() {
 
 /// In particular, member 3 must not be told to commit entries that it lacks.
 #[test]
-fn liveness_probe_equals_rafts_heartbeat() {
+fn liveness_check_equals_rafts_heartbeat() {
     let mut core = leader();
-    core.send_liveness_probes(7);
-    let mut probes = core.handle_ready().messages;
-    for probe in &mut probes {
-        probe.clear_context();
+    core.send_liveness_check(7);
+    let mut checks = core.handle_ready().messages;
+    for check in &mut checks {
+        check.clear_context();
     }
 
     core.send_heartbeats();
-    assert_eq!(probes, core.handle_ready().messages);
+    assert_eq!(checks, core.handle_ready().messages);
 }
 
 #[test]
-fn liveness_probe_is_echoed_and_confirms_no_read() {
+fn liveness_check_is_echoed_and_confirms_no_read() {
     let mut cluster = Cluster::new(3);
     cluster.node(1).core.campaign();
     cluster.deliver_all(1);
     let leader = &mut cluster.node(1).core;
-    leader.send_liveness_probes(1);
-    let probe = leader.handle_ready().messages.pop().unwrap();
-    cluster.deliver(probe);
+    leader.send_liveness_check(1);
+    let check = leader.handle_ready().messages.pop().unwrap();
+    cluster.deliver(check);
     let response = cluster.network.pop().unwrap();
-    assert_eq!(raft_rs::liveness_probe_number(&response), Some(1));
+    assert_eq!(raft_rs::liveness_check_number(&response), Some(1));
 
     let leader = &mut cluster.node(1).core;
     assert!(leader.read_index(request(1), false));
     leader.step(response);
     let effects = leader.handle_ready();
     assert_eq!(effects.reads, []);
-    assert_eq!(raft_rs::liveness_probe_number(&effects.messages[0]), None, "a read is no liveness probe");
+    assert_eq!(raft_rs::liveness_check_number(&effects.messages[0]), None, "a read is no liveness check");
 }
 
 #[test]
