@@ -10,15 +10,15 @@
 //!
 //! Shared state: the [`clock`], the [`state_checks`] and the [`usage`]. The service turns the
 //! node's symptoms into advice through the [`advisor`], and the leader's service answers
-//! [`queries`].
+//! [`leader_requests`].
 
 #![warn(clippy::disallowed_types)]
 
 pub mod advisor;
 mod change;
 pub mod clock;
+pub mod leader_requests;
 mod payload;
-pub mod queries;
 pub mod state_checks;
 #[cfg(any(debug_assertions, feature = "testing"))]
 mod testing;
@@ -38,8 +38,8 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::change::{
     ChangeFailure, ChangeReply, ClusterChange, Conflict, JoinRequest, JoinerDirectory, LeaderPriority,
 };
+use self::leader_requests::LeaderReply;
 pub use self::payload::{Payload, SHARED_COMMAND_BYTES_MAX};
-use self::queries::QueryReply;
 
 /// The largest command in bytes.
 ///
@@ -106,8 +106,9 @@ pub enum Request<A> {
     /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },
-    /// Passes `body` to the leader's service, and completes with its response. See [`queries`].
-    Query { body: Bytes, reply: QueryReply },
+    /// Passes `body` to the leader's service, and completes with its response. See
+    /// [`leader_requests`].
+    ToLeader { body: Bytes, reply: LeaderReply },
     /// Concurrent reads and writes, which wake the node only once. Each has its own outcome.
     Batch(Vec<Request<A>>),
     /// Changes the membership or the leader. Completes when this node knows the outcome.

@@ -16,7 +16,7 @@ use raftkv_base::{Preemptible, blocking};
 use raftkv_channels as channel;
 use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::queries::QueryChannel;
+use raftkv_channels::leader_requests::LeaderChannel;
 use raftkv_channels::state_checks::{PULSE_INTERVAL, StateChecks};
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{Applied, Commit, CommitReceiver, Payload, ReadReply, WriteReply, WriteSnapshot};
@@ -47,7 +47,7 @@ pub struct SharedState<S> {
     pub(crate) checks: Arc<StateChecks>,
     pub usage: Arc<Usage>,
     pub(crate) advisor: Arc<Advisor>,
-    pub(crate) query_channel: Arc<QueryChannel>,
+    pub(crate) leader_channel: Arc<LeaderChannel>,
     pub(crate) command_format: Arc<AtomicU32>,
 }
 
@@ -151,7 +151,7 @@ impl<S: StateMachine> Applier<S> {
             checks: Arc::default(),
             usage: Arc::default(),
             advisor: Arc::default(),
-            query_channel: Arc::default(),
+            leader_channel: Arc::default(),
             command_format: Arc::default(),
         });
         Applier { view, seen: Mutex::default(), changed: Preemptible::new(changed) }

@@ -42,10 +42,10 @@ async fn send_batches<A>(mut requests: ProposeReceiver<A>, propose_channel: Prop
 fn reject<A>(request: Request<A>, why: Rejection) {
     match request {
         Request::Write { reply, .. } => respond(reply, Err(Failure::Rejected(why))),
-        Request::Query { reply, .. } => respond(reply, Err(Failure::Rejected(why))),
+        Request::ToLeader { reply, .. } => respond(reply, Err(Failure::Rejected(why))),
         Request::Read { reply } => respond(reply, Err(why)),
         Request::Batch(requests) => requests.into_iter().for_each(|request| reject(request, why)),
-        _ => unreachable!("only reads, writes and queries are batched"),
+        _ => unreachable!("only reads, writes and leader requests are batched"),
     }
 }
 

@@ -460,7 +460,8 @@ impl<S: StateMachine> Handle<S> {
         response.await.map_err(|_| Rejection::Stopping)
     }
 
-    /// Sends a read, a write or a query, which counts as in flight until the token is dropped.
+    /// Sends a read, a write or a leader request, which counts as in flight until the token is
+    /// dropped.
     ///
     /// A request that is alone skips the batcher, so a single client pays nothing for it.
     pub(crate) fn send_batched(&self, request: Request<S::Output>) -> Result<TaskTrackerToken, Rejection> {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 pub use raftkv_channels::Payload;
 use raftkv_channels::advisor::Advise;
-pub use raftkv_channels::queries::LeaderQuery;
+pub use raftkv_channels::leader_requests::LeaderRequest;
 use raftkv_channels::{Failure, Rejection, Request};
 use raftkv_cluster::health::{Delays, HealthReports};
 use raftkv_cluster::metrics::Metrics;
@@ -78,21 +78,22 @@ pub fn command_format<S: StateMachine>(handle: &Handle<S>) -> u32 {
     handle.view.command_format.load(Ordering::Relaxed)
 }
 
-/// Sends a query to the leader's service, and returns its response, or `None` if it gave none. This
-/// needs a leader and a quorum, but no disk. The service may get the query more than once.
+/// Sends a request to the leader's service, and returns its response, or `None` if it gave none.
+/// This needs a leader and a quorum, but no disk. The service may get the request more than once.
 ///
 /// # Errors
 ///
-/// After [`Failure::Rejected`], no service has seen the query. After [`Failure::Unknown`], one may.
-pub async fn query_leader<S: StateMachine>(handle: &Handle<S>, body: Bytes) -> Result<Option<Bytes>, Failure> {
+/// After [`Failure::Rejected`], no service has seen the request. After [`Failure::Unknown`], one
+/// may.
+pub async fn ask_leader<S: StateMachine>(handle: &Handle<S>, body: Bytes) -> Result<Option<Bytes>, Failure> {
     let (reply, response) = oneshot::channel();
-    let _in_flight = handle.send_batched(Request::Query { body, reply }).map_err(Failure::Rejected)?;
+    let _in_flight = handle.send_batched(Request::ToLeader { body, reply }).map_err(Failure::Rejected)?;
     response.await.ok().transpose()
 }
 
-/// Returns the queries that this member gets as the leader of `term`. Call it once per term.
-pub fn leader_queries<S: StateMachine>(handle: &Handle<S>, term: u64) -> mpsc::Receiver<LeaderQuery> {
-    handle.view.query_channel.open(term)
+/// Returns the requests that this member gets as the leader of `term`. Call it once per term.
+pub fn leader_requests<S: StateMachine>(handle: &Handle<S>, term: u64) -> mpsc::Receiver<LeaderRequest> {
+    handle.view.leader_channel.open(term)
 }
 
 /// Returns how far each member is behind the leader, or `None` if no leader responds.

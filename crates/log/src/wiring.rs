@@ -178,7 +178,7 @@ pub fn wire<S: StateMachine>(
         propose_channel: propose_receiver,
         has_watchers: handle.has_watchers.clone(),
         commit_channel: commit_sender,
-        query_channel: handle.view.query_channel.clone(),
+        leader_channel: handle.view.leader_channel.clone(),
         command_format: handle.view.command_format.clone(),
         rules,
         leadership,

@@ -19,7 +19,7 @@
 //! | module | job |
 //! |---|---|
 //! | `core` | raft and its `Ready`, and which message must wait for which disk write |
-//! | `requests` | the waiting `writes`, `reads` and `queries` |
+//! | `requests` | the waiting `writes`, `reads` and `leader_requests` |
 //! | `network` | outgoing messages, the validation of incoming ones, handshakes |
 //! | `disk` | appends in flight, free space, hung disks, reads of old entries |
 //! | `service` | the `commits` for the service, and whether it applies them |
@@ -45,11 +45,11 @@ pub mod formats;
 mod handlers;
 mod integrity;
 mod invariants;
+mod leader_requests;
 mod leadership;
 mod membership;
 mod network;
 mod node_io;
-mod queries;
 mod reads;
 mod recent_indexes;
 mod reconfiguration;
@@ -171,7 +171,7 @@ impl<A: Send + 'static> Node<A> {
             let Ok(request) = self.requests.channel.try_recv() else { break };
             self.on_request(request);
         }
-        self.requests.queries.forward_ready_responses(self.settings.id);
+        self.requests.leader_requests.forward_ready_responses(self.settings.id);
         Ok(())
     }
 }

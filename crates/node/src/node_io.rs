@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use raftkv_channels::advisor::Advisor;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::queries::QueryChannel;
+use raftkv_channels::leader_requests::LeaderChannel;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
 use raftkv_channels::{CommitSender, Leadership, ProposeReceiver};
@@ -35,7 +35,7 @@ pub struct NodeIo<A> {
     pub scrubber: Scrubber,
 
     pub commit_channel: CommitSender<A>,
-    pub query_channel: Arc<QueryChannel>,
+    pub leader_channel: Arc<LeaderChannel>,
     /// The newest command format that all members support. The node sets it.
     pub command_format: Arc<AtomicU32>,
     pub rules: Rules,

@@ -54,7 +54,7 @@ pub struct Reads {
     last_request: u64,
     /// The newest request whose response has arrived.
     last_answered: u64,
-    /// The request that the leader's queries wait for, or 0. See [`Reads::confirm_leadership`].
+    /// The request that confirms the leader requests, or 0. See [`Reads::confirm_leadership`].
     awaited: u64,
     /// The last request, unless the leader has changed since.
     sent: Option<SentRequest>,
@@ -123,10 +123,10 @@ impl Reads {
         request <= self.last_answered
     }
 
-    /// Returns the newest request that a read or a query waits for.
+    /// Returns the newest request that a read or a leader request waits for.
     fn newest_awaited(&self) -> Option<u64> {
-        let of_queries = (!self.is_answered(self.awaited)).then_some(self.awaited);
-        self.waiting.back().map(|newest| newest.request).max(of_queries)
+        let of_leader_requests = (!self.is_answered(self.awaited)).then_some(self.awaited);
+        self.waiting.back().map(|newest| newest.request).max(of_leader_requests)
     }
 
     /// Asks the leader for its commit index if reads wait for it.

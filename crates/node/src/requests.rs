@@ -5,7 +5,7 @@ use raftkv_channels::{ProposeReceiver, Rejection, Request};
 use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 
-use crate::queries::Queries;
+use crate::leader_requests::LeaderRequests;
 use crate::reads::Reads;
 use crate::timer::Tick;
 use crate::writes::backlog::UncommittedBacklog;
@@ -23,7 +23,7 @@ pub struct Requests<A> {
     pub proposals: Proposals<A>,
     pub backlog: UncommittedBacklog,
     pub reads: Reads,
-    pub queries: Queries,
+    pub leader_requests: LeaderRequests,
 }
 
 impl<A> Requests<A> {
@@ -32,7 +32,7 @@ impl<A> Requests<A> {
     pub async fn next(&mut self, own_id: MemberId) -> Option<Request<A>> {
         tokio::select! {
             biased;
-            () = self.queries.forward_response(own_id) => None,
+            () = self.leader_requests.forward_response(own_id) => None,
             () = self.proposals.group_commit.due() => None,
             () = self.reads.due() => None,
             Some(request) = self.channel.recv() => Some(request),
@@ -48,7 +48,7 @@ impl<A> Requests<A> {
     /// Moves the forwarded requests, and the leader's responses to them, to `messages`.
     pub fn take_messages(&mut self, messages: &mut Vec<Message>) {
         messages.append(&mut self.proposals.outbox);
-        messages.append(&mut self.queries.outbox);
+        messages.append(&mut self.leader_requests.outbox);
     }
 
     /// Repeats the requests to the leader, because they or their responses may be lost.
@@ -60,7 +60,7 @@ impl<A> Requests<A> {
     /// Repeats the requests with a new leader.
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
         self.proposals.leader_changed(leader);
-        self.queries.leader_changed();
+        self.leader_requests.leader_changed();
         if leader.is_some() {
             self.reads.leader_changed();
         }
@@ -69,7 +69,7 @@ impl<A> Requests<A> {
     /// Fails the requests that have reached their deadline. `why` is the reason for the writes that
     /// were never proposed.
     pub fn expire(&mut self, now: Tick, why: Rejection, metrics: &Metrics) {
-        self.queries.tick(now);
+        self.leader_requests.tick(now);
         self.proposals.expire(now, why);
         let reads = self.reads.expire(now);
         if reads > 0 {

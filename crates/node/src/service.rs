@@ -30,16 +30,16 @@ pub struct Service<A> {
 }
 
 impl<A> Service<A> {
-    /// Checks whether the service has advanced. `waiting_query` is the number of the oldest query
-    /// that it has not taken yet.
-    pub fn tick(&mut self, checks: &StateChecks, waiting_query: Option<u64>, table: &PeerTable) {
+    /// Checks whether the service has advanced. `waiting_request` is the number of the oldest
+    /// leader request that it has not taken yet.
+    pub fn tick(&mut self, checks: &StateChecks, waiting_request: Option<u64>, table: &PeerTable) {
         // The commit channel counts only whole batches, which may be long.
         let applied = checks.applied().max(self.commits.applied());
         self.hung.tick(ServiceProgress {
             pulses: checks.pulses.load(Ordering::Relaxed),
             applied,
             has_entries: applied < self.commits.published() && !self.commits.is_loading(),
-            waiting_query,
+            waiting_request,
             is_behind: table.highest_applied() > applied,
         });
     }

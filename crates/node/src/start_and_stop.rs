@@ -16,12 +16,12 @@ use crate::disk::durable_log::DurableLog;
 use crate::disk::fetcher::Fetcher;
 use crate::disk::hung_disk::HungDisk;
 use crate::integrity::Integrity;
+use crate::leader_requests::LeaderRequests;
 use crate::leadership::election::Election;
 use crate::leadership::succession::Succession;
 use crate::membership::peer_table::PeerTable;
 use crate::membership::trends::Trends;
 use crate::network::Network;
-use crate::queries::Queries;
 use crate::reads::Reads;
 use crate::reconfiguration::changes::Changes;
 use crate::replay::Replayed;
@@ -63,7 +63,7 @@ impl<A: Send + 'static> Node<A> {
             proposals: Proposals::new(id, boot, limits, io.rules, io.clock.clone(), metrics.clone()),
             backlog: UncommittedBacklog::new(request_ticks),
             reads: Reads::new(id, boot, election_ticks),
-            queries: Queries::new(boot, election_ticks, io.query_channel),
+            leader_requests: LeaderRequests::new(boot, election_ticks, io.leader_channel),
         };
         let network = Network {
             peers: io.peers,
@@ -75,8 +75,8 @@ impl<A: Send + 'static> Node<A> {
             connected_voters: 0,
             foreign_members: Vec::new(),
             // Only unapplied entries make it necessary to reset the transport's members later. A
-            // needless reset would harm a joining member: it has the current URLs from a peer, while
-            // its own log only has the initial members' original URLs.
+            // needless reset would harm a joining member: it has the current URLs from a peer,
+            // while its own log only has the initial members' original URLs.
             last_index_at_start: (core.last_index() > applied).then(|| core.last_index()),
         };
         let disk = Disk {

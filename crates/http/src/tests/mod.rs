@@ -227,7 +227,7 @@ impl Node {
                     .publish(vec![Commit::Apply { position: LogPosition { index, term: 3 }, payload, replies }])
                     .unwrap();
             }
-            (Request::Query { .. }, _) => panic!("this log has no format that opens leases"),
+            (Request::ToLeader { .. }, _) => panic!("this log has no format that opens leases"),
             (Request::Read { reply }, _) => {
                 self.commits.publish(vec![Commit::Barrier { replies: vec![reply] }]).unwrap();
             }

@@ -1,8 +1,8 @@
 //! Detects a hung service, whose thread is stuck in a deadlock or a blocking call while the node
 //! runs on.
 //!
-//! A service *advances* if its pulse continues, and it takes the entries and the queries that
-//! wait. The pulse shows that an idle service still runs its timers and can read its state.
+//! A service *advances* if its pulse continues, and it takes the entries and the leader requests
+//! that wait. The pulse shows that an idle service still runs its timers and can read its state.
 //!
 //! A long command stops a service too, but does so on all members. So the rule is that of a
 //! [hung disk](crate::disk::hung_disk). A service that does not advance counts as hung in two
@@ -31,8 +31,8 @@ pub struct ServiceProgress {
     /// Whether an entry waits to be applied. Entries behind a snapshot do not count, because a
     /// snapshot may take minutes to load.
     pub has_entries: bool,
-    /// The number of the oldest query that waits. Another task than the applier serves the queries.
-    pub waiting_query: Option<u64>,
+    /// The number of the oldest leader request that waits. Another task than the applier serves it.
+    pub waiting_request: Option<u64>,
     /// Whether another member has applied an entry that this one has not.
     pub is_behind: bool,
 }
@@ -85,8 +85,8 @@ impl HungService {
         let was_hung = self.hangs();
         let last = self.wait.last;
         let takes_entries = progress.applied > last.applied || !progress.has_entries;
-        let takes_queries = progress.waiting_query.is_none() || progress.waiting_query != last.waiting_query;
-        if progress.pulses > last.pulses && takes_entries && takes_queries {
+        let takes_requests = progress.waiting_request.is_none() || progress.waiting_request != last.waiting_request;
+        if progress.pulses > last.pulses && takes_entries && takes_requests {
             self.wait = Wait { last: progress, ..Wait::default() };
         } else {
             self.wait.ticks += 1;
@@ -142,9 +142,9 @@ mod tests {
     }
 
     #[test]
-    fn service_that_takes_no_queries_hangs() {
-        assert_eq!(first_ticks(|now| ServiceProgress { waiting_query: Some(now), ..idle(now) }), [None; 3]);
-        let stuck = |now| ServiceProgress { waiting_query: Some(7), ..idle(now) };
+    fn service_that_takes_no_requests_hangs() {
+        assert_eq!(first_ticks(|now| ServiceProgress { waiting_request: Some(now), ..idle(now) }), [None; 3]);
+        let stuck = |now| ServiceProgress { waiting_request: Some(7), ..idle(now) };
         assert_eq!(first_ticks(stuck), [Some(30), Some(40), Some(40)]);
     }
 

@@ -1,26 +1,28 @@
-//! The messages with which a follower forwards writes and queries, and the leader responds. Unlike
-//! raft's messages, they never wait for a disk, so a follower also reports a late disk this way.
+//! The messages with which a follower forwards writes and leader requests, and the leader responds.
+//! Unlike raft's messages, they never wait for a disk, so a follower also reports a late disk this
+//! way.
 //!
 //! They share the streams of raft's messages. So a link that stalls the writes of a follower also
 //! stalls its heartbeat responses, and a leader that loses a quorum this way steps down.
 //!
 //! All have the type `MsgPropose`, but raft never sees them. `index` is the number of the batch or
-//! of the query, and `log_term` is the kind of the message.
+//! of the leader request, and `log_term` is the kind of the message.
 //!
 //! ```text
 //! 0  writes           an entry for each write: `context` is its request ID, `data` its command;
 //!                     `commit` is the time until the first one times out, in milliseconds, or 0
 //! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection;
 //!                     `commit` is the `Admission`
-//! 1  query            `context` is the body
-//! 2  query response   `term` is the leader's; `context` is the body, unless `reject` is set
+//! 1  leader request   `context` is the body
+//! 2  its response     `term` is the leader's; `context` is the body, unless `reject` is set
 //! 3  late disk        no other fields
 //! 4  receipt          `index` is the last one received; `commit` is the disk's fixed latency in
 //!                     milliseconds, and `reject_hint` its bandwidth in bytes per second
 //! ```
 //!
-//! Version 0.4 does not know queries. The store sends them only about open leases, which exist only
-//! after the last member of that version is gone. Versions before 0.6 ignore kinds 3 and 4.
+//! Version 0.4 does not know leader requests. The store sends them only about open leases, which
+//! exist only after the last member of that version is gone. Versions before 0.6 ignore kinds 3 and
+//! 4.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -30,12 +32,12 @@ use raftkv_cluster::MemberId;
 use super::call::to_json;
 
 const WRITES: u64 = 0;
-const QUERY: u64 = 1;
-const QUERY_RESPONSE: u64 = 2;
+const LEADER_REQUEST: u64 = 1;
+const LEADER_RESPONSE: u64 = 2;
 const LATE_DISK: u64 = 3;
 const RECEIPT: u64 = 4;
 
-/// A message about a batch of forwarded writes, a query, or the sender's disk.
+/// A message about a batch of forwarded writes, a leader request, or the sender's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
@@ -43,9 +45,9 @@ pub enum Forward {
     /// Lists the rejected writes of a batch, in its order. The leader has appended the others.
     Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission },
     /// Asks the leader's service.
-    Query { number: u64, body: Bytes },
+    LeaderRequest { number: u64, body: Bytes },
     /// Has the response of the service, if it gave one, and the term in which the sender led.
-    QueryResponse { number: u64, term: u64, body: Option<Bytes> },
+    LeaderResponse { number: u64, term: u64, body: Option<Bytes> },
     /// Says that the sender's current write has exceeded an election timeout. Each tick repeats it.
     LateDisk,
     /// Says how much of the log has arrived, before a late disk has stored it.
@@ -92,11 +94,13 @@ impl Forward {
             Forward::Response { batch, rejected, admission } => {
                 Message { index: batch, context: to_json(&rejected), commit: admission as u64, ..message }
             }
-            Forward::Query { number, body } => Message { log_term: QUERY, index: number, context: body, ..message },
-            Forward::QueryResponse { number, term, body } => {
+            Forward::LeaderRequest { number, body } => {
+                Message { log_term: LEADER_REQUEST, index: number, context: body, ..message }
+            }
+            Forward::LeaderResponse { number, term, body } => {
                 let reject = body.is_none();
                 let context = body.unwrap_or_default();
-                Message { log_term: QUERY_RESPONSE, index: number, term, reject, context, ..message }
+                Message { log_term: LEADER_RESPONSE, index: number, term, reject, context, ..message }
             }
             Forward::LateDisk => Message { log_term: LATE_DISK, ..message },
             Forward::Receipt(Receipt { index, disk }) => Message {
@@ -118,9 +122,9 @@ impl Forward {
         let body = || Bytes::copy_from_slice(&message.context);
         match message.log_term {
             WRITES => Forward::read_writes(message),
-            QUERY => Some(Forward::Query { number, body: body() }),
-            QUERY_RESPONSE => {
-                Some(Forward::QueryResponse { number, term: message.term, body: (!message.reject).then(body) })
+            LEADER_REQUEST => Some(Forward::LeaderRequest { number, body: body() }),
+            LEADER_RESPONSE => {
+                Some(Forward::LeaderResponse { number, term: message.term, body: (!message.reject).then(body) })
             }
             LATE_DISK => Some(Forward::LateDisk),
             RECEIPT => {
@@ -197,15 +201,15 @@ mod tests {
         let base = Message { msg_type: MessageType::MsgPropose, from: 1, to: 2, index: 7, ..Message::default() };
         for (forward, message) in [
             (
-                Forward::Query { number: 7, body: "q".into() },
+                Forward::LeaderRequest { number: 7, body: "q".into() },
                 Message { log_term: 1, context: "q".into(), ..base.clone() },
             ),
             (
-                Forward::QueryResponse { number: 7, term: 3, body: Some("r".into()) },
+                Forward::LeaderResponse { number: 7, term: 3, body: Some("r".into()) },
                 Message { log_term: 2, term: 3, context: "r".into(), ..base.clone() },
             ),
             (
-                Forward::QueryResponse { number: 7, term: 3, body: None },
+                Forward::LeaderResponse { number: 7, term: 3, body: None },
                 Message { log_term: 2, term: 3, reject: true, ..base.clone() },
             ),
             (Forward::LateDisk, Message { log_term: 3, index: 0, ..base.clone() }),

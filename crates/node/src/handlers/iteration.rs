@@ -40,7 +40,7 @@ impl<A: Send + 'static> Node<A> {
         Ok(has_cluster_changed || has_waiting_reads)
     }
 
-    /// Passes the waiting writes, membership changes, queries and reads to raft, or to the leader.
+    /// Passes the waiting requests and membership changes to raft, or to the leader.
     fn propose(&mut self) {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
@@ -68,7 +68,7 @@ impl<A: Send + 'static> Node<A> {
                 now,
             );
         }
-        self.requests.queries.send(&self.core, &mut self.requests.reads, now);
+        self.requests.leader_requests.send(&self.core, &mut self.requests.reads, now);
         // Reads wait for the cluster ID, because a reader may need it.
         if self.members.cluster_id().is_some() {
             self.requests.reads.request_index(&mut self.core, now);
@@ -208,8 +208,8 @@ impl<A: Send + 'static> Node<A> {
         self.requests.proposals.retry_now();
     }
 
-    /// Releases the reads whose index is among the commits so far, and the confirmed queries.
-    /// `reads` are the new responses to read-index requests.
+    /// Releases the reads whose index is among the commits so far, and the confirmed leader
+    /// requests. `reads` are the new responses to read-index requests.
     ///
     /// Returns whether other reads have waited for these responses to make their own request.
     fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
@@ -229,7 +229,7 @@ impl<A: Send + 'static> Node<A> {
             replies.push(reply);
         }
         self.service.commits.release_reads(replies);
-        self.requests.queries.release(&self.core, &self.requests.reads, self.service.commits.applied());
+        self.requests.leader_requests.release(&self.core, &self.requests.reads, self.service.commits.applied());
         has_responses && self.requests.reads.need_request(self.now)
     }
 

@@ -179,15 +179,15 @@ impl<A: Send + 'static> Node<A> {
                 self.requests.proposals.on_response(batch, rejected, admission, self.now)
             }
             Some(Forward::Receipt(receipt)) => self.requests.proposals.paths.on_receipt(from, receipt),
-            Some(Forward::Query { number, body }) => {
-                // A change of leader drops the earlier queries, so it must be noted first.
+            Some(Forward::LeaderRequest { number, body }) => {
+                // A change of leader drops the earlier leader requests, so it must be noted first.
                 self.note_leadership();
                 if self.member_rejection().is_none() {
-                    self.requests.queries.on_query(from, number, body, &self.core, &mut self.requests.reads);
+                    self.requests.leader_requests.on_request(from, number, body, &self.core, &mut self.requests.reads);
                 }
             }
-            Some(Forward::QueryResponse { number, term, body }) => {
-                self.requests.queries.on_response(from, number, term, body, &self.core);
+            Some(Forward::LeaderResponse { number, term, body }) => {
+                self.requests.leader_requests.on_response(from, number, term, body, &self.core);
             }
             Some(Forward::LateDisk) => self.network.table.note_late_disk(from, self.now),
             None => self.count_rejected("forwarded command"),

@@ -25,9 +25,9 @@ impl<A: Send + 'static> Node<A> {
                 Some(rejection) => channel::respond(reply, Err(rejection)),
                 None => self.requests.reads.accept(reply, deadline),
             },
-            Request::Query { body, reply } => match self.member_rejection() {
+            Request::ToLeader { body, reply } => match self.member_rejection() {
                 Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
-                None => self.requests.queries.accept(body, reply, deadline),
+                None => self.requests.leader_requests.accept(body, reply, deadline),
             },
             Request::Batch(requests) => {
                 for request in requests {
@@ -98,7 +98,7 @@ impl<A: Send + 'static> Node<A> {
         self.write_rejection(|| Space::Frees).or((!is_leader).then_some(Rejection::NoLeader))
     }
 
-    /// Returns why this member currently rejects all reads, writes and queries, if it does.
+    /// Returns why this member currently rejects all reads, writes and leader requests, if it does.
     pub(crate) fn member_rejection(&self) -> Option<Rejection> {
         if self.stop_by.is_some() {
             Some(Rejection::Stopping)

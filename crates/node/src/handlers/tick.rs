@@ -65,7 +65,11 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn observe_service(&mut self) {
-        self.service.tick(&self.integrity.checks, self.requests.queries.service.oldest_waiting(), &self.network.table);
+        self.service.tick(
+            &self.integrity.checks,
+            self.requests.leader_requests.service.oldest_waiting(),
+            &self.network.table,
+        );
         self.network.table.note_hung_service(self.service.hung.should_not_lead());
         // This member must still campaign in the end, because it may have the only up-to-date log.
         self.core.delay_campaigns(self.settings.is_last_resort || self.service.hung.is_late());

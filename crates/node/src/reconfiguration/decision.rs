@@ -184,7 +184,8 @@ impl Members {
             if request.directory.is_none() {
                 return Ok(Decision::AlreadyApplied(listed));
             }
-            // The listed member starts for the first time. It gets a voter's ID only if it asks for it.
+            // The listed member starts for the first time. It gets a voter's ID only if it asks for
+            // it.
             if listed == request.id || !configuration.voters.contains(&listed) {
                 chosen.id = listed;
             }

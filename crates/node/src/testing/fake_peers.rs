@@ -156,7 +156,9 @@ impl FakePeers {
                 self.forwarded.send(Forwarded::Writes(writes, reply)).ok();
             }
             Forward::Response { rejected, .. } => self.state().rejected = Some(rejected),
-            Forward::Query { .. } | Forward::QueryResponse { .. } => panic!("these tests send no queries"),
+            Forward::LeaderRequest { .. } | Forward::LeaderResponse { .. } => {
+                panic!("these tests send no leader requests")
+            }
             Forward::LateDisk | Forward::Receipt(_) => {}
         }
     }

@@ -16,7 +16,7 @@ pub const STREAM_SILENCE_MAX: Duration = Duration::from_millis(100);
 /// One of the two streams. Its value is an index into arrays with an element for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamKind {
-    /// Heartbeats, votes, reads, queries and all responses.
+    /// Heartbeats, votes, reads, leader requests and all responses.
     Control,
     /// Appends and forwarded writes.
     Entries,

@@ -16,7 +16,7 @@ use crate::protocol::rejection::RequestError;
 #[derive(Default)]
 pub struct KnownPeers {
     known: Mutex<Known>,
-    /// Held while querying the node, so that concurrent connections share one query.
+    /// Held while asking the node, so that concurrent connections share one response.
     asking: tokio::sync::Mutex<()>,
 }
 

@@ -520,8 +520,8 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
     let forwards = [
         Forward::Writes { batch: 1, writes: vec![(request, "command".into())], timeout_millis: 5000 },
-        Forward::Query { number: 1, body: "query".into() },
-        Forward::QueryResponse { number: 1, term: 2, body: Some("response".into()) },
+        Forward::LeaderRequest { number: 1, body: "request".into() },
+        Forward::LeaderResponse { number: 1, term: 2, body: Some("response".into()) },
         Forward::Response {
             batch: 1,
             rejected: vec![(request, Rejection::NotUnderstood { member: MemberId(3) })],

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::{self, LeaderQuery};
+use raftkv_log::internal::{self, LeaderRequest};
 use raftkv_log::{Failure, Handle};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -51,7 +51,7 @@ impl LeaseQuery<'_> {
     /// Sends the query to the leader, and returns its response for each lease.
     pub async fn send(&self, log: &Handle<Store>) -> Result<Vec<Option<u64>>, Failure> {
         let (LeaseQuery::Renew { leases, .. } | LeaseQuery::TimeLeft { leases }) = self;
-        let response = internal::query_leader(log, to_bytes(self)).await?;
+        let response = internal::ask_leader(log, to_bytes(self)).await?;
         let millis = response.and_then(|response| from_bytes::<Vec<Option<u64>>>(&response));
         Ok(millis.filter(|millis| millis.len() == leases.len()).unwrap_or_else(|| vec![None; leases.len()]))
     }
@@ -60,7 +60,7 @@ impl LeaseQuery<'_> {
 /// Runs while this member is the leader of `term`.
 pub async fn run(log: &Handle<Store>, term: u64) {
     let leader = Leader { log, term, open: Mutex::default() };
-    tokio::join!(leader.serve(internal::leader_queries(log, term)), leader.close_leases());
+    tokio::join!(leader.serve(internal::leader_requests(log, term)), leader.close_leases());
 }
 
 struct Leader<'a> {
@@ -70,9 +70,9 @@ struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    async fn serve(&self, mut queries: mpsc::Receiver<LeaderQuery>) {
+    async fn serve(&self, mut queries: mpsc::Receiver<LeaderRequest>) {
         let mut unapplied = Unapplied::default();
-        while let Some(LeaderQuery { body, unapplied: entries, reply }) = queries.recv().await {
+        while let Some(LeaderRequest { body, unapplied: entries, reply }) = queries.recv().await {
             unapplied.extend(&entries, self.log.read_stale(|store| store.summary().applied));
             let Some(query) = from_bytes(&body) else {
                 debug!("declining a query that this version does not know");
@@ -104,7 +104,7 @@ impl Leader<'_> {
     /// Sends an empty query the way that a renewal takes.
     async fn probe(&self) {
         let query = to_bytes(&LeaseQuery::TimeLeft { leases: Vec::new() });
-        let outcome = internal::query_leader(self.log, query).await;
+        let outcome = internal::ask_leader(self.log, query).await;
         if !matches!(outcome, Ok(Some(_))) {
             debug!(?outcome, "the leader cannot serve renewals; retrying");
             sleep(RETRY_DELAY).await;

@@ -1,4 +1,4 @@
-//! Member 1 serves queries as the leader, or sends them as a follower.
+//! Member 1 serves requests as the leader, or sends them as a follower.
 
 use raft::eraftpb::MessageType;
 use raftkv_channels::{Payload, RequestId};
@@ -13,21 +13,25 @@ type Response = oneshot::Receiver<Result<Bytes, Failure>>;
 struct Member {
     core: Core,
     reads: Reads,
-    queries: Queries,
+    leader_requests: LeaderRequests,
 }
 
 impl Member {
     fn new(core: Core) -> Self {
-        Member { core, reads: Reads::new(MemberId(1), 7, 10), queries: Queries::new(100, 10, Arc::default()) }
+        Member {
+            core,
+            reads: Reads::new(MemberId(1), 7, 10),
+            leader_requests: LeaderRequests::new(100, 10, Arc::default()),
+        }
     }
 
-    /// Returns a leader, and the queries that its service gets.
-    fn leader(voters: &[u64]) -> (Self, mpsc::Receiver<LeaderQuery>) {
+    /// Returns a leader, and the requests that its service gets.
+    fn leader(voters: &[u64]) -> (Self, mpsc::Receiver<LeaderRequest>) {
         let mut core = new_core(voters, &[]);
         core.campaign();
         settle(&mut core, voters);
         let leader = Member::new(core);
-        let service = leader.queries.service.open(leader.core.status().term);
+        let service = leader.leader_requests.service.open(leader.core.status().term);
         (leader, service)
     }
 
@@ -40,18 +44,18 @@ impl Member {
 
     fn ask(&mut self) -> Response {
         let (reply, response) = oneshot::channel();
-        self.queries.accept("query".into(), reply, Tick(50));
+        self.leader_requests.accept("request".into(), reply, Tick(50));
         response
     }
 
     /// Runs the steps of an iteration, but completes no disk write. Returns the messages.
     fn iterate(&mut self, now: Tick) -> Vec<Message> {
-        self.queries.send(&self.core, &mut self.reads, now);
+        self.leader_requests.send(&self.core, &mut self.reads, now);
         self.reads.request_index(&mut self.core, now);
         let mut effects = self.core.handle_ready();
         self.reads.release(effects.reads, 0);
-        self.queries.release(&self.core, &self.reads, self.core.durable_index());
-        effects.messages.append(&mut self.queries.outbox);
+        self.leader_requests.release(&self.core, &self.reads, self.core.durable_index());
+        effects.messages.append(&mut self.leader_requests.outbox);
         effects.messages
     }
 
@@ -66,10 +70,10 @@ impl Member {
     }
 
     fn receive(&mut self, from: u64) {
-        self.queries.on_query(MemberId(from), 1, "query".into(), &self.core, &mut self.reads);
+        self.leader_requests.on_request(MemberId(from), 1, "request".into(), &self.core, &mut self.reads);
     }
 
-    /// Returns the receivers of the queries that an iteration sends.
+    /// Returns the receivers of the requests that an iteration sends.
     fn sent_to(&mut self, now: Tick) -> Vec<u64> {
         let messages = self.iterate(now).into_iter();
         messages.filter(|message| message.msg_type == MessageType::MsgPropose).map(|message| message.to).collect()
@@ -77,7 +81,7 @@ impl Member {
 }
 
 #[tokio::test]
-async fn query_waits_for_a_quorum_unless_sender_is_one() {
+async fn request_waits_for_a_quorum_unless_sender_is_one() {
     for (voters, from, needs_heartbeats) in
         [(&[1, 2, 3][..], 1, true), (&[1, 2, 3], 2, false), (&[1, 2, 3, 4, 5], 2, true)]
     {
@@ -91,7 +95,7 @@ async fn query_waits_for_a_quorum_unless_sender_is_one() {
         assert_eq!(service.is_empty(), needs_heartbeats, "from {from} of {voters:?}");
         leader.exchange(&heartbeats);
         leader.iterate(Tick(0));
-        assert_eq!(service.try_recv().unwrap().body, "query");
+        assert_eq!(service.try_recv().unwrap().body, "request");
     }
 }
 
@@ -113,12 +117,12 @@ async fn service_gets_each_unapplied_entry_once() {
 }
 
 #[tokio::test]
-async fn deposed_leader_sends_its_query_to_the_new_one() {
+async fn deposed_leader_sends_its_request_to_the_new_one() {
     let (mut leader, service) = Member::leader(&[1, 2, 3]);
     let _response = leader.ask();
     leader.iterate(Tick(0));
     leader.core.step(forge_heartbeat(MemberId(3), MemberId(1), 9));
-    leader.queries.leader_changed();
+    leader.leader_requests.leader_changed();
     assert_eq!(leader.sent_to(Tick(0)), [3]);
     assert!(service.is_empty());
 }
@@ -129,32 +133,32 @@ async fn follower_ignores_response_of_an_older_term() {
     let mut response = follower.ask();
     assert_eq!(follower.sent_to(Tick(0)), [2]);
     follower.core.step(forge_heartbeat(MemberId(2), MemberId(1), 7));
-    follower.queries.on_response(MemberId(2), 101, 5, Some("old".into()), &follower.core);
+    follower.leader_requests.on_response(MemberId(2), 101, 5, Some("old".into()), &follower.core);
     assert_eq!(response.try_recv(), Err(TryRecvError::Empty));
-    follower.queries.on_response(MemberId(2), 101, 7, Some("new".into()), &follower.core);
+    follower.leader_requests.on_response(MemberId(2), 101, 7, Some("new".into()), &follower.core);
     assert_eq!(response.try_recv(), Ok(Ok("new".into())));
 }
 
 #[tokio::test]
-async fn lost_query_is_repeated_until_its_deadline() {
+async fn lost_request_is_repeated_until_its_deadline() {
     let mut follower = Member::follower();
     let mut response = follower.ask();
     for now in (0..50).map(Tick) {
-        follower.queries.tick(now);
+        follower.leader_requests.tick(now);
         assert_eq!(follower.sent_to(now).len(), usize::from(now.0 % 10 == 0), "tick {now}");
     }
     assert_eq!(response.try_recv(), Err(TryRecvError::Empty));
-    follower.queries.tick(Tick(50));
+    follower.leader_requests.tick(Tick(50));
     assert_eq!(response.try_recv(), Ok(Err(Failure::Unknown)));
 }
 
 #[tokio::test]
-async fn query_waits_for_a_leader_until_its_deadline() {
+async fn request_waits_for_a_leader_until_its_deadline() {
     let mut alone = Member::new(new_core(&[1, 2, 3], &[]));
     let mut response = alone.ask();
-    alone.queries.tick(Tick(49));
+    alone.leader_requests.tick(Tick(49));
     alone.iterate(Tick(49));
     assert_eq!(response.try_recv(), Err(TryRecvError::Empty));
-    alone.queries.tick(Tick(50));
+    alone.leader_requests.tick(Tick(50));
     assert_eq!(response.try_recv(), Ok(Err(Failure::Rejected(Rejection::NoLeader))));
 }

@@ -1,6 +1,6 @@
-//! Queries to the leader's service: requests that need a leader and a quorum, but no disk.
+//! *Leader requests*, which the leader's service answers. They need a quorum, but no disk.
 //!
-//! The store renews leases this way. Queries and responses are opaque bytes to the node.
+//! The store renews leases this way. Requests and responses are opaque bytes to the node.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -8,54 +8,54 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{Failure, Payload};
 
-/// Queries that wait for the service. The node drops the replies of further ones.
+/// Requests that wait for the service. The node drops the replies of further ones.
 const QUEUED_MAX: usize = 4096;
 
 /// Carries the service's response. Dropping it tells the client that the leader has none.
-pub type QueryReply = oneshot::Sender<Result<Bytes, Failure>>;
+pub type LeaderReply = oneshot::Sender<Result<Bytes, Failure>>;
 
-/// A query that the leader's service may answer. No later leader existed when it was sent.
+/// A request that the leader's service may answer. No later leader existed when it was sent.
 #[derive(Debug)]
-pub struct LeaderQuery {
+pub struct LeaderRequest {
     pub body: Bytes,
     /// The committed entries that the service may not have applied yet, with their indexes. Each
-    /// entry comes only once per term, with the first query that must take it into account.
+    /// entry comes only once per term, with the first request that must take it into account.
     ///
     /// The leader applies an entry only after its own fsync, so waiting for it would need a disk.
     pub unapplied: Vec<(u64, Payload)>,
-    pub reply: QueryReply,
+    pub reply: LeaderReply,
 }
 
 /// The channel from the leader's node to its service. Each term has a new one.
 #[derive(Debug, Default)]
-pub struct QueryChannel(Mutex<Option<TermChannel>>);
+pub struct LeaderChannel(Mutex<Option<TermChannel>>);
 
 #[derive(Debug)]
 struct TermChannel {
     term: u64,
-    sender: mpsc::Sender<LeaderQuery>,
+    sender: mpsc::Sender<LeaderRequest>,
     sent: u64,
 }
 
-impl QueryChannel {
-    /// Returns the queries that this member gets as the leader of `term`. Call it once per term.
-    pub fn open(&self, term: u64) -> mpsc::Receiver<LeaderQuery> {
+impl LeaderChannel {
+    /// Returns the requests that this member gets as the leader of `term`. Call it once per term.
+    pub fn open(&self, term: u64) -> mpsc::Receiver<LeaderRequest> {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         *self.0.lock() = Some(TermChannel { term, sender, sent: 0 });
         receiver
     }
 
-    /// Passes a query to the service. Drops it and returns false if the channel of `term` is not
+    /// Passes a request to the service. Drops it and returns false if the channel of `term` is not
     /// open, or is full.
-    pub fn send(&self, term: u64, query: LeaderQuery) -> bool {
+    pub fn send(&self, term: u64, request: LeaderRequest) -> bool {
         let mut channel = self.0.lock();
         let Some(channel) = channel.as_mut().filter(|channel| channel.term == term) else { return false };
-        let is_sent = channel.sender.try_send(query).is_ok();
+        let is_sent = channel.sender.try_send(request).is_ok();
         channel.sent += u64::from(is_sent);
         is_sent
     }
 
-    /// Returns the number of the oldest query that the service has not taken yet, if there is one.
+    /// Returns the number of the oldest request that the service has not taken yet.
     pub fn oldest_waiting(&self) -> Option<u64> {
         let channel = self.0.lock();
         let channel = channel.as_ref().filter(|channel| !channel.sender.is_closed())?;
@@ -69,13 +69,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn query_waits_until_the_terms_service_takes_it() {
-        let query = || LeaderQuery { body: Bytes::new(), unapplied: Vec::new(), reply: oneshot::channel().0 };
-        let channel = QueryChannel::default();
+    fn request_waits_until_the_terms_service_takes_it() {
+        let request = || LeaderRequest { body: Bytes::new(), unapplied: Vec::new(), reply: oneshot::channel().0 };
+        let channel = LeaderChannel::default();
         let mut service = channel.open(2);
-        assert!(!channel.send(3, query()));
+        assert!(!channel.send(3, request()));
         assert_eq!(channel.oldest_waiting(), None);
-        assert!(channel.send(2, query()) && channel.send(2, query()));
+        assert!(channel.send(2, request()) && channel.send(2, request()));
         assert_eq!(channel.oldest_waiting(), Some(0));
         service.try_recv().unwrap();
         assert_eq!(channel.oldest_waiting(), Some(1));
