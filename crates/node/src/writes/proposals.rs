@@ -7,14 +7,12 @@
 //! The leader's response only says whether it has appended a write. The client gets its result when
 //! its own member applies the entry.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::mem;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
-use raftkv_base::rare_paths::count_reached;
 use raftkv_channels as channel;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::{Failure, Payload, Rejection, RequestId, WriteReply};
@@ -22,6 +20,7 @@ use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 use raftkv_transport::Peers;
 
+use super::forwards::Forwards;
 use super::group_commit::GroupCommit;
 use super::path::Paths;
 use super::pending::{Expired, Pending, Proposed};
@@ -68,13 +67,7 @@ pub struct Proposals<A> {
     pub group_commit: GroupCommit,
     /// The messages for this iteration to send: forwarded batches, or the leader's responses.
     pub outbox: Vec<Message>,
-    /// The batches in flight to the leader, by number.
-    forwards: BTreeMap<u64, Vec<Proposed>>,
-    /// The large batches that a leader of 0.5 has appended, each with its last write. That version
-    /// has no window, so they stay in this member's until they are committed.
-    uncommitted_forwards: VecDeque<(u64, RequestId)>,
-    /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
-    last_batch: u64,
+    forwards: Forwards,
     /// Whether the leader's last response reported a hung disk. Writes that time out are then
     /// rejected with that reason.
     leader_hangs: bool,
@@ -115,9 +108,7 @@ impl<A> Proposals<A> {
             pending: Pending::new(id, boot),
             group_commit: GroupCommit::default(),
             outbox: Vec::new(),
-            forwards: BTreeMap::new(),
-            uncommitted_forwards: VecDeque::new(),
-            last_batch: boot,
+            forwards: Forwards::new(boot),
             leader_hangs: false,
             timed_out_at: None,
             shedding_since: None,
@@ -287,15 +278,12 @@ impl<A> Proposals<A> {
     }
 
     fn forward(&mut self, writes: Vec<Proposed>, class: Class, leader: MemberId, now: Tick) {
-        self.last_batch += 1;
-        self.window.send(self.last_batch, class, size_of_writes(&writes));
+        let batch = self.forwards.send(writes.clone(), class, &mut self.window);
         let deadline = self.pending.deadline(writes[0].0).expect("the write is pending");
         // The leader counts from the arrival of the batch, and takes 0 for unknown.
         let timeout = duration(deadline - now, self.limits.tick).saturating_sub(self.window.target_latency());
         let timeout_millis = timeout.as_millis().max(1) as u64;
-        let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone(), timeout_millis };
-        self.outbox.push(forward.into_message(self.id, leader));
-        self.forwards.insert(self.last_batch, writes);
+        self.outbox.push(Forward::Writes { batch, writes, timeout_millis }.into_message(self.id, leader));
     }
 
     /// Passes the writes that the rules keep out of the log to `reject`.
@@ -371,10 +359,10 @@ impl<A> Proposals<A> {
 
     /// Handles the leader's response to a forwarded batch.
     pub fn on_response(&mut self, batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission, now: Tick) {
-        let Some(writes) = self.forwards.remove(&batch) else { return };
+        let Some(writes) = self.forwards.take(batch) else { return };
         let (last, command) = writes.last().expect("a batch has a write");
         if admission == Admission::NoWindow && rejected.is_empty() && Class::of(command, self.rules).is_large() {
-            self.uncommitted_forwards.push_back((batch, *last));
+            self.forwards.await_commit(batch, *last);
         } else {
             self.window.on_finished(batch..=batch);
         }
@@ -398,18 +386,13 @@ impl<A> Proposals<A> {
     /// The outbox to the leader must be empty. Otherwise each timeout would add another window of
     /// writes to it, and these would reach the log minutes later.
     pub fn forget_ended_forwards(&mut self) {
-        let is_over = |writes: &[Proposed]| writes.iter().all(|(request, _)| self.pending.deadline(*request).is_none());
-        for (batch, _) in self.forwards.extract_if(.., |_, writes| is_over(writes)) {
-            self.window.forget(batch..=batch);
-        }
+        self.forwards.forget_ended(&self.pending, &mut self.window);
     }
 
     /// Retries the batches in flight, because they or their responses may be lost.
     pub fn retry_forwards(&mut self, now: Tick) {
-        for (batch, writes) in mem::take(&mut self.forwards).into_iter().rev() {
-            count_reached("node: forwarded writes have an unknown outcome");
-            self.window.forget(batch..=batch);
-            self.pending.lost(&writes);
+        let had_batches = self.forwards.retry(&mut self.pending, &mut self.window);
+        if had_batches {
             self.not_before = now + 1;
         }
     }
@@ -440,18 +423,13 @@ impl<A> Proposals<A> {
 
     /// Tells group commit and the window how far the log is committed.
     pub fn note_committed(&mut self) {
-        let has_ended = |(_, last): &mut (u64, RequestId)| self.pending.deadline(*last).is_none();
-        while let Some((batch, _)) = self.uncommitted_forwards.pop_front_if(has_ended) {
-            self.window.on_finished(batch..=batch);
-        }
+        self.forwards.note_committed(&self.pending, &mut self.window);
         self.group_commit.committed(self.pending.oldest());
     }
 
     /// Retries all pending writes with a new leader, which may lack what the previous one accepted.
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
-        // The previous leader may never respond, so the outcome of its batches is unknown.
-        self.forwards.clear();
-        self.uncommitted_forwards.clear();
+        self.forwards.leader_changed();
         self.reject_forwarded(Rejection::NoLeader);
         // The previous leader's latency and bandwidth do not apply to the next.
         self.window.reset();
@@ -677,7 +655,7 @@ mod tests {
         let batches = forward(&mut proposals, Tick(0));
         assert!(batches.len() > 1, "the window has grown");
         for batch in batches {
-            let rejected = vec![(proposals.forwards[&batch][0].0, Rejection::Busy)];
+            let rejected = vec![(proposals.forwards.first_request(batch), Rejection::Busy)];
             proposals.on_response(batch, rejected, Admission::Done, Tick(0));
         }
         assert_eq!(forward(&mut proposals, Tick(1)).len(), 1);
@@ -688,7 +666,7 @@ mod tests {
         let (mut proposals, _) = leader(&[1]);
         let _responses = [(); 2].map(|()| write(&mut proposals, 1 << 20));
         let batch = forward(&mut proposals, Tick(0))[0];
-        let request = proposals.forwards[&batch][0].0;
+        let request = proposals.forwards.first_request(batch);
         proposals.on_response(batch, Vec::new(), Admission::NoWindow, Tick(0));
         proposals.note_committed();
         assert!(forward(&mut proposals, Tick(0)).is_empty());

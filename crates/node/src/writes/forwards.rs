@@ -1,0 +1,83 @@
+//! Tracks the batches that a follower has forwarded to the leader, until they leave its window.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+
+use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::RequestId;
+
+use super::pending::{Pending, Proposed};
+use super::queue::size_of_writes;
+use super::window::{Class, Window};
+
+/// The batches in flight to the leader. The window bounds them.
+pub struct Forwards {
+    /// The batches without a response, by number.
+    unanswered: BTreeMap<u64, Vec<Proposed>>,
+    /// The large batches that a leader of 0.5 has appended, each with its last write. That version
+    /// has no window, so they stay in this member's until they are committed.
+    uncommitted: VecDeque<(u64, RequestId)>,
+    /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
+    last_number: u64,
+}
+
+impl Forwards {
+    pub fn new(boot: u64) -> Self {
+        Forwards { unanswered: BTreeMap::new(), uncommitted: VecDeque::new(), last_number: boot }
+    }
+
+    /// Adds a batch to the window, and returns its number.
+    pub fn send(&mut self, writes: Vec<Proposed>, class: Class, window: &mut Window) -> u64 {
+        self.last_number += 1;
+        window.send(self.last_number, class, size_of_writes(&writes));
+        self.unanswered.insert(self.last_number, writes);
+        self.last_number
+    }
+
+    /// Returns the writes of a batch to which the leader has responded, unless it was given up.
+    pub fn take(&mut self, batch: u64) -> Option<Vec<Proposed>> {
+        self.unanswered.remove(&batch)
+    }
+
+    /// Keeps an answered batch in the window until its `last` write has ended.
+    pub fn await_commit(&mut self, batch: u64, last: RequestId) {
+        self.uncommitted.push_back((batch, last));
+    }
+
+    /// Releases the batches whose commit was awaited.
+    pub fn note_committed<A>(&mut self, pending: &Pending<A>, window: &mut Window) {
+        while let Some((batch, _)) = self.uncommitted.pop_front_if(|(_, last)| pending.deadline(*last).is_none()) {
+            window.on_finished(batch..=batch);
+        }
+    }
+
+    /// Forgets the batches whose writes have all ended.
+    pub fn forget_ended<A>(&mut self, pending: &Pending<A>, window: &mut Window) {
+        let is_over = |writes: &[Proposed]| writes.iter().all(|(request, _)| pending.deadline(*request).is_none());
+        for (batch, _) in self.unanswered.extract_if(.., |_, writes| is_over(writes)) {
+            window.forget(batch..=batch);
+        }
+    }
+
+    /// Returns the unanswered batches to `pending` as lost. Returns whether there were any.
+    pub fn retry<A>(&mut self, pending: &mut Pending<A>, window: &mut Window) -> bool {
+        let has_batches = !self.unanswered.is_empty();
+        for (batch, writes) in mem::take(&mut self.unanswered).into_iter().rev() {
+            count_reached("node: forwarded writes have an unknown outcome");
+            window.forget(batch..=batch);
+            pending.lost(&writes);
+        }
+        has_batches
+    }
+
+    /// Drops all batches. The previous leader may never respond, so their outcome is unknown.
+    pub fn leader_changed(&mut self) {
+        self.unanswered.clear();
+        self.uncommitted.clear();
+    }
+
+    #[cfg(test)]
+    pub fn first_request(&self, batch: u64) -> RequestId {
+        self.unanswered[&batch][0].0
+    }
+}
