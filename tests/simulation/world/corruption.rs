@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fastrand::Rng;
+use raftkv_cluster::LogPosition;
 use raftkv_wal::disk::Disk;
 use raftkv_wal::snapshot::Snapshots;
 use raftkv_wal::testing::MemoryDisk;
@@ -76,7 +77,13 @@ pub fn damage(disk: &MemoryDisk, segment_bytes: u64, rng: &mut Rng) -> Result<Op
 
     let corrupt = disk.fork();
     damage.apply(&corrupt);
-    if let Ok((_, after)) = recover(corrupt) {
+    if let Ok((_, after)) = recover(corrupt.clone()) {
+        if after.compacted != before.compacted && !after.compacted.is_some_and(|base| has_snapshot(&corrupt, base)) {
+            return Err(format!(
+                "after {damage}, the log drops entries up to {:?} without a snapshot",
+                after.compacted
+            ));
+        }
         if !same(&before, &after) {
             return Err(format!("after {damage}, the log recovers {after:?} instead of {before:?}"));
         }
@@ -190,6 +197,10 @@ fn is_segment(file: &Path) -> bool {
 fn last_segment(disk: &MemoryDisk) -> Option<PathBuf> {
     let names = disk.list(Path::new("/data/wal")).ok()?;
     names.into_iter().map(|name| Path::new("/data/wal").join(name)).filter(|file| is_segment(file)).max()
+}
+
+fn has_snapshot(disk: &MemoryDisk, position: LogPosition) -> bool {
+    Snapshots::open_read_only(Arc::new(disk.clone()), "/data".as_ref()).verify(position).is_ok()
 }
 
 /// Whether both logs are the same, except for the entries that a snapshot has replaced in `after`.
