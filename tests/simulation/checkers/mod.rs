@@ -1,7 +1,7 @@
 //! The checkers: they observe a run, and fail it at the first violation of a guarantee.
 //!
 //! The *oracle* is the central checker. The other checkers and the workloads report their violations
-//! to it. The linearizability checker is in `tests/history/`, because process tests use it too.
+//! to it. The linearizability checker is in `tests/support/history/`, because process tests use it too.
 //!
 //! | Module | Content |
 //! |---|---|

@@ -5,8 +5,8 @@ use std::path::Path;
 
 /// Returns the root of the repository.
 pub fn root() -> &'static Path {
-    let support = Path::new(env!("CARGO_MANIFEST_DIR"));
-    support.ancestors().nth(2).expect("this crate is in tests/support")
+    let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
+    harness.ancestors().nth(3).expect("this crate is in tests/support/harness")
 }
 
 /// Returns the text of a file, given its path from the root.
@@ -18,7 +18,7 @@ pub fn read(path: &str) -> String {
 pub fn pages() -> Vec<String> {
     let mut pages =
         ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(str::to_owned).to_vec();
-    let mut directories = ["docs", "crates/http/src/console", "tests/history"].map(str::to_owned).to_vec();
+    let mut directories = ["docs", "crates/http/src/console", "tests/support/history"].map(str::to_owned).to_vec();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root().join(&directory)).unwrap() {
             let entry = entry.unwrap();
