@@ -1,5 +1,5 @@
 //! Tests that this version reads the files of every release, as `docs/compatibility.md` promises.
-//! `tests/formats/record` has recorded them.
+//! `tests/release/formats/record` has recorded them.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ const RELEASES: [&str; 3] = ["0.3", "0.4", "0.5"];
 /// Returns a member that is not started, with the recorded files of a release.
 fn unpack(release: &str) -> (Cluster, Shell) {
     let mut cluster = Cluster::secured(1, &[]);
-    let files = root().join("tests/formats").join(release).join("files.tar.gz");
+    let files = root().join("tests/release/formats").join(release).join("files.tar.gz");
     stdout_of(command("tar").arg("-xzf").arg(files).current_dir(&cluster.root));
     cluster.nodes[0].set_cluster("https://127.0.0.1:7021");
     cluster.nodes[0].use_free_peer_port();

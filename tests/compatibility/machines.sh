@@ -2,7 +2,7 @@
 # Three machines for the tests of etcd's installers. Machine N has the name nodeN and the address
 # 10.0.0.N. Its own /etc/kubernetes, /etc/default and /var/lib/etcd are in the directory nodeN.
 suite=compatibility
-. tests/packaging/lib.sh
+. tests/release/packaging/lib.sh
 
 readonly machine_directories=(/etc/kubernetes /etc/default /var/lib/etcd) wait_seconds=180
 # The process IDs of the programs that `start` has started.

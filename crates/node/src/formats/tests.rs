@@ -32,7 +32,7 @@ fn extends(sent: &Value, recorded: &Value) -> bool {
 
 #[test]
 fn recorded_messages_survive_a_round_trip() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/0.3/peer-messages.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.3/peer-messages.txt");
     let mut mismatches = Vec::new();
     for line in std::fs::read_to_string(path).unwrap().lines() {
         let (kind, json) = line.split_once(' ').unwrap();

@@ -82,7 +82,7 @@ fn headers_and_frames_match_recorded_bytes() {
     ]
     .concat();
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/0.3/peer-frames.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.3/peer-frames.txt");
     let recorded = std::fs::read_to_string(path).unwrap().replace("newest-version: 7", "newest-version: 8");
     assert!(text == recorded, "the peer protocol has changed to:\n{text}");
 }

@@ -1,4 +1,4 @@
-"""Stands in for the scheduler, the kubelet and the cluster DNS in tests/packaging/chart.
+"""Stands in for the scheduler, the kubelet and the cluster DNS in tests/release/packaging/chart.
 
 Each pod runs in its own network namespace, with a new IP address, in a root directory that has only
 the raftkv binary, system libraries and the pod's volumes. Everything else comes from the API

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Machines for the tests of the Debian package. Each is a container that boots systemd, and its files
 # are in the directory with its name. A test sources this file instead of lib.sh.
-. tests/packaging/lib.sh
+. tests/release/packaging/lib.sh
 .ci/install-tools system debian-archive-keyring debootstrap systemd-container
 .ci/install-tools debian bookworm age,ca-certificates,curl,dbus,openssh-server,procps,systemd,systemd-sysv
 

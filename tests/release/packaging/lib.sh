@@ -7,9 +7,9 @@ set -euo pipefail
 
 export repository=$PWD artifacts=$PWD/target/release-artifacts
 # The test's path under tests/. A test in another directory sets `suite` to that directory's name.
-test_path=${suite:-packaging}/$(basename "$0")
+test_path=${suite:-release/packaging}/$(basename "$0")
 # The test's files and logs. They stay until its next run.
-work=$PWD/target/$test_path
+work=$PWD/target/${test_path#release/}
 
 fail() {
     echo "FAILED: $*" >&2

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Root's shell in tests/packaging/guides. Where a page starts a member with flags, this puts them in
+# Root's shell in tests/release/packaging/guides. Where a page starts a member with flags, this puts them in
 # the package's settings and restarts the service, as docs/install.md says.
 
 raftkv() {
