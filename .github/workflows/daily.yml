@@ -168,11 +168,11 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - uses: actions/setup-go@4a3601121dd01d1626a1e23e37211e3254c1c06c # v6.4.0
         with:
-          go-version-file: tests/redis/jobs/go/go.mod
-          cache-dependency-path: tests/redis/**/go.sum
-      - run: tests/redis/libraries
+          go-version-file: tests/compatibility/redis/jobs/go/go.mod
+          cache-dependency-path: tests/compatibility/redis/**/go.sum
+      - run: tests/compatibility/redis/libraries
       - if: ${{ !cancelled() }}
-        run: tests/redis/failover
+        run: tests/compatibility/redis/failover
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:

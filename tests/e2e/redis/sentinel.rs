@@ -1,5 +1,5 @@
 //! Tests the Sentinel protocol, and the Redis port of a member without a leader.
-//! `tests/redis/failover` tests client libraries.
+//! `tests/compatibility/redis/failover` tests client libraries.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

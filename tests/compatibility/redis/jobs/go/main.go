@@ -1,4 +1,4 @@
-// Jobs of Go libraries. tests/redis/libraries runs them.
+// Jobs of Go libraries. tests/compatibility/redis/libraries runs them.
 package main
 
 import (

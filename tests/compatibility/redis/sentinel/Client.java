@@ -4,7 +4,7 @@ import redis.clients.jedis.HostAndPort;
 import redis.clients.jedis.JedisSentinelPool;
 import redis.clients.jedis.exceptions.JedisException;
 
-/** The Jedis client of tests/redis/failover. */
+/** The Jedis client of tests/compatibility/redis/failover. */
 public class Client {
     public static void main(String[] arguments) throws InterruptedException {
         var password = System.getenv("PASSWORD");

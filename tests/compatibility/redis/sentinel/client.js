@@ -1,4 +1,4 @@
-// The ioredis client of tests/redis/failover.
+// The ioredis client of tests/compatibility/redis/failover.
 const { readFileSync } = require("node:fs");
 const { setTimeout } = require("node:timers/promises");
 const Redis = require("ioredis");

@@ -1,4 +1,4 @@
-// Jobs of Node.js libraries. tests/redis/libraries runs them.
+// Jobs of Node.js libraries. tests/compatibility/redis/libraries runs them.
 
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");

@@ -1,4 +1,4 @@
-# Jobs of Ruby libraries. tests/redis/libraries runs them.
+# Jobs of Ruby libraries. tests/compatibility/redis/libraries runs them.
 
 require "active_support/all"
 require "rack"

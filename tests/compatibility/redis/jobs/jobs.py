@@ -1,4 +1,4 @@
-"""Jobs of Python libraries. tests/redis/libraries runs them."""
+"""Jobs of Python libraries. tests/compatibility/redis/libraries runs them."""
 
 import os
 import sys

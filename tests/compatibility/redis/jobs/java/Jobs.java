@@ -1,4 +1,4 @@
-// Jobs of Java libraries. tests/redis/libraries runs them.
+// Jobs of Java libraries. tests/compatibility/redis/libraries runs them.
 
 import java.time.Duration;
 import java.time.Instant;

@@ -1,5 +1,5 @@
 <?php
-// The session handler of phpredis, and its errors. tests/redis/libraries runs this job.
+// The session handler of phpredis, and its errors. tests/compatibility/redis/libraries runs this job.
 
 $port = (int) getenv('REDIS_PORT');
 ini_set('session.save_handler', 'redis');

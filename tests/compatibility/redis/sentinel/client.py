@@ -1,4 +1,4 @@
-"""The redis-py client of tests/redis/failover."""
+"""The redis-py client of tests/compatibility/redis/failover."""
 
 import os
 import sys

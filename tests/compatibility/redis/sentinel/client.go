@@ -1,4 +1,4 @@
-// The go-redis client of tests/redis/failover.
+// The go-redis client of tests/compatibility/redis/failover.
 package main
 
 import (
