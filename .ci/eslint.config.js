@@ -23,5 +23,5 @@ module.exports = [
   { files: [SITE], languageOptions: { sourceType: 'script', globals: globals.browser } },
   { ignores: [CONSOLE, SITE], languageOptions: { sourceType: 'commonjs', globals: globals.node } },
   // These tests pass functions to the browser.
-  { files: ['tests/{console,site}/*.js'], languageOptions: { globals: globals.browser } },
+  { files: ['tests/{e2e/http/console,repo/site}/*.js'], languageOptions: { globals: globals.browser } },
 ];

@@ -1,4 +1,4 @@
-//! Tests the web console in Chromium. The stories are in `tests/console/`.
+//! Tests the web console in Chromium. The stories are in `tests/e2e/http/console/`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
@@ -16,7 +16,7 @@ pub fn require_browser() -> bool {
 /// Runs a story against these URLs, and passes each of its orders to `obey`.
 pub fn run_in_browser(name: &str, urls: &str, mut obey: impl FnMut(&str)) {
     let mut node = command("node");
-    node.arg(format!("{}/tests/console/{name}.js", env!("CARGO_MANIFEST_DIR"))).env("MEMBERS", urls);
+    node.arg(format!("{}/tests/e2e/http/console/{name}.js", env!("CARGO_MANIFEST_DIR"))).env("MEMBERS", urls);
     // A story may start further members.
     let spare_ports = [(); 4].map(|()| free_port().to_string()).join(",");
     node.env("BINARY", env!("CARGO_BIN_EXE_raftkv")).env("SPARE_PORTS", spare_ports);
@@ -25,7 +25,7 @@ pub fn run_in_browser(name: &str, urls: &str, mut obey: impl FnMut(&str)) {
         obey(&order.unwrap());
         writeln!(story.0.stdin.as_mut().unwrap()).unwrap();
     }
-    assert!(story.0.wait().unwrap().success(), "tests/console/{name}.js failed; its output is above");
+    assert!(story.0.wait().unwrap().success(), "tests/e2e/http/console/{name}.js failed; its output is above");
 }
 
 /// Runs a story, and does to the cluster what it orders.

@@ -1,6 +1,6 @@
 //! Validates real responses against the OpenAPI document, and runs the clients generated from it.
 //!
-//! The requests are in `tests/openapi.py` and in `generated/`.
+//! The requests are in `tests/e2e/http/openapi.py` and in `generated/`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ fn responses_match_the_openapi_document() {
     let backups = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::with_flags(3, &["--backup-to", backups.path().to_str().unwrap()]);
     cluster.start_all();
-    stdout_of(command("python3").arg(root().join("tests/openapi.py")).arg(cluster.nodes[0].endpoint()));
+    stdout_of(command("python3").arg(root().join("tests/e2e/http/openapi.py")).arg(cluster.nodes[0].endpoint()));
 }
 
 #[test]

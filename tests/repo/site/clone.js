@@ -4,7 +4,7 @@ const fs = require('node:fs');
 const path = require('node:path');
 const { CLONE, assert, story } = require('./browser.js');
 
-const PLAYER = path.join(__dirname, '../../docs/lab');
+const PLAYER = path.join(__dirname, '../../../docs/lab');
 
 /** The player's scripts share one scope, in which a second function would silently replace the first. */
 function assertDistinctFunctions() {

@@ -9,10 +9,10 @@ const { pathToFileURL } = require('node:url');
 const axe = require('axe-core');
 const { chromium } = require('playwright-core');
 
-const DIRECTORY = path.join(__dirname, '../../target/site/html');
+const DIRECTORY = path.join(__dirname, '../../../target/site/html');
 // GitHub Pages also serves a project's site below a path.
 const SITE = 'https://site.test/raftkv/';
-const CLONE = pathToFileURL(path.join(__dirname, '../../')).href;
+const CLONE = pathToFileURL(path.join(__dirname, '../../../')).href;
 
 /** Answers a request from the built site or the clone. Any other request fails, and with it the story. */
 function serve(route) {

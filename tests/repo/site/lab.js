@@ -5,7 +5,7 @@ const path = require('node:path');
 const axe = require('axe-core');
 const { assert, story } = require('./browser.js');
 
-const SCRIPTS = path.join(__dirname, '../simulation/lab');
+const SCRIPTS = path.join(__dirname, '../../simulation/lab');
 const PROJECTORS = [
   { width: 1024, height: 768 },
   { width: 1280, height: 720 },
