@@ -3,6 +3,14 @@
 //!
 //! `main.rs` passes them to the fuzzer. `cargo test` runs them with all inputs in `corpus` and
 //! `regressions`, so a fixed bug stays fixed without a fuzzer.
+//!
+//! `corpus/TARGET.txt` has one input per line, in Base64. To add the input in `FILE`:
+//!
+//! ```sh
+//! (base64 <FILE | tr -d '\n'; echo) >>fuzz/corpus/TARGET.txt
+//! ```
+//!
+//! An input that has found a bug is a plain file in `regressions/TARGET/`, named after the bug.
 
 use raftkv_etcd::testing::fuzzing as etcd;
 use raftkv_http::testing::fuzzing as http;
@@ -13,7 +21,7 @@ use raftkv_tls::testing::fuzzing as tls;
 use raftkv_transport::testing::fuzzing as transport;
 use raftkv_wal::testing::fuzzing as wal;
 
-/// A target's name, which is also its directory in `fuzz/corpus`, and its function.
+/// A target's name, which is also that of its file in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));
 
 pub const TARGETS: [Target; 11] = [
@@ -97,15 +105,21 @@ fn redis_commands(bytes: &[u8]) {
 mod tests {
     //! Runs the fuzz targets with the stored inputs.
 
-    use std::fs;
+    use std::collections::BTreeSet;
+    use std::fs::{self, File};
+    use std::io::{self, Write};
     use std::path::{Path, PathBuf};
 
-    use xxhash_rust::xxh3::xxh3_64;
+    use base64::prelude::{BASE64_STANDARD, Engine};
 
     use super::*;
 
     fn fuzz_dir(name: &str) -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(name)
+    }
+
+    fn corpus_path(name: &str) -> PathBuf {
+        fuzz_dir("corpus").join(format!("{name}.txt"))
     }
 
     /// Returns the files of a directory, sorted by name. A missing directory has no files.
@@ -116,14 +130,31 @@ mod tests {
         files
     }
 
-    /// Runs a target with its stored inputs. If one panics, its name is the line before the panic
-    /// message.
+    /// Runs a target with its stored inputs. If one panics, its location is the line before the
+    /// panic message.
     fn replay((name, target): Target) {
-        let corpus = files(&fuzz_dir("corpus").join(name));
+        let path = corpus_path(name);
+        let corpus = fs::read_to_string(&path).unwrap();
         assert!(!corpus.is_empty(), "{name} has no corpus");
-        for path in corpus.iter().chain(&files(&fuzz_dir("regressions").join(name))) {
+        for (line, number) in corpus.lines().zip(1..) {
+            eprintln!("{}:{number}", path.display());
+            target(&BASE64_STANDARD.decode(line).unwrap());
+        }
+        for path in files(&fuzz_dir("regressions").join(name)) {
             eprintln!("{}", path.display());
             target(&fs::read(path).unwrap());
+        }
+    }
+
+    /// Adds inputs to a target's corpus, and stores each input only once.
+    fn record(name: &str, inputs: &[Vec<u8>]) {
+        let mut file = File::options().read(true).append(true).create(true).open(corpus_path(name)).unwrap();
+        let corpus = io::read_to_string(&file).unwrap();
+        let mut lines = BTreeSet::from_iter(corpus.lines().map(str::to_owned));
+        for line in inputs.iter().map(|input| BASE64_STANDARD.encode(input)) {
+            if lines.insert(line.clone()) {
+                writeln!(file, "{line}").unwrap();
+            }
         }
     }
 
@@ -133,7 +164,6 @@ mod tests {
     }
 
     /// `RAFTKV_RECORD_CORPUS=1 cargo test --test fuzz` also writes the inputs into the corpus.
-    /// The file names are hashes, like those of the fuzzer, so each input is stored once.
     #[test]
     fn initial_inputs_pass() {
         let [admit_step, metas, requests] = node::seeds();
@@ -156,13 +186,11 @@ mod tests {
         ];
         for ((name, target), (recorded, seeds)) in TARGETS.into_iter().zip(seeds) {
             assert_eq!(name, recorded);
-            for seed in seeds {
-                target(&seed);
-                if std::env::var_os("RAFTKV_RECORD_CORPUS").is_some() {
-                    let dir = fuzz_dir("corpus").join(name);
-                    fs::create_dir_all(&dir).unwrap();
-                    fs::write(dir.join(format!("{:016x}", xxh3_64(&seed))), &seed).unwrap();
-                }
+            for seed in &seeds {
+                target(seed);
+            }
+            if std::env::var_os("RAFTKV_RECORD_CORPUS").is_some() {
+                record(name, &seeds);
             }
         }
     }
