@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fastrand::Rng;
 use raftkv_cluster::{BOOTSTRAP, MemberId};
 use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_log::testing::{Applier, DataDir, NewCluster};
@@ -26,38 +27,80 @@ use super::{Defect, Directory, VISITOR, check_membership, volumes, wait_for, wai
 use crate::world::faults::pick;
 use crate::world::{Shared, World, host, lock, sleep_random};
 
+#[derive(Clone, Copy)]
+enum Procedure {
+    ServeWithoutBeingDialed,
+    StartCopy,
+    RestoreBesideCluster,
+    Recover,
+    JoinFullCluster,
+    RollBack,
+    Remove,
+    SwapDirectory,
+    ReceiveNewerEntries,
+    OutlastDeadMachine,
+    MountOneLate,
+    MountAllLate,
+    RestoreIntoUsedPath,
+}
+
+impl Procedure {
+    /// Each item is one equal chance, so a rollback has two. Recorded seeds depend on the order.
+    const CHANCES: [Procedure; 14] = [
+        Procedure::ServeWithoutBeingDialed,
+        Procedure::StartCopy,
+        Procedure::RestoreBesideCluster,
+        Procedure::Recover,
+        Procedure::JoinFullCluster,
+        Procedure::RollBack,
+        Procedure::RollBack,
+        Procedure::Remove,
+        Procedure::SwapDirectory,
+        Procedure::ReceiveNewerEntries,
+        Procedure::OutlastDeadMachine,
+        Procedure::MountOneLate,
+        Procedure::MountAllLate,
+        Procedure::RestoreIntoUsedPath,
+    ];
+
+    fn random(rng: &mut Rng) -> Procedure {
+        // `pick` draws a `usize`, which would change what each recorded seed does.
+        let index = rng.u32(0..Procedure::CHANCES.len() as u32);
+        Procedure::CHANCES[index as usize]
+    }
+}
+
 /// Repairs the cluster, and then runs a random procedure on `host`.
 pub async fn run_any(world: &Shared, host: u64, other: u64) {
     lock(world).repair();
     wait_until_all_serve(world).await;
-    let (choice, is_leader, has_no_seeds) = {
+    let (procedure, is_leader, has_no_seeds) = {
         let mut world = lock(world);
         let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == Some(view.id));
-        (world.rng.u32(0..14), is_leader, world.deployment.style == Style::Join && host == 1)
+        (Procedure::random(&mut world.rng), is_leader, world.deployment.style == Style::Join && host == 1)
     };
-    // Each number is one equal chance, and a rollback has two. If the host does not meet a
-    // procedure's condition, none runs.
-    match choice {
-        0 => serve_without_being_dialed(world, host).await,
-        1 => start_copy(world, host).await,
-        2 => restore_beside_cluster(world, host).await,
-        3 => recover(world, host, other).await,
-        4 if !is_leader => join_full_cluster(world, host).await,
+    match procedure {
+        Procedure::ServeWithoutBeingDialed => serve_without_being_dialed(world, host).await,
+        Procedure::StartCopy => start_copy(world, host).await,
+        Procedure::RestoreBesideCluster => restore_beside_cluster(world, host).await,
+        Procedure::Recover => recover(world, host, other).await,
+        Procedure::JoinFullCluster if !is_leader => join_full_cluster(world, host).await,
         // Only the leader knows what a member has acknowledged.
-        5 | 6 if !is_leader => roll_back(world, host).await,
+        Procedure::RollBack if !is_leader => roll_back(world, host).await,
         // No peer dials a removed member, so a host without seeds would bootstrap.
-        7 if !has_no_seeds => remove(world, host, other).await,
-        8 => swap_directory(world, host).await,
-        9 if !is_leader => {
-            let defect = pick(&mut lock(world).rng, &[Defect::NewerEntries, Defect::NewerCommands]);
-            lock(world).set_defect(host, defect);
-            wait_until_moved_aside(world, host).await;
-        }
-        10 => outlast_dead_machine(world, host, other).await,
-        11 if !has_no_seeds => volumes::mount_one_late(world, host).await,
-        12 => volumes::mount_all_late(world).await,
-        13 => volumes::restore_into_used_path(world, host).await,
-        _ => {}
+        Procedure::Remove if !has_no_seeds => remove(world, host, other).await,
+        Procedure::SwapDirectory => swap_directory(world, host).await,
+        Procedure::ReceiveNewerEntries if !is_leader => receive_newer_entries(world, host).await,
+        Procedure::OutlastDeadMachine => outlast_dead_machine(world, host, other).await,
+        Procedure::MountOneLate if !has_no_seeds => volumes::mount_one_late(world, host).await,
+        Procedure::MountAllLate => volumes::mount_all_late(world).await,
+        Procedure::RestoreIntoUsedPath => volumes::restore_into_used_path(world, host).await,
+        // The host does not meet the procedure's condition.
+        Procedure::JoinFullCluster
+        | Procedure::RollBack
+        | Procedure::Remove
+        | Procedure::ReceiveNewerEntries
+        | Procedure::MountOneLate => {}
     }
     lock(world).deployment.interrupts_starts = true;
 }
@@ -153,6 +196,13 @@ async fn swap_directory(world: &Shared, host: u64) {
         }
         world.set_defect(host, Defect::Unknown);
     }
+    wait_until_moved_aside(world, host).await;
+}
+
+/// The host receives entries or commands that only a newer version knows.
+async fn receive_newer_entries(world: &Shared, host: u64) {
+    let defect = pick(&mut lock(world).rng, &[Defect::NewerEntries, Defect::NewerCommands]);
+    lock(world).set_defect(host, defect);
     wait_until_moved_aside(world, host).await;
 }
 
