@@ -1,5 +1,8 @@
 """Stores the numbers of each measurement with their commit, and generates the tables of
-docs/performance.md and of the README from them."""
+docs/performance.md and of the README from them.
+
+The machine's speed varies between measurements, so rows that a reader would compare with each other
+must come from the same one. `run_head` accepts only such rows."""
 
 import json
 import math
@@ -70,28 +73,35 @@ class Row(NamedTuple):
         return f"{pages.number(value)} {self.unit}" if self.unit else f"{value:,.0f}"
 
 
-# The speed tables of docs/performance.md, by their markers. Any title can appear alone in the README.
-TABLES = {
-    "requests": [
+# The tables of writes and reads, by their headings. Any title can appear alone in the README.
+REQUEST_TABLES = {
+    "etcd clients": [
         Row("Writes per second, 64 etcd clients", "api", "writes-rate", RATE, is_in_readme=True),
         Row("CPU time for 100,000 writes, 64 etcd clients", "api", "writes-cpu", COST, "s"),
         Row("Linearizable reads per second, 64 etcd clients", "api", "reads-rate", RATE, is_in_readme=True),
+    ],
+    "HTTP clients": [
         Row("Writes per second, 64 HTTP clients", "writes", "64-rate", RATE),
         Row("Writes per second, 1,000 HTTP clients", "writes", "1000-rate", RATE),
         Row("p99 of a write, 64 HTTP clients", "writes", "64-p99", TIME, "ms"),
-        Row("Linearizable reads per second, 64 HTTP clients", "reads", "linearizable-rate", RATE),
-        Row("Writes per second with TLS and authentication, 64 HTTP clients", "secure", "writes-rate", RATE),
-        Row("Median write of a single HTTP client", "lone", "writes-p50", TIME, "ms"),
+        Row("Peak memory with 1,000 writers of 100,000 keys", "writes", "1000-memory", COST, "MB"),
+    ],
+    "Large values": [
         Row("p99 of a write of 16 KiB, 64 etcd clients", "large-values", "16-p99", TIME, "ms"),
         Row("Writes of 256 KiB per second, 64 etcd clients", "large-values", "256-rate", RATE),
     ],
+}
+SECURE_ROWS = [
+    Row("Secured writes per second, 64 HTTP clients", "secure", "writes-rate", RATE),
+    Row("Secured linearizable reads per second, 64 HTTP clients", "secure", "reads-rate", RATE),
+]
+# The other speed tables of docs/performance.md, by their markers.
+TABLES = {
     "kubernetes": [
         Row("Conditional updates per second, with three watchers", "objects", "saturated-rate", RATE),
         Row("CPU time of a conditional update, at saturation", "objects", "saturated-cpu", COST, "µs"),
         Row("CPU time of a conditional update, at 1,000 per second", "objects", "steady-cpu", COST, "µs"),
         Row("Median plain write, at 1,000 per second", "objects", "put-p50", TIME, "ms"),
-        Row("Median first lease renewal, at 1,000 per second", "objects", "renew-p50", TIME, "ms"),
-        Row("CPU time of a first lease renewal, at 1,000 per second", "objects", "renew-cpu", COST, "µs"),
         Row("Page of 500 out of {keys} objects", "lists", "page-p50", TIME, "ms"),
         Row("Page of 500 at a revision 40,000 writes ago", "lists", "old-page-p50", TIME, "ms"),
         Row("Whole list of {keys} objects, beside updates", "lists", "list-seconds", TIME, "s"),
@@ -108,7 +118,6 @@ TABLES = {
         Row("From starting new members to the first write", "start", "time", TIME, "ms"),
         Row("Restart with {keys} keys", "memory", "restart", TIME, "s"),
         Row("Memory of the leader with {keys} keys", "memory", "resident", COST, "MB"),
-        Row("Peak memory with 1,000 writers of 100,000 keys", "writes", "1000-memory", COST, "MB"),
     ],
 }
 PEAK_MEMORY_ROWS = [
@@ -120,10 +129,14 @@ MAINTENANCE_ROWS = [
     Row(f"Overwrites rejected, out of {OVERWRITES:,}, with a {QUOTA_MIB} MiB quota and default compaction", "space", "rejected", COST),
     Row("Rejoin after a lost disk, with the same command", "rejoin", "time", TIME, "s", is_in_readme=True),
     Row("Disk bytes per write and member, at 10 per second", "wear", "update-10-written", COST, "kB"),
-    Row("Disk bytes per first lease renewal, at 10 per second", "wear", "renew-10-written", COST, "kB"),
-    Row("Disk bytes per regular lease renewal, at 10 per second", "renewals", "regular-10-written", COST, "kB"),
+]
+RENEWAL_ROWS = [
+    Row("Median first lease renewal, at 1,000 per second", "renewals", "renew-p50", TIME, "ms"),
     Row("Median regular lease renewal, at 1,000 per second", "renewals", "regular-1000-p50", TIME, "ms"),
+    Row("CPU time of a first lease renewal, at 1,000 per second", "renewals", "renew-cpu", COST, "µs"),
     Row("CPU time of a regular lease renewal, at 1,000 per second", "renewals", "regular-1000-cpu", COST, "µs"),
+    Row("Disk bytes per first lease renewal, at 10 per second", "renewals", "light-renew-written", COST, "kB"),
+    Row("Disk bytes per regular lease renewal, at 10 per second", "renewals", "regular-10-written", COST, "kB"),
 ]
 SLOW_FAULT_ROWS = [
     Row("p99 of a write while all disks are slow", "slow-faults", "slow-disk-all-p99-writes", TIME, "ms"),
@@ -145,8 +158,12 @@ def load(names, commit):
 
 
 def write_maintenance(records):
-    """Replaces the table of space, rejoin, wear and renewals."""
-    replace(Path("docs/performance.md"), {"maintenance": commit_table(MAINTENANCE_ROWS, records)})
+    """Replaces the table of space, rejoin and wear, and that of renewals."""
+    parts = {
+        "maintenance": commit_table(MAINTENANCE_ROWS, records),
+        "renewals": commit_table(RENEWAL_ROWS, records),
+    }
+    replace(Path("docs/performance.md"), parts)
 
 
 def write_slow_faults(records):
@@ -187,6 +204,8 @@ def write_speed(records):
     parts = {
         "source": pages.wrap(source + ", ".join(map(link, records)) + "."),
         "latency": "![Write latency against offered load](performance/latency.svg)\n",
+        "requests": "\n".join(run_table(heading, rows, records) for heading, rows in REQUEST_TABLES.items()),
+        "secure": secure_table(records),
         "redis": redis_table(records["redis"]["results"]),
     }
     for name, rows in TABLES.items():
@@ -196,7 +215,9 @@ def write_speed(records):
 
 def write_readme(records):
     """Replaces the README's table, which ends with the weakest rows for speed, memory, disk use and failures."""
-    rows = [row for rows in (*TABLES.values(), PEAK_MEMORY_ROWS, MAINTENANCE_ROWS, SLOW_FAULT_ROWS) for row in rows]
+    tables = [*REQUEST_TABLES.values(), SECURE_ROWS, *TABLES.values()]
+    tables += [PEAK_MEMORY_ROWS, MAINTENANCE_ROWS, RENEWAL_ROWS, SLOW_FAULT_ROWS]
+    rows = [row for table in tables for row in table]
     compared = [row for row in rows if None not in row.medians(records)]
     memory = [row for row in compared if row.unit == "MB"]
     disk = [row for row in compared if row.measurement == "space" or row.unit == "kB"]
@@ -224,6 +245,24 @@ def failure_rows(records):
             rows.append(Row(title, "slow-faults", f"{name}-failed-{kind}", COST))
         worst.append(max((row for row in rows if None not in row.medians(records)), key=excess))
     return [row for row in worst if excess(row) > 0]
+
+
+def run_table(heading, rows, records):
+    return pages.table(run_head(heading, rows, records), [row.cells(records) for row in rows])
+
+
+def secure_table(records):
+    """Returns a table that also has the same measurement's figures without TLS and authentication."""
+    plain = records["secure"]["results"]["plain"]
+    head = [*run_head("TLS and authentication", SECURE_ROWS, records), "raftkv, not secured"]
+    rows = [[*row.cells(records), row.figure(statistics.median(plain[row.key]))] for row in SECURE_ROWS]
+    return pages.table(head, rows)
+
+
+def run_head(heading, rows, records):
+    """Returns the head of a table whose rows are all from one measurement, with a link to it."""
+    (name,) = {row.measurement for row in rows}
+    return [f"[{heading}](performance/{name}.md)", "raftkv", records[name]["etcd"], "raftkv vs. etcd"]
 
 
 def commit_table(rows, records):
