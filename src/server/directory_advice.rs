@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use raftkv_backup::etcd_directory::MEMBER;
 use raftkv_backup::member_directory::nested_store;
 use raftkv_config::{Config, DEFAULT_DIR, Join};
-use raftkv_log::StartError;
+use raftkv_log::{Remedy, StartError};
 use tracing::warn;
 
 use super::error::Error;
@@ -44,7 +44,7 @@ impl DirectoryChoice {
             format!("The default directory depends on the flags. To keep this member's data, add `--data-dir {dir}`")
         } else if self.is_drop_in && matches!(error, Error::Start(StartError::Bind { .. })) {
             "With etcd's flags, change --listen-peer-urls and --initial-advertise-peer-urls".to_owned()
-        } else if !self.is_drop_in || !advises_empty_directory(&error) {
+        } else if !self.is_drop_in || error.remedy() != Some(Remedy::MoveAside) {
             return error;
         } else if member.is_file() {
             format!("With etcd's flags, leave {} in place, or the member may start an empty cluster", member.display())
@@ -74,11 +74,4 @@ fn advises_other_flags(error: &Error) -> bool {
                 | StartError::OwnUrls(_)
         )
     )
-}
-
-/// Returns whether the error recommends to start over without the directory's files. A marked
-/// directory has this advice only as text, which an earlier run has stored.
-fn advises_empty_directory(error: &Error) -> bool {
-    let text = error.to_string();
-    ["directory aside", "this one aside", "an empty data directory"].iter().any(|advice| text.contains(advice))
 }

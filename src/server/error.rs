@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_log::{ApplyStopped, Conflict, DiskError, Mark, Marked, NodeStopped, StartError, Stopped, WalError};
+use raftkv_log::{ApplyStopped, Conflict, DiskError, Mark, Marked, NodeStopped, Remedy, StartError, Stopped, WalError};
 use tracing::info;
 
 /// The exit code of a removed member. A service manager must not restart it.
@@ -208,6 +208,24 @@ impl Error {
     /// Returns whether the member did not start because it was removed from its cluster.
     pub(super) fn is_removed(&self) -> bool {
         self.exit_code() == REMOVED
+    }
+
+    /// Returns what the message advises for the data directory, or `None` if it can stay as it is.
+    pub(super) fn remedy(&self) -> Option<Remedy> {
+        match self {
+            Error::Start(error) => error.remedy(),
+            Error::Stopped(stopped) => stopped.remedy(),
+            Error::Directory { source, .. } => source.remedy(),
+            Error::Secured(error) => error.is_medium_error().then_some(Remedy::MoveAside),
+            Error::Bind { .. }
+            | Error::Usage(_)
+            | Error::Tls(_)
+            | Error::Runtime(_)
+            | Error::CreateTemporary { .. }
+            | Error::DeleteTemporary { .. }
+            | Error::Output(_)
+            | Error::NotRunning => None,
+        }
     }
 
     /// Returns 2 for a usage error, 0 for a removed member, and 1 otherwise.

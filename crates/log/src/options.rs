@@ -16,7 +16,7 @@ use raftkv_wal as wal;
 use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::{DirectoryIdentity, LOG_DIR};
 use raftkv_wal::locked_disk::Durability;
-use raftkv_wal::mark::Mark;
+use raftkv_wal::mark::{Mark, Remedy};
 use raftkv_wal::{SEGMENT_BYTES_MIN, Wal};
 
 use crate::apply::ApplyStopped;
@@ -256,6 +256,33 @@ impl StartError {
             | StartError::OtherMachine { .. }
             | StartError::Bind { .. }
             | StartError::Replay(_)
+            | StartError::Apply(_) => None,
+        }
+    }
+
+    /// Returns what must happen to the data directory before the member can start, if anything.
+    pub fn remedy(&self) -> Option<Remedy> {
+        match self {
+            StartError::Wal(error) => error.remedy(),
+            StartError::Replay(stopped) => stopped.remedy(),
+            StartError::Copy { .. } => Some(Remedy::MoveAside),
+            StartError::InvalidOptions(_)
+            | StartError::NotEmpty { .. }
+            | StartError::NotTheOwner { .. }
+            | StartError::AnotherCluster { .. }
+            | StartError::NotSingle { .. }
+            | StartError::CannotJoin { .. }
+            | StartError::NothingToResume { .. }
+            | StartError::NotListed { .. }
+            | StartError::AmbiguousEntry
+            | StartError::OwnUrls(_)
+            | StartError::Separated(_)
+            | StartError::JoinRejected { .. }
+            | StartError::TooSmall(_)
+            | StartError::LessMemory(_)
+            | StartError::DurableCluster { .. }
+            | StartError::OtherMachine { .. }
+            | StartError::Bind { .. }
             | StartError::Apply(_) => None,
         }
     }

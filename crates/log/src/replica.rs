@@ -10,6 +10,7 @@ use std::sync::Arc;
 use raftkv_base::blocking;
 use raftkv_node as node;
 use raftkv_wal as wal;
+use raftkv_wal::mark::Remedy;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +36,14 @@ impl Stopped {
     /// Returns whether the member was removed from its cluster, which is not a fault.
     pub fn is_removed(&self) -> bool {
         matches!(self, Stopped::Node(node::Stopped::Removed))
+    }
+
+    /// Returns what must happen to the data directory before the member can restart, if anything.
+    pub fn remedy(&self) -> Option<Remedy> {
+        match self {
+            Stopped::Node(stopped) => stopped.remedy(),
+            Stopped::Apply(_) => None,
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 use raftkv_channels::ServiceGone;
 use raftkv_cluster::{MemberId, PeerUrl};
 use raftkv_wal as wal;
-use raftkv_wal::mark::Mark;
+use raftkv_wal::mark::{Mark, Remedy};
 
 /// Why a node stopped without a shutdown request.
 #[derive(Debug, thiserror::Error)]
@@ -105,6 +105,26 @@ impl Stopped {
             Stopped::Displaced { .. } => Some(Mark::Displaced),
             Stopped::Removed => Some(Mark::Removed),
             Stopped::MemberReplaced => Some(Mark::MemberReplaced),
+            Stopped::ServiceGone(_)
+            | Stopped::CorruptState { .. }
+            | Stopped::Preempted { .. }
+            | Stopped::OtherCluster { .. }
+            | Stopped::NewerEntry { .. }
+            | Stopped::TooOld { .. } => None,
+        }
+    }
+
+    /// Returns what the message advises for the data directory, or `None` if it can stay as it is.
+    pub fn remedy(&self) -> Option<Remedy> {
+        match self {
+            Stopped::Wal(error) => error.remedy(),
+            Stopped::DataLost { .. } | Stopped::UnknownVoter { .. } | Stopped::MemberReplaced => Some(Remedy::Heal),
+            Stopped::OtherDirectory { .. }
+            | Stopped::Diverged { .. }
+            | Stopped::Superseded { .. }
+            | Stopped::ClusterReplaced { .. }
+            | Stopped::Displaced { .. }
+            | Stopped::Removed => Some(Remedy::MoveAside),
             Stopped::ServiceGone(_)
             | Stopped::CorruptState { .. }
             | Stopped::Preempted { .. }

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use crate::disk::DiskError;
-use crate::mark::{Mark, Marked};
+use crate::mark::{Mark, Marked, Remedy};
 
 /// An error in a member's data directory: its log, its snapshots or its identity file.
 ///
@@ -87,6 +87,30 @@ impl Error {
             | Error::OtherFormat { .. }
             | Error::Marked(_)
             | Error::LogMissing { .. }
+            | Error::IncomingCorrupt { .. }
+            | Error::SnapshotTooLarge { .. }
+            | Error::SnapshotData(_)
+            | Error::RecordTooLarge { .. }
+            | Error::Stopped
+            | Error::Random(_)
+            | Error::Thread(_) => None,
+        }
+    }
+
+    /// Returns what must happen to the data directory, or `None` if it can stay as it is.
+    pub fn remedy(&self) -> Option<Remedy> {
+        match self {
+            Error::Marked(marked) => Some(marked.mark.remedy()),
+            Error::Disk(error) => error.is_medium_error().then_some(Remedy::MoveAside),
+            Error::LogMissing { .. } => Some(Remedy::MoveAside),
+            Error::Corrupt { .. }
+            | Error::IdentityMissing { .. }
+            | Error::SnapshotMissing { .. }
+            | Error::LogBehindSnapshot { .. } => Some(Remedy::Heal),
+            Error::Locked(_)
+            | Error::DirectoryReplaced { .. }
+            | Error::ForeignFiles { .. }
+            | Error::OtherFormat { .. }
             | Error::IncomingCorrupt { .. }
             | Error::SnapshotTooLarge { .. }
             | Error::SnapshotData(_)

@@ -46,15 +46,16 @@ pub enum Mark {
     MemberReplaced,
 }
 
-/// What makes a marked directory usable again.
+/// What lets a member with an unusable data directory run again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
     /// The member sets its files aside, and rejoins under a new ID.
     Heal,
     /// The directory has only a part of its files, until this operation is completed.
     Finish(DirectoryOperation),
-    /// An operator has decided that the member stays out, or must decide.
-    WaitForOperator,
+    /// An operator moves the directory aside, and the member joins with an empty one. That is not
+    /// automatic, because an operator has decided that the member stays out, or must decide.
+    MoveAside,
 }
 
 /// An operation that replaces the files of a data directory in several steps.
@@ -98,7 +99,7 @@ impl Mark {
             | Mark::ClusterReplaced
             | Mark::Displaced
             | Mark::Superseded
-            | Mark::OtherDirectory => Remedy::WaitForOperator,
+            | Mark::OtherDirectory => Remedy::MoveAside,
             Mark::DataLost | Mark::Corrupt | Mark::MemberReplaced => Remedy::Heal,
         }
     }
@@ -186,7 +187,7 @@ impl fmt::Display for Marked {
             Remedy::Finish(DirectoryOperation::SetAside) => {
                 write!(f, "the member was interrupted while moving the files in {data_dir} aside; start it again")
             }
-            Remedy::Heal | Remedy::WaitForOperator => {
+            Remedy::Heal | Remedy::MoveAside => {
                 write!(f, "the data directory {data_dir} is unsafe to use ({})", self.mark.file_name())?;
                 if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", self.details) }
             }
@@ -217,7 +218,7 @@ mod tests {
         Mark::Corrupt.set(&disk, data_dir, "first").unwrap();
         Mark::Removed.set(&disk, data_dir, "second").unwrap();
         let marked = Marked::find(&disk, data_dir).unwrap().unwrap();
-        assert_eq!((marked.mark.remedy(), &*marked.details), (Remedy::WaitForOperator, "second"));
+        assert_eq!((marked.mark.remedy(), &*marked.details), (Remedy::MoveAside, "second"));
         Mark::clear_all(&disk, data_dir).unwrap();
         assert_eq!(Marked::find(&disk, data_dir).unwrap(), None);
     }
@@ -232,7 +233,7 @@ mod tests {
                 "recovery of /data was interrupted",
             ),
             (Mark::UnfinishedSetAside, Remedy::Finish(DirectoryOperation::SetAside), "/data aside; start it again"),
-            (Mark::Superseded, Remedy::WaitForOperator, "(mark.superseded): why"),
+            (Mark::Superseded, Remedy::MoveAside, "(mark.superseded): why"),
             (Mark::DataLost, Remedy::Heal, "(mark.data-lost): why"),
             (Mark::Corrupt, Remedy::Heal, "(mark.corrupt): why"),
             (Mark::MemberReplaced, Remedy::Heal, "(mark.member-replaced): why"),

@@ -245,11 +245,23 @@ fn copy_of_member_has_all_data() {
 fn advice_to_rejoin_names_the_store_inside_member() {
     let Some(machines) = Machines::new() else { return };
     machines.ctl_once("put key value");
-    machines.must_run("echo 'move the data directory aside' > 0/member/raftkv/mark.superseded");
+    machines.must_run("rm -r 0/member/raftkv/wal");
     let mut refused = machines.start(0, "move only 0/member/raftkv");
     assert_eq!(refused.0.wait().unwrap().code(), Some(1));
     machines.must_run("mv 0/member/raftkv old");
     machines.start(0, "belongs to an existing cluster");
+}
+
+#[test]
+fn advice_to_removed_member_names_its_store() {
+    let Some(machines) = Machines::new() else { return };
+    let [_first, _second, mut removed] = machines.start_cluster();
+    let members = machines.ctl(0, "member list");
+    let line = members.lines().find(|line| line.contains(&machines.peers[2])).unwrap();
+    let (id, _) = line.split_once(',').unwrap();
+    machines.ctl(0, &format!("member remove {id}"));
+    wait_for("the removed member to exit", || removed.0.try_wait().unwrap());
+    machines.start(2, "move only 2/member/raftkv");
 }
 
 #[test]

@@ -209,7 +209,7 @@ fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
     let Some(marked) = marked(data_dir)? else { return Ok(()) };
     match marked.mark.remedy() {
         Remedy::Finish(_) => Err(wal::Error::Marked(marked)),
-        Remedy::Heal | Remedy::WaitForOperator => Ok(()),
+        Remedy::Heal | Remedy::MoveAside => Ok(()),
     }
 }
 

@@ -199,8 +199,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             match marked.mark.remedy() {
                 Remedy::Heal => self.set_aside::<S>(marked).await?,
                 Remedy::Finish(DirectoryOperation::SetAside) => self.data_dir.set_aside()?,
-                Remedy::Finish(DirectoryOperation::Restore | DirectoryOperation::Recovery)
-                | Remedy::WaitForOperator => {
+                Remedy::Finish(DirectoryOperation::Restore | DirectoryOperation::Recovery) | Remedy::MoveAside => {
                     return Err(wal::Error::Marked(marked).into());
                 }
             }
