@@ -65,7 +65,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::connections::discover::{discover, find_duplicate, invite, join, possible_urls, verify_joiner};
 pub use self::connections::exchange::ForwardError;
-pub use self::connections::probe::unix_micros;
+pub use self::connections::ping::unix_micros;
 pub use self::events::{PeerCheck, PeerEvent};
 pub use self::protocol::codec::{FrameDecoder, FrameEncoder};
 pub use self::protocol::frame;
@@ -272,7 +272,7 @@ impl Peers for Transport {
 
     fn system_clocks(&self) -> Vec<u64> {
         let peers = self.supervisor.peers().into_iter().filter_map(|peer| peer.system_clock());
-        std::iter::once(connections::probe::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
+        std::iter::once(connections::ping::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
     }
 
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

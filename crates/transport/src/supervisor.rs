@@ -1,6 +1,6 @@
 //! Starts and stops the tasks of each peer.
 //!
-//! Each peer has two tasks: one reads the stream of its raft messages, and one probes it. A peer is
+//! Each peer has two tasks: one reads the stream of its raft messages, and one pings it. A peer is
 //! *listed* if this member's log has it as a member. An unlisted peer has connected on its own, for
 //! example because it joined while this member was down.
 
@@ -12,7 +12,7 @@ use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl, metrics};
 
 use crate::connections::discover::{discover, find_duplicate, possible_urls};
-use crate::connections::{probe, stream};
+use crate::connections::{ping, stream};
 use crate::protocol::handshake::{Incarnation, Requester};
 use crate::protocol::rejection::{PeerRejection, RequestError};
 use crate::state::peer::Peer;
@@ -154,7 +154,7 @@ impl PeerSupervisor {
         let tasks = &shared.tasks;
         let peer = Arc::new(Peer::new(id, urls, is_listed, &shared.metrics, tasks.stop.child_token()));
         tasks.spawn_until(&peer.stop, self.clone().keep_stream_open(peer.clone()));
-        tasks.spawn_until(&peer.stop, probe::run(shared.clone(), peer.clone()));
+        tasks.spawn_until(&peer.stop, ping::run(shared.clone(), peer.clone()));
         peer
     }
 

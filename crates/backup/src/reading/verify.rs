@@ -48,10 +48,10 @@ pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) 
     if !error.is_refusal() {
         return false;
     }
-    // As a probe, read another file: the list of timelines. A missing list has no claims, and does
+    // To find out, read another file: the list of timelines. A missing list has no claims, and does
     // not prove that reads work.
-    let probe = Timelines::read(target, file.name.cluster_id).await;
-    probe.is_ok_and(|timelines| !timelines.claims.is_empty())
+    let other = Timelines::read(target, file.name.cluster_id).await;
+    other.is_ok_and(|timelines| !timelines.claims.is_empty())
 }
 
 /// Reads a file to its end, and returns what is wrong with it. An error says nothing about the

@@ -128,7 +128,7 @@ impl RealEnvironment {
 
 impl Environment for RealEnvironment {
     /// With a longer election timeout, a former peer reopens its stream later. It still sends a
-    /// probe every 4 s, so twice the period is enough.
+    /// ping every 4 s, so twice the period is enough.
     fn listen_period(&self) -> Duration {
         self.tls.timeout_scale.apply(LISTEN_PERIOD).min(2 * LISTEN_PERIOD)
     }

@@ -1,7 +1,7 @@
 //! Makes rare code paths common in the simulation, and counts that it reaches them.
 //!
 //! A [`Threshold`] corresponds to a randomized knob of FoundationDB, and [`count_reached`] to its
-//! `CODE_PROBE`. Both compile to nothing in a release build. Their state belongs to the thread,
+//! coverage macro. Both compile to nothing in a release build. Their state belongs to the thread,
 //! because a simulated cluster runs in one.
 
 use std::cell::{Cell, RefCell};

@@ -73,7 +73,7 @@ pub struct Metrics {
     pub peer_snapshot_received_bytes: Family<PeerLabel, Counter>,
     pub peer_dropped_messages: Family<PeerLabel, Counter>,
     pub peer_round_trip_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
-    /// The round trips of all probes, in seconds, for each current peer. It is not registered.
+    /// The round trips of all pings, in seconds, for each current peer. It is not registered.
     pub peer_round_trips: Mutex<BTreeMap<MemberId, Histogram>>,
     pub peer_clock_drift_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// The membership changes that were requested at the peer port, by outcome. It is not

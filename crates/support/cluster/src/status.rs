@@ -397,7 +397,7 @@ pub struct PeerStatus {
     /// Whether the stream is closed because one side has rejected the other.
     #[serde(skip)]
     pub is_rejected: bool,
-    /// The fingerprints in the last probe. [`MemberStatus::secrets`] reports them.
+    /// The fingerprints in the last ping. [`MemberStatus::secrets`] reports them.
     #[serde(skip)]
     pub secrets: Vec<String>,
 }

@@ -16,7 +16,7 @@ use crate::request::ClientRequest;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a request that waits for its turn checks that the member still responds.
-const PROBE_INTERVAL: Duration = Duration::from_secs(20);
+const LIVEZ_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A backup download. It is complete once [`Backup::next`] returns `None`.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Client {
     /// Requests a backup from each member in turn, until one sends it.
     ///
     /// A member sends one backup at a time. The request waits for its turn for up to an hour, as
-    /// long as the member responds to probes.
+    /// long as the member responds to `GET /livez`.
     ///
     /// # Errors
     ///
@@ -50,7 +50,7 @@ impl Client {
             let opened = tokio::select! {
                 biased;
                 opened = self.open(endpoint, &request, connect_by) => opened.map_err(Error::from),
-                error = self.probe_until_failure(endpoint) => Err(error),
+                error = self.until_unresponsive(endpoint) => Err(error),
                 () = sleep(LONG_TIMEOUT) => Err(request.not_sent("the backup did not begin within an hour; check \
                                                                   whether another client is still downloading a backup \
                                                                   from this member")),
@@ -69,9 +69,9 @@ impl Client {
     }
 
     /// Returns an error once a member no longer responds.
-    async fn probe_until_failure(&self, endpoint: usize) -> Error {
+    async fn until_unresponsive(&self, endpoint: usize) -> Error {
         loop {
-            sleep(PROBE_INTERVAL).await;
+            sleep(LIVEZ_INTERVAL).await;
             if let Err(error) = self.send_to(endpoint, ClientRequest::new(Method::GET, "/livez")).await {
                 return error;
             }

@@ -254,14 +254,14 @@ async fn backup_waits_only_for_a_member_that_responds() {
         tokio::time::advance(Duration::from_secs(600)).await;
         tokio::time::resume();
 
-        let (mut probe, _) = timeout(Duration::from_secs(60), listener.accept()).await.unwrap().unwrap();
-        probe.read_u8().await.unwrap();
+        let (mut livez, _) = timeout(Duration::from_secs(60), listener.accept()).await.unwrap().unwrap();
+        livez.read_u8().await.unwrap();
         if responds {
-            probe.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
-            probe.read_to_end(&mut Vec::new()).await.unwrap();
+            livez.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
+            livez.read_to_end(&mut Vec::new()).await.unwrap();
             waiting.write_all(empty_response("200 OK").as_bytes()).await.unwrap();
         }
-        drop(probe);
+        drop(livez);
         assert_eq!(timeout(Duration::from_secs(60), backup).await.unwrap().unwrap().is_ok(), responds);
     }
 }

@@ -1,11 +1,11 @@
 //! The connections to one peer.
 //!
 //! `dial` opens one, or `reverse` has the peer open it. `exchange` sends a single request on it, as
-//! `discover` and `probe` do. A `stream` carries raft's messages.
+//! `discover` and `ping` do. A `stream` carries raft's messages.
 
 pub mod dial;
 pub mod discover;
 pub mod exchange;
-pub mod probe;
+pub mod ping;
 pub mod reverse;
 pub mod stream;

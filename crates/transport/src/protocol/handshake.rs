@@ -38,7 +38,8 @@ pub const SNAPSHOT: &str = "/raft/snapshot";
 pub const CALL: &str = "/raft/call";
 pub const DISCOVERY: &str = "/v1/discovery";
 pub const JOIN: &str = "/raft/join";
-pub const PROBING: &str = "/raft/probing";
+/// The path of a ping, named as in etcd.
+pub const PING: &str = "/raft/probing";
 
 /// The `Host` of a request until [`set_host`] replaces it.
 const FIXED_HOST: HeaderValue = HeaderValue::from_static("raft");

@@ -58,8 +58,8 @@ pub struct Timing {
     pub sent_micros: u64,
     /// The last `sent_micros` from the receiver, plus the time since it arrived; or 0.
     pub echo_micros: u64,
-    /// Changes when a probe of the sender would find something new.
-    pub probe_digest: u64,
+    /// Changes when a ping of the sender would find something new.
+    pub ping_digest: u64,
 }
 
 /// What both ends of a stream know from its earlier frames.
@@ -90,9 +90,9 @@ impl StreamHistory {
     }
 
     /// Appends a timing frame to `buffer`.
-    pub fn encode_timing(&mut self, buffer: &mut BytesMut, Timing { sent_micros, echo_micros, probe_digest }: Timing) {
+    pub fn encode_timing(&mut self, buffer: &mut BytesMut, Timing { sent_micros, echo_micros, ping_digest }: Timing) {
         self.changes.push(TIMING_TYPE);
-        put_changes(&mut self.changes, &mut self.timing, [sent_micros, echo_micros, probe_digest]);
+        put_changes(&mut self.changes, &mut self.timing, [sent_micros, echo_micros, ping_digest]);
         self.put_frame(buffer, &Message::default());
     }
 
@@ -128,8 +128,8 @@ impl StreamHistory {
 
         let frame_type = rest.get_u8();
         if frame_type == TIMING_TYPE {
-            let [sent_micros, echo_micros, probe_digest] = read_changes(&mut rest, &mut self.timing)?;
-            return Ok(Decoded::Timing(Timing { sent_micros, echo_micros, probe_digest }));
+            let [sent_micros, echo_micros, ping_digest] = read_changes(&mut rest, &mut self.timing)?;
+            return Ok(Decoded::Timing(Timing { sent_micros, echo_micros, ping_digest }));
         }
         let msg_type = MessageType::from_i32(frame_type.into()).ok_or(FrameError::Undecodable)?;
         let sender = read_changes(&mut rest, &mut self.sender)?;

@@ -1,6 +1,6 @@
 //! Serves the peer port: accepts connections and handles requests from other members.
 //!
-//! Probes, discovery and join requests need no membership. For all other requests, the listener
+//! Pings, discovery and join requests need no membership. For all other requests, the listener
 //! first checks the headers that identify the sender, and that the node accepts this peer.
 
 use std::convert::Infallible;
@@ -26,12 +26,12 @@ use super::call::CALL_BYTES_MAX;
 use super::join::reconfigure;
 use super::receive_snapshot::receive_snapshot;
 use crate::connections::discover::{discover, verify_joiner};
-use crate::connections::probe::Probe;
+use crate::connections::ping::PingResponse;
 use crate::connections::reverse;
 use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
 use crate::protocol::handshake::{
-    CALL, DISCOVERY, ENTRY_STREAM, JOIN, PROBING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
+    CALL, DISCOVERY, ENTRY_STREAM, JOIN, PING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
     common_version, has_omitted_profile, omit_profile, set_version,
 };
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
@@ -199,7 +199,7 @@ async fn route(
     let path = request.uri().path();
     let allowed = match path {
         SNAPSHOT | CALL | JOIN => Method::POST,
-        STREAM | ENTRY_STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
+        STREAM | ENTRY_STREAM | REVERSE | PING | DISCOVERY => Method::GET,
         _ => return Err(RequestError::NotFound { client_url: shared.client_url.clone() }),
     };
     if *request.method() != allowed {
@@ -207,9 +207,9 @@ async fn route(
     }
 
     match path {
-        // A probe needs no headers, so that an operator can send one with curl. The IDs in the
+        // A ping needs no headers, so that an operator can send one with curl. The IDs in the
         // response are no secret: every error response has them, too.
-        PROBING => return Ok(json(&Probe::new(shared))),
+        PING => return Ok(json(&PingResponse::new(shared))),
         // A joining member does not know the cluster yet, so it cannot send the handshake headers.
         DISCOVERY => return Ok(json(&VersionedReport::from(Report::Member(view(shared).await?)))),
         JOIN => {

@@ -58,8 +58,8 @@ pub struct Peer {
     pub timings: Mutex<Timings>,
     /// Wakes the task that opens the stream, which then connects immediately.
     pub connect_now: Notify,
-    /// Wakes the task that probes the peer.
-    pub probe_now: Notify,
+    /// Wakes the task that pings the peer.
+    pub ping_now: Notify,
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
     pub reverse_slot: ReverseSlot,
@@ -179,7 +179,7 @@ impl Peer {
             version: Mutex::new(*VERSIONS.start()),
             timings: Mutex::default(),
             connect_now: Notify::new(),
-            probe_now: Notify::new(),
+            ping_now: Notify::new(),
             idle: Mutex::default(),
             reverse_slot: ReverseSlot::default(),
             calling: Semaphore::new(CALLS_MAX),
@@ -449,7 +449,7 @@ impl Peer {
         self.up.set((stream == StreamState::Open).into());
         if stream == StreamState::Open {
             // An election may follow, and its winner needs the peer's clock.
-            self.probe_now.notify_one();
+            self.ping_now.notify_one();
         }
         if error.is_some() {
             health.last_error = error;
@@ -507,7 +507,7 @@ impl Peer {
         self.health.lock().system_clock = Some((unix_time, Instant::now()));
     }
 
-    /// Estimates the peer's current Unix time: the result of the last probe, plus the time since.
+    /// Estimates the peer's current Unix time: the result of the last ping, plus the time since.
     pub fn system_clock(&self) -> Option<Duration> {
         self.health.lock().system_clock.map(|(unix_time, read_at)| unix_time + read_at.elapsed())
     }

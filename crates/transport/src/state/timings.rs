@@ -14,15 +14,15 @@ pub struct Timings {
     /// The peer's clock in its last frame, and when that arrived, until it is echoed.
     unechoed: Option<(u64, Duration)>,
     /// The digest in the last frame that has completed a round trip, until it is taken.
-    probe_digest: Option<u64>,
+    ping_digest: Option<u64>,
 }
 
 impl Timings {
     /// Returns the frame to send now.
-    pub fn next(&mut self, now: Duration, probe_digest: u64) -> Timing {
+    pub fn next(&mut self, now: Duration, ping_digest: u64) -> Timing {
         let echo =
             |(sent_micros, arrived): (u64, Duration)| sent_micros.wrapping_add(micros(now.saturating_sub(arrived)));
-        Timing { sent_micros: micros(now), echo_micros: self.unechoed.take().map_or(0, echo), probe_digest }
+        Timing { sent_micros: micros(now), echo_micros: self.unechoed.take().map_or(0, echo), ping_digest }
     }
 
     /// Records a frame from the peer. Returns the round-trip time, if the frame has an echo.
@@ -32,13 +32,13 @@ impl Timings {
             return None;
         }
         let round_trip = now.checked_sub(Duration::from_micros(timing.echo_micros))?;
-        self.probe_digest = Some(timing.probe_digest);
+        self.ping_digest = Some(timing.ping_digest);
         Some(round_trip)
     }
 
     /// Returns the peer's digest, if the streams have measured a round trip since the last call.
-    pub fn take_probe_digest(&mut self) -> Option<u64> {
-        self.probe_digest.take()
+    pub fn take_ping_digest(&mut self) -> Option<u64> {
+        self.ping_digest.take()
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
         let (mut one, mut two) = (Timings::default(), Timings::default());
         assert_eq!(two.receive(one.next(at(5000), 1), at(90_000)), None);
         assert_eq!(one.receive(two.next(at(90_300), 2), at(5340)), Some(at(40)));
-        assert_eq!([one.take_probe_digest(), one.take_probe_digest(), two.take_probe_digest()], [Some(2), None, None]);
+        assert_eq!([one.take_ping_digest(), one.take_ping_digest(), two.take_ping_digest()], [Some(2), None, None]);
         assert_eq!(one.receive(two.next(at(91_300), 2), at(6340)), None, "member 2 has received nothing since");
     }
 }

@@ -92,8 +92,8 @@ async fn profile_is_sent_only_until_the_stream_opens() {
         request
     };
     let has_profile = |headers: &HeaderMap| headers.contains_key("x-raft-profile");
-    assert!(!has_profile(request(PROBING).headers()));
-    assert!(!has_profile(call(&two.url, request(PROBING)).await.headers()));
+    assert!(!has_profile(request(PING).headers()));
+    assert!(!has_profile(call(&two.url, request(PING)).await.headers()));
 
     // The peer has restarted, and this member has not noticed yet.
     let restarted = Node::alone(2);
@@ -103,8 +103,8 @@ async fn profile_is_sent_only_until_the_stream_opens() {
 
     // A proxy can rewrite `Host` for a peer of version 7.
     *peer.version.lock() = 7;
-    assert!(has_profile(request(PROBING).headers()));
+    assert!(has_profile(request(PING).headers()));
     *peer.version.lock() = 8;
     peer.set_route(None);
-    assert!(has_profile(request(PROBING).headers()));
+    assert!(has_profile(request(PING).headers()));
 }

@@ -69,7 +69,7 @@ fn sample() -> [PeerFrame; 3] {
 fn frames_have_the_documented_bytes() {
     let (mut encoder, mut bytes) = (FrameEncoder::new(8), BytesMut::new());
     sample().into_iter().for_each(|frame| encoder.encode(&mut bytes, frame));
-    encoder.encode_timing(&mut bytes, Timing { sent_micros: 1, echo_micros: 2, probe_digest: 3 });
+    encoder.encode_timing(&mut bytes, Timing { sent_micros: 1, echo_micros: 2, ping_digest: 3 });
 
     let sender = [0xff, 0xff, 0x03, 2, 4, 6, 8, 10, 12, 48, 14, 16, 4, 20, 22, 24, 26, 28, 30];
     let entry = [0x3a, 9, 0x10, 1, 0x18, 17, 0x22, 3, 7, 7, 7];

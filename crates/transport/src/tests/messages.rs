@@ -354,7 +354,7 @@ async fn busy_stream_sends_a_timing_each_second() {
     assert_eq!(timed_beats, [10, 20, 30]);
 }
 
-/// Two followers exchange no messages, and here no probes either.
+/// Two followers exchange no messages, and here no pings either.
 #[tokio::test(start_paused = true)]
 async fn keep_alives_measure_the_round_trip() {
     let read =

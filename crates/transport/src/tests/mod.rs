@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::protocol::handshake::{
-    CALL, DISCOVERY, ENTRY_STREAM, Incarnation, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM,
+    CALL, DISCOVERY, ENTRY_STREAM, Incarnation, JOIN, LocalIdentity, PING, SNAPSHOT, STREAM,
 };
 use crate::protocol::version_7::encode;
 use crate::requests::call::CALL_BYTES_MAX;

@@ -32,7 +32,7 @@ async fn inbound_connection_skips_the_backoff() {
     let (absent, absent_url) = listen();
     let (listener, url) = listen();
     let one = Node::start(1, 1, listener, &url, vec![member(2, &absent_url)]);
-    // One probe, and attempts with delays of 20, 40, … 640 ms. The next delay is at least 500 ms.
+    // One ping, and attempts with delays of 20, 40, … 640 ms. The next delay is at least 500 ms.
     for _ in 0..8 {
         drop(timeout(DEADLINE, absent.accept()).await.unwrap().unwrap());
     }
@@ -145,7 +145,7 @@ async fn peer_that_moved_is_reached_at_its_new_url() {
 }
 
 #[tokio::test]
-async fn probe_measures_round_trip_and_clock_drift() {
+async fn ping_measures_round_trip_and_clock_drift() {
     let (one, _two) = pair().await;
     let measured = timeout(DEADLINE, async {
         loop {
@@ -161,8 +161,8 @@ async fn probe_measures_round_trip_and_clock_drift() {
     assert!(round_trip > 0.0 && drift.abs() < round_trip.max(0.001), "{round_trip} {drift}");
     let request = Request::get("/raft/probing").body(Full::default()).unwrap();
     let body = call(&one.url, request).await.into_body().collect().await.unwrap().to_bytes();
-    let probe: serde_json::Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!((&probe["id"], &probe["bootstrap_hash"]), (&1.into(), &format!("{BOOTSTRAP_HASH:016x}").into()));
+    let ping: serde_json::Value = serde_json::from_slice(&body).unwrap();
+    assert_eq!((&ping["id"], &ping["bootstrap_hash"]), (&1.into(), &format!("{BOOTSTRAP_HASH:016x}").into()));
 }
 
 #[tokio::test]
@@ -222,7 +222,7 @@ async fn connections_to_a_peers_old_url_are_closed() {
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &old_url)]);
     let head = format!("HTTP/1.1 200 OK\r\n{}", response_headers(2));
     let mut connections = Vec::new();
-    // The stream, and the first probe, which waits for the rest of its response.
+    // The stream, and the first ping, which waits for the rest of its response.
     for _ in 0..2 {
         let (mut stream, _) = timeout(DEADLINE, old.accept()).await.unwrap().unwrap();
         read_head(&mut stream).await;
@@ -251,7 +251,7 @@ async fn new_url_skips_the_backoff() {
     let ((old, old_url), (new, new_url)) = (listen(), listen());
     let (listener, url) = listen();
     let one = Node::start(1, 1, listener, &url, vec![member(2, &old_url)]);
-    // One probe, and attempts with delays of 20, 40, … 640 ms. The next delay is at least 500 ms.
+    // One ping, and attempts with delays of 20, 40, … 640 ms. The next delay is at least 500 ms.
     for _ in 0..8 {
         drop(timeout(DEADLINE, old.accept()).await.unwrap().unwrap());
     }

@@ -5,7 +5,7 @@ use raftkv_cluster::discovery::Report;
 use strum::VariantArray;
 
 use super::*;
-use crate::connections::probe::Probe;
+use crate::connections::ping::PingResponse;
 use crate::connections::reverse::insert_upgrade_headers;
 use crate::protocol::handshake::{REVERSE, invitation, join_request};
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, RequestError};
@@ -59,8 +59,8 @@ fn headers_and_frames_match_recorded_bytes() {
     let mut upgrade = HeaderMap::new();
     insert_upgrade_headers(&mut upgrade);
 
-    let probe =
-        Probe { id: MemberId(1), bootstrap_hash: "2".to_owned(), unix_micros: 3, secrets: vec!["a".to_owned()] };
+    let ping =
+        PingResponse { id: MemberId(1), bootstrap_hash: "2".to_owned(), unix_micros: 3, secrets: vec!["a".to_owned()] };
     let report = VersionedReport::from(Report::Loading { directory_id: 9, boot: 5 });
     let rejections = PeerRejection::VARIANTS.iter().copied().map(RequestError::Rejected);
     let errors = rejections.chain([RequestError::SnapshotCorrupt, RequestError::Busy, RequestError::Timeout]);
@@ -71,11 +71,11 @@ fn headers_and_frames_match_recorded_bytes() {
         request_head(&join_request(Bytes::new())),
         head("response", &response),
         head("reverse connection", &upgrade),
-        section("other paths", [REVERSE, CALL, SNAPSHOT, PROBING].map(String::from)),
+        section("other paths", [REVERSE, CALL, SNAPSHOT, PING].map(String::from)),
         section("snapshot size header", [format!("{ESTIMATED_BYTES}")]),
         hex_dump("frame with a full header", &frame_with_full_header()),
         hex_dump("keep-alive", &KEEP_ALIVE),
-        section("probe", [serde_json::to_string(&probe).unwrap()]),
+        section("probe", [serde_json::to_string(&ping).unwrap()]),
         section("discovery report", [serde_json::to_string(&report).unwrap()]),
         section("rejections", errors.map(|error| format!("{} {}", error.status().as_u16(), error.code()))),
         section("response without TLS", needs_tls.lines().take(2).map(String::from)),

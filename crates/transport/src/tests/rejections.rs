@@ -32,7 +32,7 @@ async fn rejected_request_gets_status_and_token() {
         (get(5, 1), 410, "removed"),
         (with("x-raft-directory-id", "xyz"), 400, "malformed"),
         (post(STREAM, Bytes::new()), 405, "method"),
-        (post(PROBING, Bytes::new()), 405, "method"),
+        (post(PING, Bytes::new()), 405, "method"),
         (get_at(SNAPSHOT), 405, "method"),
         (get_at(CALL), 405, "method"),
         (post(DISCOVERY, Bytes::new()), 405, "method"),
@@ -220,15 +220,15 @@ async fn connection_without_a_request_is_closed_early() {
     let stream = TcpStream::connect(one.url.authority()).await.unwrap();
     let (mut kept, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
-    let probe = || Request::get(PROBING).body(Full::<Bytes>::default()).unwrap();
-    kept.send_request(probe()).await.unwrap().into_body().collect().await.unwrap();
+    let ping = || Request::get(PING).body(Full::<Bytes>::default()).unwrap();
+    kept.send_request(ping()).await.unwrap().into_body().collect().await.unwrap();
     for stream in [&mut silent, &mut slow] {
         let ended = timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await;
         // An error means that the connection was reset, which ends it too.
         drop(ended.expect("the connection is closed"));
     }
     assert_eq!(
-        kept.send_request(probe()).await.unwrap().status(),
+        kept.send_request(ping()).await.unwrap().status(),
         StatusCode::OK,
         "an idle connection stays open after a request"
     );

@@ -9,7 +9,7 @@
 //! verifier.rs      reads the files again
 //! leader.rs        what they share during a term
 //! poller.rs        how they wait
-//! probe.rs         checks on every voter that it sees the same target
+//! target_check.rs  checks on every voter that it sees the same target
 //! ```
 //!
 //! The [crate documentation](crate) defines the target, the journal, the record and gaps.
@@ -19,7 +19,7 @@ mod checker;
 mod full_backups;
 mod leader;
 mod poller;
-mod probe;
+mod target_check;
 mod verifier;
 mod writer;
 
@@ -44,7 +44,7 @@ use self::checker::Checker;
 use self::full_backups::FullBackups;
 use self::leader::Leader;
 use self::poller::{PollTrigger, Poller};
-use self::probe::TargetProbe;
+use self::target_check::TargetCheck;
 pub(crate) use self::writer::TAKEOVER_DELAY;
 use self::writer::TimelineWriter;
 use super::backlog::ArchiveLag;
@@ -240,14 +240,14 @@ struct Scheduler {
     needs_check: PollTrigger,
     /// See [`BackupStatus::log_lacks_space`].
     log_lacks_space: PollTrigger,
-    /// The result of the last [`TargetProbe`].
+    /// The result of the last [`TargetCheck`].
     target_problem: Mutex<Option<ClusterProblem>>,
 }
 
 impl Scheduler {
     async fn run(&self) {
         let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), self.observe_disk(), TargetProbe::new(self).run(), lead);
+        tokio::join!(self.observe(), self.observe_disk(), TargetCheck::new(self).run(), lead);
     }
 
     /// Copies the replicated record of the backups to the status and the metrics.

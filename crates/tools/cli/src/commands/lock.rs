@@ -243,8 +243,8 @@ impl Lock {
 pub fn forwarded_signals() -> io::Result<Signals> {
     // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that. A
     // shell that survives its own SIGHUP shows that the signal is ignored.
-    let probe = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
-    let ignores_hangup = probe.is_ok_and(|status| status.success());
+    let shell = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
+    let ignores_hangup = shell.is_ok_and(|status| status.success());
     let mut signals = Signals::listen()?;
     for kind in [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()] {
         signals = signals.and(kind)?;

@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::connections::probe;
+use crate::connections::ping;
 use crate::protocol::codec::FrameEncoder;
 use crate::protocol::frame::PeerFrame;
 use crate::protocol::stream_kind::StreamKind;
@@ -97,7 +97,7 @@ impl MessageStream {
     fn encode_timing(&mut self) {
         self.last_timing = Instant::now();
         let timing = match self.id.kind {
-            StreamKind::Control => self.peer.timings.lock().next(self.shared.uptime(), probe::digest(&self.shared)),
+            StreamKind::Control => self.peer.timings.lock().next(self.shared.uptime(), ping::digest(&self.shared)),
             // Only a keep-alive. A round trip would include the wait behind entries.
             StreamKind::Entries => Timing::default(),
         };

@@ -16,7 +16,7 @@ use crate::{Error, FileName};
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Testing write access costs more on S3, so it runs only every five minutes.
-const PROBES_PER_WRITE_TEST: u64 = 60;
+const CHECKS_PER_WRITE_TEST: u64 = 60;
 
 /// A problem is reported after this many consecutive errors. Fewer may be a short outage.
 const ERRORS_MIN: u32 = 3;
@@ -27,20 +27,20 @@ enum Lookup {
     Missing,
 }
 
-/// The task that probes this member's backup target.
-pub struct TargetProbe<'a> {
+/// The task that checks this member's backup target.
+pub struct TargetCheck<'a> {
     scheduler: &'a Scheduler,
-    /// The successful probes since the last problem.
+    /// The successful checks since the last problem.
     successes: u64,
     consecutive_errors: u32,
 }
 
-impl<'a> TargetProbe<'a> {
+impl<'a> TargetCheck<'a> {
     pub fn new(scheduler: &'a Scheduler) -> Self {
-        TargetProbe { scheduler, successes: 0, consecutive_errors: 0 }
+        TargetCheck { scheduler, successes: 0, consecutive_errors: 0 }
     }
 
-    /// Probes forever, and publishes each result. Logs a problem only when it first appears.
+    /// Checks forever, and publishes each result. Logs a problem only when it first appears.
     pub async fn run(mut self) {
         loop {
             sleep(INTERVAL).await;
@@ -105,7 +105,7 @@ impl<'a> TargetProbe<'a> {
         if target.size(name).await?.is_none() {
             return Ok(Lookup::Missing);
         }
-        if self.successes.is_multiple_of(PROBES_PER_WRITE_TEST) {
+        if self.successes.is_multiple_of(CHECKS_PER_WRITE_TEST) {
             target.check_writable().await?;
         }
         self.successes += 1;

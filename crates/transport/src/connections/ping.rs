@@ -1,4 +1,4 @@
-//! Probes each peer periodically, to measure the round-trip time and the drift of its system clock.
+//! Pings each peer periodically, to measure the round-trip time and the drift of its system clock.
 //!
 //! Operators see the results, and the leader derives the cluster's Unix time from the clocks.
 //!
@@ -6,7 +6,7 @@
 //! rotation of the secret.
 //!
 //! The streams measure the round trip, too, and carry a [`digest`] of the rest. While they work and
-//! neither member's digest changes, most probes are skipped.
+//! neither member's digest changes, most pings are skipped.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::exchange::{PeerResponse, describe_failure, exchange};
-use crate::protocol::handshake::PROBING;
+use crate::protocol::handshake::PING;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// At most this many probes in a row are skipped, because two clocks also drift apart slowly.
+const PING_INTERVAL: Duration = Duration::from_secs(4);
+/// At most this many pings in a row are skipped, because two clocks also drift apart slowly.
 const SKIPPED_MAX: u32 = 7;
 /// A step of the system clock by this much changes the [`digest`].
 const CLOCK_STEP_MILLIS: u128 = 100;
@@ -33,7 +33,7 @@ const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
 /// The response to `GET /raft/probing`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Probe {
+pub struct PingResponse {
     pub id: MemberId,
     /// 16 hex digits, as in the headers.
     pub bootstrap_hash: String,
@@ -43,11 +43,11 @@ pub struct Probe {
     pub secrets: Vec<String>,
 }
 
-impl Probe {
+impl PingResponse {
     /// Returns this member's response.
     pub fn new(Shared { identity, tls, .. }: &Shared) -> Self {
         let bootstrap_hash = format!("{:016x}", identity.bootstrap_hash);
-        Probe { id: identity.id, bootstrap_hash, unix_micros: unix_micros(), secrets: tls.fingerprints() }
+        PingResponse { id: identity.id, bootstrap_hash, unix_micros: unix_micros(), secrets: tls.fingerprints() }
     }
 }
 
@@ -55,65 +55,65 @@ impl Probe {
 /// clock is set.
 pub fn digest(shared: &Shared) -> u64 {
     let started_at = system_clock().saturating_sub(shared.uptime()).as_millis() / CLOCK_STEP_MILLIS;
-    let probed = (started_at, shared.identity.cluster_id().map(ClusterId::get), shared.tls.fingerprints());
-    crc32c::crc32c(&bincode::serialize(&probed).expect("the values are plain data")).into()
+    let reported = (started_at, shared.identity.cluster_id().map(ClusterId::get), shared.tls.fingerprints());
+    crc32c::crc32c(&bincode::serialize(&reported).expect("the values are plain data")).into()
 }
 
-/// Decides which of the periodic probes would find nothing new.
+/// Decides which of the periodic pings would find nothing new.
 #[derive(Default)]
-struct Schedule {
-    /// The digests of this member and the peer before the last probe, if that was precise.
-    probed: Option<(u64, u64)>,
+struct PingSchedule {
+    /// The digests of this member and the peer before the last ping, if that was precise.
+    pinged: Option<(u64, u64)>,
     skipped: u32,
 }
 
-impl Schedule {
-    /// Returns whether to skip a probe. `digests` is `None` if the streams have measured nothing.
+impl PingSchedule {
+    /// Returns whether to skip a ping. `digests` is `None` if the streams have measured nothing.
     fn skips(&mut self, digests: Option<(u64, u64)>) -> bool {
-        let is_redundant = digests.is_some() && digests == self.probed && self.skipped < SKIPPED_MAX;
+        let is_redundant = digests.is_some() && digests == self.pinged && self.skipped < SKIPPED_MAX;
         self.skipped += 1;
         is_redundant
     }
 }
 
-/// Probes a peer every [`PROBE_INTERVAL`] and when it connects, until the task is cancelled.
+/// Pings a peer every [`PING_INTERVAL`] and when it connects, until the task is cancelled.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     let label = metrics::PeerLabel { peer: peer.id.0 };
     let mut was_drifting = false;
-    let mut schedule = Schedule::default();
-    let mut ticks = interval(PROBE_INTERVAL);
+    let mut schedule = PingSchedule::default();
+    let mut ticks = interval(PING_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
             _ = ticks.tick() => {}
-            () = peer.probe_now.notified() => schedule = Schedule::default(),
+            () = peer.ping_now.notified() => schedule = PingSchedule::default(),
         }
-        let peer_digest = peer.timings.lock().take_probe_digest();
+        let peer_digest = peer.timings.lock().take_ping_digest();
         let digests = peer_digest.map(|peer_digest| (digest(&shared), peer_digest));
         if schedule.skips(digests) {
             continue;
         }
-        schedule = Schedule::default();
+        schedule = PingSchedule::default();
 
-        let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
+        let request = shared.identity.request(Method::GET, PING, peer.id, Bytes::new());
         let Ok(PeerResponse { response, round_trip, local_micros }) = exchange(&shared, &peer, request).await else {
             continue;
         };
-        let probe = match serde_json::from_slice::<Probe>(response.body()) {
-            Ok(probe) if response.status() == StatusCode::OK => probe,
+        let ping = match serde_json::from_slice::<PingResponse>(response.body()) {
+            Ok(ping) if response.status() == StatusCode::OK => ping,
             _ => {
                 peer.record_error(format!("probe: {}", describe_failure(&response)));
                 continue;
             }
         };
 
-        let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
+        let drift = drift_seconds(local_micros, ping.unix_micros, round_trip);
         peer.record_round_trip(round_trip, &shared.metrics);
-        peer.record_secrets(probe.secrets);
+        peer.record_secrets(ping.secrets);
         if round_trip <= CLOCK_ROUND_TRIP_MAX {
-            peer.record_system_clock(Duration::from_micros(probe.unix_micros) + round_trip / 2);
-            schedule.probed = digests;
+            peer.record_system_clock(Duration::from_micros(ping.unix_micros) + round_trip / 2);
+            schedule.pinged = digests;
         }
 
         let Some(is_drifting) = exceeds_limit(drift, round_trip) else { continue };
@@ -142,7 +142,7 @@ fn drift_seconds(local_micros: u64, remote_micros: u64, round_trip: Duration) ->
     (remote_micros as f64 - local_micros as f64) / 1e6 + round_trip.as_secs_f64() / 2.0
 }
 
-/// Returns whether a clock's drift exceeds the limit, or `None` if this probe cannot tell.
+/// Returns whether a clock's drift exceeds the limit, or `None` if this ping cannot tell.
 ///
 /// The peer may have read its clock at any time during the round trip. For example, a peer that is
 /// paused for 4 s before it responds seems to be 2 s ahead.
@@ -172,14 +172,14 @@ mod tests {
     }
 
     #[test]
-    fn probe_is_skipped_only_while_nothing_changes() {
-        let after_probe = || Schedule { probed: Some((1, 2)), skipped: 0 };
-        let mut schedule = after_probe();
+    fn ping_is_skipped_only_while_nothing_changes() {
+        let after_ping = || PingSchedule { pinged: Some((1, 2)), skipped: 0 };
+        let mut schedule = after_ping();
         assert_eq!((0..20).take_while(|_| schedule.skips(Some((1, 2)))).count(), 7);
         for digests in [None, Some((3, 2)), Some((1, 3))] {
-            assert!(!after_probe().skips(digests), "{digests:?}");
+            assert!(!after_ping().skips(digests), "{digests:?}");
         }
-        assert!(!Schedule::default().skips(None), "a peer of version 7 sends no digest");
+        assert!(!PingSchedule::default().skips(None), "a peer of version 7 sends no digest");
     }
 
     #[test]
