@@ -185,8 +185,8 @@ pub enum Conflict {
 pub enum LeaderPriority {
     /// Its disk hangs, while the others commit entries.
     HungDisk,
-    /// Its state machine hangs. Only the member itself knows that, so it is never sent to a peer.
-    HungStateMachine,
+    /// Its service hangs. Only the member itself knows that, so it is never sent to a peer.
+    HungService,
     /// Its disk is full.
     FullDisk,
     /// It has failed an integrity check, and cannot repair the fault while it runs.
@@ -205,7 +205,7 @@ impl fmt::Display for LeaderPriority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             LeaderPriority::HungDisk => "has a hung disk",
-            LeaderPriority::HungStateMachine => "has a hung state machine",
+            LeaderPriority::HungService => "has a hung state machine",
             LeaderPriority::FullDisk => "has a full disk",
             LeaderPriority::Finding => "has failed an integrity check",
             LeaderPriority::SlowDisk => "has a much slower disk than the others",

@@ -59,7 +59,7 @@ impl<A: Send + 'static> Node<A> {
     fn symptoms(&self) -> Vec<Symptom> {
         let mut symptoms = Vec::new();
         if self.service.hung.hangs() {
-            symptoms.push(Symptom::ServiceHung);
+            symptoms.push(Symptom::HungService);
         }
         if self.requests.backlog.is_overdue(&self.core) {
             let waiting_bytes = self.core.log_memory_bytes_after(self.core.commit_index());

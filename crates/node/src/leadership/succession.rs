@@ -272,10 +272,9 @@ impl Succession {
 /// Returns the election timeouts for which a leader must be outranked before its transfer.
 fn delay_timeouts(priority: LeaderPriority) -> u64 {
     match priority {
-        LeaderPriority::HungDisk
-        | LeaderPriority::HungStateMachine
-        | LeaderPriority::FullDisk
-        | LeaderPriority::Finding => 0,
+        LeaderPriority::HungDisk | LeaderPriority::HungService | LeaderPriority::FullDisk | LeaderPriority::Finding => {
+            0
+        }
         // A short stall is not worth an election.
         LeaderPriority::SlowDisk => 5,
         // This is enough to hear from all reachable voters.
@@ -286,7 +285,7 @@ fn delay_timeouts(priority: LeaderPriority) -> u64 {
 fn priority(member: MemberId, core: &Core, table: &PeerTable, now: Tick) -> LeaderPriority {
     match table.get(member).health {
         ReportedHealth { is_hung: true, .. } => LeaderPriority::HungDisk,
-        _ if table.get(member).has_hung_service => LeaderPriority::HungStateMachine,
+        _ if table.get(member).has_hung_service => LeaderPriority::HungService,
         ReportedHealth { is_full: true, .. } => LeaderPriority::FullDisk,
         ReportedHealth { is_corrupt: true, .. } => LeaderPriority::Finding,
         ReportedHealth { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => {

@@ -21,7 +21,7 @@ async fn long_command_moves_no_leader() {
         match second {
             ..=4 => assert_eq!(node.symptoms().await, []),
             5..=6 => {}
-            7.. => assert_eq!(node.symptoms().await, [Symptom::ServiceHung]),
+            7.. => assert_eq!(node.symptoms().await, [Symptom::HungService]),
         }
     }
 

@@ -88,7 +88,7 @@ pub enum Symptom {
     /// The last write has timed out, although there is a leader.
     WriteTimedOut,
     /// The service has stopped running, or applying entries.
-    ServiceHung,
+    HungService,
     /// The last snapshot has failed.
     SnapshotFailed(SnapshotFailure),
     /// The disk is about to be too small for the next snapshot.
