@@ -16,7 +16,7 @@ use raftkv_log::MemberId;
 use raftkv_net::Tls;
 use raftkv_store::Service;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
-use raftkv_tls::{Expiry, Keyring, MemberCredentials, PeerNames, Trigger};
+use raftkv_tls::{CertificateExpiry, Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -129,7 +129,7 @@ impl Reloader {
 }
 
 /// Returns a problem if this certificate of member `id` has expired or expires soon.
-fn expiry_problem(id: MemberId, expiry: &Expiry, now: SystemTime) -> Option<ClusterProblem> {
+fn expiry_problem(id: MemberId, expiry: &CertificateExpiry, now: SystemTime) -> Option<ClusterProblem> {
     // An expired CA still verifies, and may be left over in a bundle.
     if expiry.certificate.ends_with("-ca") {
         return None;
@@ -145,7 +145,7 @@ fn expiry_problem(id: MemberId, expiry: &Expiry, now: SystemTime) -> Option<Clus
     Some(kind.problem(Some(id), cause, "replace its file now. The member needs no restart"))
 }
 
-fn expires_at(expiry: &Expiry) -> SystemTime {
+fn expires_at(expiry: &CertificateExpiry) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(expiry.unix_seconds.try_into().unwrap_or(0))
 }
 
@@ -254,7 +254,7 @@ mod tests {
             ("peer-ca", 365, 366, None),
         ] {
             let lifetime_seconds = lifetime_days * DAY;
-            let expiry = Expiry { certificate, unix_seconds: lifetime_seconds as i64, lifetime_seconds };
+            let expiry = CertificateExpiry { certificate, unix_seconds: lifetime_seconds as i64, lifetime_seconds };
             let problem = expiry_problem(MemberId(1), &expiry, UNIX_EPOCH + Duration::from_secs(day * DAY));
             assert_eq!(problem.map(|problem| problem.name).as_deref(), expected, "day {day} of {lifetime_days}");
         }

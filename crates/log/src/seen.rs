@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
-use raftkv_base::window::{Seen, Window};
+use raftkv_base::window::{Seen, SeenWindow};
 use raftkv_channels::RequestId;
 use raftkv_cluster::MemberId;
 
@@ -31,7 +31,7 @@ pub struct SeenRequests {
 #[derive(Debug, Clone, PartialEq)]
 struct NewestBoot {
     boot: u64,
-    window: Window,
+    window: SeenWindow,
 }
 
 impl SeenRequests {
@@ -41,7 +41,7 @@ impl SeenRequests {
     /// Writes of an older boot count as too old. That process is gone, and no client waits for
     /// them.
     pub fn insert(&mut self, request: RequestId) -> bool {
-        let fresh = || NewestBoot { boot: request.boot, window: Window::new(WINDOW_SIZE.get()) };
+        let fresh = || NewestBoot { boot: request.boot, window: SeenWindow::new(WINDOW_SIZE.get()) };
         let newest = self.members.entry(request.node).or_insert_with(fresh);
         if request.boot > newest.boot {
             *newest = fresh();
@@ -75,7 +75,7 @@ impl SeenRequests {
             let highest = read_u64()?;
             // The window has one bit per write, in words of 64 bits.
             let bits = (0..WINDOW_SIZE.get() / 64).map(|_| read_u64()).collect::<io::Result<Vec<u64>>>()?;
-            let window = Window::from_parts(highest, bits);
+            let window = SeenWindow::from_parts(highest, bits);
             let window = window.ok_or_else(|| io::Error::other("the snapshot's record of recent writes is corrupt"))?;
             members.insert(MemberId(member), NewestBoot { boot, window });
         }

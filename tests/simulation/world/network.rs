@@ -15,7 +15,7 @@ use std::pin::Pin;
 use bytes::{Bytes, BytesMut};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use raftkv_base::window::{Seen, Window};
+use raftkv_base::window::{Seen, SeenWindow};
 use raftkv_cluster::{ClusterId, LogSummary, Member, MemberId, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_transport::frame::PeerFrame;
@@ -229,7 +229,7 @@ pub struct PeerTable {
     /// How often a peer was dropped.
     dropped: u64,
     /// The newest boot of each peer, and the frames received on each of its streams.
-    received: BTreeMap<u64, (u64, [Window; 2])>,
+    received: BTreeMap<u64, (u64, [SeenWindow; 2])>,
     /// Both ends of each stream from each peer.
     codecs: BTreeMap<(u64, StreamKind), (FrameEncoder, FrameDecoder)>,
     /// The number of frames sent to each peer.
@@ -251,7 +251,7 @@ impl PeerTable {
 
     /// Records the boot of a peer. Rejects a boot that is older than a known one.
     fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRejection> {
-        let windows = || StreamKind::ALL.map(|_| Window::new(WINDOW_FRAMES));
+        let windows = || StreamKind::ALL.map(|_| SeenWindow::new(WINDOW_FRAMES));
         let received = self.received.entry(peer).or_insert_with(|| (boot, windows()));
         if boot > received.0 {
             *received = (boot, windows());

@@ -5,17 +5,17 @@ use std::time::Duration;
 use super::*;
 use crate::BackupPolicy;
 use crate::storage::room::{DiskAmount, Room};
-use crate::writing::retention::{Receipt, Retention};
+use crate::writing::retention::{BackupReceipt, Retention};
 
 const POLICY: BackupPolicy = BackupPolicy { retention: Duration::from_millis(100 * MINUTE), allows_plaintext: false };
 
 /// Returns a target with backups at the minutes 10, 20 and 30, and their receipts.
-fn filled() -> (Files, Vec<Receipt>) {
+fn filled() -> (Files, Vec<BackupReceipt>) {
     let files = Files::new();
     files.archives([10, 15, 25, 35]);
     let mut receipts = Vec::new();
     for (state, minute) in [(10, 10), (15, 20), (25, 30)] {
-        Receipt::append(&mut receipts, files.backup_of(at(state), minute), minute * MINUTE, &POLICY);
+        BackupReceipt::append(&mut receipts, files.backup_of(at(state), minute), minute * MINUTE, &POLICY);
     }
     (files, receipts)
 }
@@ -82,7 +82,7 @@ fn receipts_stay_few_and_evenly_spaced() {
     let backup = Files::new().backup(10);
     let mut receipts = Vec::new();
     for step in 0..1000 {
-        Receipt::append(&mut receipts, backup, step * MINUTE / 10, &POLICY);
+        BackupReceipt::append(&mut receipts, backup, step * MINUTE / 10, &POLICY);
     }
     let times = Vec::from_iter(receipts.iter().map(|receipt| json!(receipt)["clock_millis"].as_u64().unwrap()));
     assert!(times.len() < 60 && times[0] == 0, "{times:?}");

@@ -1,8 +1,8 @@
 //! Decides which scheduled backups and archive files may be deleted.
 //!
 //! File names cannot be trusted for this: another cluster or a wrong clock may have produced them.
-//! So the replicated [`StatusRecord`](crate::StatusRecord) has [`Receipt`]s for the backups that
-//! this cluster has taken, and a file expires only if it precedes such a backup.
+//! So the replicated [`StatusRecord`](crate::StatusRecord) has [`BackupReceipt`]s for the backups
+//! that this cluster has taken, and a file expires only if it precedes such a backup.
 
 use std::collections::BTreeSet;
 
@@ -23,16 +23,16 @@ const RECEIPTS_MAX: usize = 160;
 
 /// Proves that this cluster has taken and verified a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct BackupReceipt {
     name: String,
     /// The cluster's monotonic clock when the backup was complete.
     clock_millis: u64,
 }
 
-impl Receipt {
+impl BackupReceipt {
     /// Appends the receipt for a new backup, and thins out the older ones.
-    pub fn append(receipts: &mut Vec<Receipt>, name: FileName, clock_millis: u64, policy: &BackupPolicy) {
-        receipts.push(Receipt { name: name.to_string(), clock_millis });
+    pub fn append(receipts: &mut Vec<BackupReceipt>, name: FileName, clock_millis: u64, policy: &BackupPolicy) {
+        receipts.push(BackupReceipt { name: name.to_string(), clock_millis });
 
         // Of the last three older receipts, drop the middle one if its neighbors are close
         // together.
@@ -47,7 +47,7 @@ impl Receipt {
     }
 
     /// Whether a `later` receipt follows within one of the [`STEPS`].
-    fn is_within_step_of(&self, later: &Receipt, policy: &BackupPolicy) -> bool {
+    fn is_within_step_of(&self, later: &BackupReceipt, policy: &BackupPolicy) -> bool {
         let step_millis = policy.retention.as_millis() as u64 / STEPS;
         later.clock_millis <= self.clock_millis + step_millis
     }
@@ -80,7 +80,7 @@ impl<'a> Retention<'a> {
     }
 
     /// Returns the backup of a receipt, if the target has it.
-    fn find(&self, receipt: &Receipt) -> Option<FileName> {
+    fn find(&self, receipt: &BackupReceipt) -> Option<FileName> {
         receipt.name().filter(|name| self.scheduled.contains(name))
     }
 
@@ -88,14 +88,14 @@ impl<'a> Retention<'a> {
     /// policy lets no file expire yet.
     pub fn expire(
         &self,
-        receipts: &mut Vec<Receipt>,
+        receipts: &mut Vec<BackupReceipt>,
         policy: &BackupPolicy,
         now: Time,
         clock_millis: u64,
     ) -> Option<FileName> {
         // The newest expired backup is itself kept: restoring the oldest moments within the
         // retention starts from it.
-        let is_expired = |receipt: &Receipt| receipt.is_expired(policy, now, clock_millis);
+        let is_expired = |receipt: &BackupReceipt| receipt.is_expired(policy, now, clock_millis);
         let first_kept = receipts.iter().rposition(|receipt| is_expired(receipt) && self.find(receipt).is_some())?;
         receipts.drain(..first_kept);
         self.find(&receipts[0])

@@ -15,7 +15,7 @@ use raftkv_store::moment::Time;
 use raftkv_store::verdict::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 
-use super::retention::Receipt;
+use super::retention::BackupReceipt;
 use crate::listing::timeline::{Timeline, WriterTokens};
 use crate::{Checksum, ClusterTimeline, Coverage, DamagedFiles, FileName, Gap, RestorePoint, Span};
 
@@ -63,7 +63,7 @@ pub struct StatusRecord {
     /// Records of this cluster's verified backups, oldest first. The retention policy uses them to
     /// decide which files to delete.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) receipts: Vec<Receipt>,
+    pub(crate) receipts: Vec<BackupReceipt>,
     /// The writer tokens that this cluster has issued recently. They let the leader detect that a
     /// clone has written to its timeline.
     #[serde(skip_serializing_if = "WriterTokens::is_empty")]

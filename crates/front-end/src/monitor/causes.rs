@@ -52,7 +52,7 @@ pub struct Causes {
 }
 
 /// What a member knows about the delays in its cluster.
-pub struct Evidence {
+pub struct DelayEvidence {
     pub id: MemberId,
     pub leader: Option<MemberId>,
     /// Whether an election has overlapped the slowest request.
@@ -66,10 +66,10 @@ pub struct Evidence {
 /// Returns the slow parts of a member, without asking its peers.
 pub fn slow_parts(id: MemberId, delays: Delays, threshold: Duration) -> Causes {
     let delays = BTreeMap::from([(id, delays)]);
-    Evidence { id, leader: None, has_lacked_leader: false, voters: Vec::new(), delays, threshold }.own_slow_parts()
+    DelayEvidence { id, leader: None, has_lacked_leader: false, voters: Vec::new(), delays, threshold }.own_slow_parts()
 }
 
-impl Evidence {
+impl DelayEvidence {
     /// Returns which of this member's disk, process and links are slow.
     pub fn own_slow_parts(&self) -> Causes {
         Causes { id: Some(self.id), millis: self.parts_of(self.id, |_| true, millis(self.threshold)) }
@@ -220,7 +220,7 @@ mod tests {
     }
 
     /// Returns what member `id` knows if these parts have these delays, and all others have none.
-    fn evidence(id: MemberId, parts: &[(Part, Delay)]) -> Evidence {
+    fn evidence(id: MemberId, parts: &[(Part, Delay)]) -> DelayEvidence {
         let voters = vec![LEADER, FOLLOWER, OTHER];
         let mut delays = BTreeMap::from_iter(voters.iter().map(|id| (*id, Delays::default())));
         for &(part, delay) in parts {
@@ -234,7 +234,14 @@ mod tests {
             }
         }
         let has_lacked_leader = parts.iter().any(|(part, _)| *part == Election);
-        Evidence { id, leader: Some(LEADER), has_lacked_leader, voters, delays, threshold: Duration::from_millis(300) }
+        DelayEvidence {
+            id,
+            leader: Some(LEADER),
+            has_lacked_leader,
+            voters,
+            delays,
+            threshold: Duration::from_millis(300),
+        }
     }
 
     fn explain(id: MemberId, parts: &[(Part, Delay)]) -> Vec<Part> {

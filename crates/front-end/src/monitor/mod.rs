@@ -17,7 +17,7 @@ use raftkv_log::health::HealthReports;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use self::causes::{Evidence, Part};
+use self::causes::{DelayEvidence, Part};
 use self::connection_limit::ConnectionLimit;
 use self::elections::Elections;
 use crate::Api;
@@ -37,7 +37,7 @@ const PERIOD_SAMPLES: u64 = 5;
 pub async fn run(api: Arc<Api>) {
     let mut elections = Elections::new();
     let mut connection_limit = ConnectionLimit::default();
-    let mut schedule = Schedule::default();
+    let mut schedule = WarningSchedule::default();
     let slow_requests = &api.metrics.requests.slow;
     for count in 1_u64.. {
         sleep(SAMPLE_INTERVAL).await;
@@ -57,7 +57,7 @@ pub async fn run(api: Arc<Api>) {
 
 /// Describes the slowest parts of the members that have sent these reports, if any part is slow.
 pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> {
-    let evidence = Evidence {
+    let evidence = DelayEvidence {
         id: api.service.id(),
         leader: api.service.leadership().leader,
         has_lacked_leader: false,
@@ -74,13 +74,13 @@ pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> 
 /// Slow requests are logged for as long as they occur. A slow part alone is logged only when it
 /// becomes slow, so that a distant peer causes only one line.
 #[derive(Default)]
-struct Schedule {
+struct WarningSchedule {
     slow_parts: BTreeSet<Part>,
     due: Option<Instant>,
     last_line: Option<Instant>,
 }
 
-impl Schedule {
+impl WarningSchedule {
     fn is_due(&mut self, has_slow_requests: bool, slow_parts: BTreeSet<Part>, now: Instant) -> bool {
         let needs_line = has_slow_requests || !slow_parts.is_subset(&self.slow_parts);
         self.slow_parts = slow_parts;
@@ -111,7 +111,7 @@ async fn log(api: Arc<Api>, election: Option<Range<Instant>>) {
     });
     let id = api.service.id();
     let peers = reports.into_iter().filter_map(|(id, report)| Some((id, report.delays?)));
-    let evidence = Evidence {
+    let evidence = DelayEvidence {
         id,
         leader: api.service.leadership().leader,
         has_lacked_leader,
@@ -142,7 +142,7 @@ mod tests {
 
     /// Returns the seconds of a minute at which a line is due.
     fn lines(has_slow_requests: impl Fn(u64) -> bool, has_slow_disk: impl Fn(u64) -> bool) -> Vec<u64> {
-        let mut schedule = Schedule::default();
+        let mut schedule = WarningSchedule::default();
         let start = Instant::now();
         let is_due = |second: &u64| {
             let parts = BTreeSet::from_iter(has_slow_disk(*second).then_some(Part::Disk(MemberId(1))));

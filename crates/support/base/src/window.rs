@@ -4,17 +4,17 @@
 //! example, a window of 64 counters that has seen 1, 2 and 100 covers 37 to 100. Counter 50 is new,
 //! 100 is a duplicate, and 2 is too old to tell.
 
-/// Remembers which of the last [`Window::size`] counters were seen.
+/// Remembers which of the last [`SeenWindow::size`] counters were seen.
 ///
 /// The counters may arrive out of order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Window {
+pub struct SeenWindow {
     highest: u64,
     /// Bit `c % size` is set if counter `c` was seen, for `c` in `highest - size + 1 ..= highest`.
     bits: Vec<u64>,
 }
 
-/// The result of [`Window::insert`].
+/// The result of [`SeenWindow::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// The counter was not seen before.
@@ -25,13 +25,13 @@ pub enum Seen {
     TooOld,
 }
 
-impl Window {
+impl SeenWindow {
     /// Creates an empty window.
     ///
     /// `size` is the number of counters, a multiple of 64. Counter 0 counts as seen.
     pub fn new(size: usize) -> Self {
         assert!(size > 0 && size.is_multiple_of(64), "the size of a window is {size}, not a multiple of 64");
-        Window { highest: 0, bits: vec![0; size / 64] }
+        SeenWindow { highest: 0, bits: vec![0; size / 64] }
     }
 
     /// Returns the number of counters that the window covers.
@@ -67,12 +67,12 @@ impl Window {
         (self.highest, &self.bits)
     }
 
-    /// Restores a window from [`Window::parts`]. Returns `None` if the parts are invalid.
+    /// Restores a window from [`SeenWindow::parts`]. Returns `None` if the parts are invalid.
     pub fn from_parts(highest: u64, bits: Vec<u64>) -> Option<Self> {
         if bits.is_empty() {
             return None;
         }
-        let window = Window { highest, bits };
+        let window = SeenWindow { highest, bits };
         // The bit of the highest counter is always set, except for 0 in an empty window.
         let is_valid = window.has_bit(highest) == (highest > 0);
         is_valid.then_some(window)
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn jump_beyond_the_window_clears_it() {
-        let mut window = Window::new(64);
+        let mut window = SeenWindow::new(64);
         assert_eq!(window.insert(5), Seen::New);
         assert_eq!(window.insert(u64::MAX), Seen::New);
         assert_eq!(window.insert(5), Seen::TooOld);
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn counter_leaves_window_after_size_newer_ones() {
         for size in [64, 128] {
-            let mut window = Window::new(size as usize);
+            let mut window = SeenWindow::new(size as usize);
             assert_eq!([1, size, 1].map(|counter| window.insert(counter)), [Seen::New, Seen::New, Seen::Duplicate]);
             assert_eq!([size + 1, 1, 2].map(|counter| window.insert(counter)), [Seen::New, Seen::TooOld, Seen::New]);
             assert_eq!([size + 1, size, 2].map(|counter| window.insert(counter)), [Seen::Duplicate; 3]);
@@ -130,21 +130,21 @@ mod tests {
 
     #[test]
     fn window_restored_from_parts_is_equal() {
-        let mut window = Window::new(64);
+        let mut window = SeenWindow::new(64);
         assert_eq!([3, 9, 70].map(|counter| window.insert(counter)), [Seen::New; 3]);
         let (highest, bits) = window.parts();
-        let mut restored = Window::from_parts(highest, bits.to_vec()).unwrap();
+        let mut restored = SeenWindow::from_parts(highest, bits.to_vec()).unwrap();
         assert_eq!(restored, window);
         assert_eq!([9, 8, 3].map(|counter| restored.insert(counter)), [Seen::Duplicate, Seen::New, Seen::TooOld]);
-        assert!(Window::from_parts(0, vec![0]).is_some());
+        assert!(SeenWindow::from_parts(0, vec![0]).is_some());
         for (highest, bits) in [(0, vec![]), (5, vec![0]), (0, vec![1])] {
-            assert_eq!(Window::from_parts(highest, bits), None);
+            assert_eq!(SeenWindow::from_parts(highest, bits), None);
         }
     }
 
     #[test]
     fn counter_zero_is_never_new() {
-        let mut window = Window::new(64);
+        let mut window = SeenWindow::new(64);
         assert_eq!(window.insert(0), Seen::Duplicate);
         for (highest, expected) in [(63, Seen::Duplicate), (64, Seen::TooOld), (65, Seen::TooOld)] {
             window.insert(highest);
@@ -156,7 +156,7 @@ mod tests {
         /// Compares the window with a set of all counters.
         #[test]
         fn window_agrees_with_a_set(counters in prop::collection::vec(1u64..400, 0..400)) {
-            let mut window = Window::new(128);
+            let mut window = SeenWindow::new(128);
             let mut seen = BTreeSet::new();
             let mut highest = 0;
             for counter in counters {

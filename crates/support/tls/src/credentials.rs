@@ -43,7 +43,7 @@ impl Port {
 
 /// When a certificate in use expires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expiry {
+pub struct CertificateExpiry {
     /// `server`, `client-ca`, `peer` or `peer-ca`.
     pub certificate: &'static str,
     /// Seconds since 1970. For a chain or a bundle, this is the earliest expiry.
@@ -59,7 +59,7 @@ pub struct MemberCredentials {
     peers: Option<ForPeers>,
     /// The fingerprints of the secrets, starting with the one that signs.
     pub fingerprints: Vec<String>,
-    pub expiries: Vec<Expiry>,
+    pub expiries: Vec<CertificateExpiry>,
 }
 
 #[derive(Debug)]
@@ -133,7 +133,11 @@ impl MemberCredentials {
     fn record_expiry(&mut self, certificate: &'static str, all: &Certificates) {
         if let Some(valid) = all.iter().filter_map(validity).min_by_key(|valid| *valid.end()) {
             let lifetime_seconds = valid.end().saturating_sub(*valid.start());
-            self.expiries.push(Expiry { certificate, unix_seconds: valid.end().cast_signed(), lifetime_seconds });
+            self.expiries.push(CertificateExpiry {
+                certificate,
+                unix_seconds: valid.end().cast_signed(),
+                lifetime_seconds,
+            });
         }
     }
 

@@ -53,7 +53,7 @@ pub use self::provider::provider;
 #[cfg(feature = "secret")]
 pub use self::{
     authority::{ROOT, UserCertificate},
-    credentials::{Expiry, MemberCredentials, Port},
+    credentials::{CertificateExpiry, MemberCredentials, Port},
     fields::{common_name, host_names},
     keyring::Keyring,
     peer::{NamePattern, NotAMember, PeerNames},

@@ -19,7 +19,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use raftkv_base::LogThrottle;
-use raftkv_base::window::{Seen, Window};
+use raftkv_base::window::{Seen, SeenWindow};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, MemberId, PeerUrl, metrics};
@@ -132,12 +132,12 @@ pub struct LogThrottles {
 struct ReceivedFrames {
     incarnation: Incarnation,
     /// A window for each stream, because one may be far ahead of the other.
-    windows: [Window; 2],
+    windows: [SeenWindow; 2],
 }
 
 impl ReceivedFrames {
     fn new(incarnation: Incarnation) -> Self {
-        ReceivedFrames { incarnation, windows: StreamKind::ALL.map(|_| Window::new(WINDOW_FRAMES)) }
+        ReceivedFrames { incarnation, windows: StreamKind::ALL.map(|_| SeenWindow::new(WINDOW_FRAMES)) }
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use super::leader::{FILES_MISSING, Leader};
+use super::leader::{BACKUP_MISSING, Leader};
 use super::poller::Poller;
 use super::writer::TimelineWriter;
 use super::{JOURNAL_OFF, Scheduler};
@@ -222,7 +222,7 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     let file = ArchiveFile::new(scheduler, target, cluster_id, &record, copy).await?;
     let attempt = || async {
         if lacks_predecessor(target, &record, journal).await? {
-            warn!("cannot back up the last writes before shutdown: {FILES_MISSING}; do not delete the data directory");
+            warn!("cannot back up the last writes before shutdown: {BACKUP_MISSING}; do not delete the data directory");
         } else if target.size(file.name).await?.is_none() {
             scheduler.check_room(target, DiskAmount { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
             extend_claim_to(target, file.name).await?;

@@ -25,7 +25,7 @@ use crate::files::name::{FileKind, FileName, Hash};
 use crate::listing::Listing;
 use crate::storage::room::{BACKUP_FILES, DiskAmount};
 use crate::storage::target::Target;
-use crate::writing::retention::Receipt;
+use crate::writing::retention::BackupReceipt;
 use crate::writing::status::WrittenFile;
 use crate::{Error, LeaderError, ListedFile, RestorePoint, TargetScan};
 
@@ -216,7 +216,8 @@ impl FullBackups<'_> {
         };
         let checksum = target.put(name, estimated_bytes, leader.scheduler.encrypt(name, Box::pin(content))?).await?;
 
-        Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
+        let policy = leader.scheduler.policy();
+        BackupReceipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &policy);
         leader.record.lock().requires_encryption = is_encrypted;
         leader.record.lock().oldest.get_or_insert(RestorePoint::end_of(name));
         if ends_gap {

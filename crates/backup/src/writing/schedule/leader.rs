@@ -21,7 +21,7 @@ use crate::{Checksum, Error, LeaderError, RestorePoint, TargetScan, TimelineId};
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-pub const FILES_MISSING: &str = "the last full backup, or an incremental backup after it, is missing";
+pub const BACKUP_MISSING: &str = "the last full backup, or an incremental backup after it, is missing";
 
 pub struct Leader<'a> {
     pub scheduler: &'a Scheduler,
@@ -137,7 +137,7 @@ impl<'a> Leader<'a> {
 
     /// Records that the newest files are lost. Only a check can tell which earlier ones are left.
     pub fn report_lost_files(&self) {
-        self.open_gap_after(None, FILES_MISSING);
+        self.open_gap_after(None, BACKUP_MISSING);
     }
 
     fn open_gap_after(&self, after: Option<RestorePoint>, reason: &str) {

@@ -21,12 +21,12 @@ use crate::protocol::stream_kind::StreamKind;
 
 /// How far the two streams from a peer have advanced.
 pub struct StreamProgress {
-    streams: [Progress; 2],
+    streams: [LastDelivery; 2],
     silence_max: Duration,
 }
 
 #[derive(Default)]
-struct Progress {
+struct LastDelivery {
     /// The sequence number of the last delivered message, and when the stream last advanced.
     last: Mutex<(u64, Option<Instant>)>,
     advanced: Notify,
