@@ -204,7 +204,7 @@ fn check_failing_member(port: u16) -> anyhow::Result<()> {
 fn check_hung_store(port: u16, id: u64) -> anyhow::Result<()> {
     poll(&format!("another member leads, and the verdict names the store of member {id}"), TIMEOUT, || {
         let Verdict { problems, members, .. } = verdict(port)?;
-        let hung = problems.iter().find(|problem| problem.name == ProblemKind::StoreHung.name())?.member?;
+        let hung = problems.iter().find(|problem| problem.name == ProblemKind::HungStore.name())?.member?;
         let leader = members.iter().find(|member| member.role == Some(RaftRole::Leader))?.id;
         (hung.0 == id && leader != hung).then_some(())
     })

@@ -128,7 +128,7 @@ struct Entry {
 
 #[derive(Debug, Clone, Copy, Hash, PartialEq)]
 pub enum Command {
-    Tick,
+    ClockEntry,
     Grant,
     Open,
     Revoke,
@@ -179,7 +179,7 @@ impl Model for Leases {
         use Step::*;
         steps.extend([Wait, Commit, Apply, RenewAtDeposedLeader, RenewInMemory, BeginClosing]);
         steps.extend([Elect { keeps_uncommitted: true }, Elect { keeps_uncommitted: false }]);
-        steps.extend([Command::Tick, Command::Open, Command::Revoke].map(Append));
+        steps.extend([Command::ClockEntry, Command::Open, Command::Revoke].map(Append));
         steps.extend(state.closing.map(Append));
         if state.committed.lease == Lease::Gone {
             steps.push(Append(Command::Grant));

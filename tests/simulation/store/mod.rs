@@ -63,7 +63,7 @@ enum Step {
         is_transferred: bool,
     },
     /// Either clock may be behind the last entry.
-    Tick {
+    ClockEntry {
         clock_millis: i64,
         unix_millis: i64,
     },
@@ -91,7 +91,7 @@ impl Step {
     fn advance(&self, term: &mut u64, time: &mut Timestamp) {
         match *self {
             Step::Election { terms, .. } => *term += terms,
-            Step::Tick { clock_millis, unix_millis } => {
+            Step::ClockEntry { clock_millis, unix_millis } => {
                 time.clock_millis = time.clock_millis.saturating_add_signed(clock_millis);
                 time.unix_millis = time.unix_millis.saturating_add_signed(unix_millis);
             }
@@ -210,7 +210,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..5u64, prop::option::of(0..3000u64), prop::bool::weighted(0.2))
             .prop_map(|(id, left_millis, is_outdated)| Step::Close { id, left_millis, is_outdated }),
         4 => (prop_oneof![20 => -100..900i64, 1 => Just(60_000)], -1500..1500i64)
-            .prop_map(|(clock_millis, unix_millis)| Step::Tick { clock_millis, unix_millis }),
+            .prop_map(|(clock_millis, unix_millis)| Step::ClockEntry { clock_millis, unix_millis }),
         2 => (0..900u64, prop::collection::vec(block(), 1..4))
             .prop_map(|(age_millis, blocks)| Step::Scripts { age_millis, blocks }),
         2 => (0..3u8, key(), value()).prop_map(|(id, key, value)| Step::Once { id, key, value }),
@@ -246,7 +246,7 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
             let deadline_millis = left_millis.map_or(now.saturating_sub(1000), |left_millis| now + left_millis);
             Command::CloseLeases(vec![raftkv_store::command::Closing { lease: *id, opening, deadline_millis }])
         }
-        Step::Tick { .. } | Step::Election { .. } => return Some(Envelope::default()),
+        Step::ClockEntry { .. } | Step::Election { .. } => return Some(Envelope::default()),
         Step::Scripts { age_millis, blocks } => {
             let mut log_time = state.log_time();
             log_time.clock_millis = log_time.clock_millis.saturating_sub(*age_millis);

@@ -12,7 +12,7 @@ use super::{Command, Identity, codec};
 /// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
 ///
 /// Most envelopes have one command. A pipeline sends several, so that a retry cannot reorder them.
-/// An envelope without commands is a tick: its entry only advances the store's clock.
+/// An envelope without commands makes a *clock entry*, which only advances the store's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope<'a> {
     /// The client in whose name the commands run, or `None` for [`Identity::ANONYMOUS`]. The store

@@ -5,29 +5,29 @@
 //! ordinary work limit. Only a few long ones run at a time.
 //!
 //! ```text
-//! session.rs   the operations of one caller   revisioned.rs     a result and its revision
-//! operations/  what each of them means        error.rs          why an operation failed
-//! caller.rs    the client of a request        retry.rs          when to propose again
-//! auth/        users, roles and logins        limits/           the quota and the memory
-//! audit.rs     who did what                   ticks.rs          the leader's own entries
-//! watch/       delivers changes to watchers   backup_source.rs  serves scheduled backups
-//! sampler.rs   paces background checks        renewals/         leases in the leader's memory
+//! session.rs      the operations of one caller   revisioned.rs      a result and its revision
+//! operations/     what each of them means        error.rs           why an operation failed
+//! caller.rs       the client of a request        retry.rs           when to propose again
+//! auth/           users, roles and logins        limits/            the quota and the memory
+//! audit.rs        who did what                   leader_entries.rs  the leader's own entries
+//! watch/          delivers changes to watchers   backup_source.rs   serves scheduled backups
+//! check_timer.rs  paces background checks        renewals/          leases in the leader's memory
 //! ```
 
 mod audit;
 mod auth;
 pub(crate) mod backup_source;
 mod caller;
+mod check_timer;
 mod denial;
 mod error;
+mod leader_entries;
 mod limits;
 mod operations;
 mod renewals;
 mod retry;
 mod revisioned;
-mod sampler;
 mod session;
-mod ticks;
 mod watch;
 
 use std::fmt;
@@ -220,7 +220,7 @@ impl Service {
     pub async fn lead(self) {
         let log = &self.log;
         log.while_leading(|term| async move {
-            tokio::join!(ticks::run(log, term), renewals::run(log, term));
+            tokio::join!(leader_entries::run(log, term), renewals::run(log, term));
         })
         .await;
     }

@@ -39,21 +39,21 @@ pub struct Store {
     pub(crate) copies: Arc<SnapshotCopies>,
     /// Keys that are reserved for the next attempt of a script.
     pub(crate) claims: Arc<Claims>,
-    /// When the leader must next write an entry to advance the clock: [`State::next_tick_millis`].
+    /// When the leader must next write an entry to advance the clock: [`State::next_clock_entry_millis`].
     /// Receivers wake only when that time becomes earlier.
-    pub(crate) next_tick: watch::Sender<Option<u64>>,
+    pub(crate) next_clock_entry: watch::Sender<Option<u64>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        let next_tick = watch::Sender::new(state.next_tick_millis());
+        let next_clock_entry = watch::Sender::new(state.next_clock_entry_millis());
         Store {
             content: Content::Loaded(state),
             backlog: Arc::default(),
             lists: Arc::default(),
             copies: Arc::default(),
             claims: Arc::default(),
-            next_tick,
+            next_clock_entry,
         }
     }
 }
@@ -168,8 +168,8 @@ impl StateMachine for Store {
     fn after_entry(&mut self) {
         let (state, observer) = self.for_apply();
         state.after_entry(&observer);
-        let next = state.next_tick_millis();
-        self.next_tick.send_if_modified(|known| {
+        let next = state.next_clock_entry_millis();
+        self.next_clock_entry.send_if_modified(|known| {
             let previous = mem::replace(known, next);
             next.is_some_and(|next| previous.is_none_or(|previous| next < previous))
         });
@@ -209,10 +209,10 @@ impl StateMachine for Store {
     /// Carries over what the service's tasks share with the `old` store when a snapshot replaces
     /// it.
     fn on_replace(&mut self, old: &Self) {
-        old.next_tick.send_replace(self.expect_loaded().next_tick_millis());
+        old.next_clock_entry.send_replace(self.expect_loaded().next_clock_entry_millis());
         self.copies = old.copies.clone();
         self.claims = old.claims.clone();
-        self.next_tick = old.next_tick.clone();
+        self.next_clock_entry = old.next_clock_entry.clone();
     }
 
     fn snapshot(&self) -> WriteSnapshot {

@@ -25,7 +25,7 @@ pub(crate) fn advise(id: MemberId, symptom: Symptom) -> ClusterProblem {
             format!("the last write at member {id} has timed out"),
             "check the members' disks and the network between them",
         ),
-        Symptom::HungService => ProblemKind::StoreHung.problem(
+        Symptom::HungService => ProblemKind::HungStore.problem(
             Some(id),
             format!("the store of member {id} does not respond, although its raft thread runs"),
             "if this lasts, kill and restart that member. If all members report it, wait for a long command to end",

@@ -7,9 +7,10 @@ use std::fmt::Display;
 
 use raftkv_log::MemberId;
 use raftkv_log::health::{ClusterProblem, Severity};
+use strum::{IntoStaticStr, VariantArray};
 
 /// The kinds of problem that this version reports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 pub enum ProblemKind {
     /// A member reaches no majority of the voters.
     NoQuorum,
@@ -38,7 +39,8 @@ pub enum ProblemKind {
     /// A member's last snapshot has failed.
     SnapshotsFailing,
     /// A member's store does not respond, although the member still takes part in raft.
-    StoreHung,
+    #[strum(serialize = "StoreHung")]
+    HungStore,
     /// The store rejects writes that add data.
     StoreFull,
     /// The store is close to its quota.
@@ -74,39 +76,8 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// All kinds. Add each new one here, or no test checks that it has an alert.
-    pub const ALL: [Self; 30] = [
-        Self::NoQuorum,
-        Self::NoLeader,
-        Self::OtherCluster,
-        Self::WritesTimingOut,
-        Self::ReplicationSlow,
-        Self::MemberUnreachable,
-        Self::MemberStuck,
-        Self::PromotionWaiting,
-        Self::ClockSkewed,
-        Self::DiskFull,
-        Self::DiskFilling,
-        Self::DiskHung,
-        Self::SnapshotsFailing,
-        Self::StoreHung,
-        Self::StoreFull,
-        Self::StoreFilling,
-        Self::MemoryHigh,
-        Self::MemoryTooSmall,
-        Self::TooManyConnections,
-        Self::CorruptionUnrepaired,
-        Self::VerificationFailing,
-        Self::BackupFailing,
-        Self::BackupDamaged,
-        Self::BackupMisconfigured,
-        Self::BackupLacksPasswords,
-        Self::BackupTargetShared,
-        Self::BackupsFillingDisk,
-        Self::CertificateExpired,
-        Self::CertificateExpiring,
-        Self::TlsReloadFailing,
-    ];
+    /// All kinds.
+    pub const ALL: &[Self] = Self::VARIANTS;
 
     /// Describes a problem of this kind.
     pub fn problem(self, member: Option<MemberId>, cause: impl Display, action: impl Display) -> ClusterProblem {
@@ -126,9 +97,9 @@ impl ProblemKind {
         problems.iter().any(|problem| problem.name == self.name())
     }
 
-    /// Returns the name of the variant.
+    /// Returns the name that users see.
     pub fn name(self) -> String {
-        format!("{self:?}")
+        <&str>::from(self).to_owned()
     }
 
     /// Returns how urgent a problem of this kind is.
@@ -142,7 +113,7 @@ impl ProblemKind {
             | Self::CertificateExpired
             | Self::DiskFull
             | Self::DiskHung
-            | Self::StoreHung
+            | Self::HungStore
             | Self::StoreFull
             | Self::CorruptionUnrepaired => Severity::Critical,
             Self::MemberUnreachable

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::results;
 use crate::command::{Command, Envelope};
 use crate::service::Error;
-use crate::service::sampler::Sampler;
+use crate::service::check_timer::CheckTimer;
 use crate::settings::{QUOTA_BYTES, UNLIMITED};
 use crate::state::{ApplyError, Summary, added_bytes};
 use crate::state_machine::Store;
@@ -129,7 +129,7 @@ impl Quota {
 
     /// Tracks the size of the store, and logs when it reaches the quota.
     pub async fn monitor(&self, log: &Handle<Store>) {
-        let mut sampler = Sampler::new(log);
+        let mut timer = CheckTimer::new(log);
         let mut was_full = false;
         loop {
             let Summary { size_bytes: bytes, stored_results_bytes, large_results_bytes, .. } =
@@ -151,7 +151,7 @@ impl Quota {
                 (false, false) | (true, true) => {}
             }
             was_full = is_full;
-            sampler.due().await;
+            timer.due().await;
         }
     }
 }

@@ -11,7 +11,7 @@ use raftkv_log::{Failure, Rejection};
 
 use super::writes::unexpected;
 use crate::command::{Command, OPEN_LEASES_FORMAT};
-use crate::service::renewals::LeaseQuery;
+use crate::service::renewals::LeaseRequest;
 use crate::service::session::Guarded;
 use crate::service::{Consistency, Error, Result, Session, Timestamp};
 use crate::state::{ApplyError, Expiry, KeyEntry, Output, Requirement, WorkLimit};
@@ -77,13 +77,13 @@ impl Session<'_> {
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&Command::Renew { leases: leases.to_vec() })).await?;
         }
-        let query = LeaseQuery::Renew { identity: self.caller.identity(), leases: leases.to_vec() };
-        let ttls = query.send(&self.service.log).await.map_err(|failure| self.reject(failure))?;
+        let request = LeaseRequest::Renew { identity: self.caller.identity(), leases: leases.to_vec() };
+        let ttls = request.send(&self.service.log).await.map_err(|failure| self.reject(failure))?;
         Ok(self.now(ttls))
     }
 
     /// Returns whether this member's store has an open one among these leases. It may be outdated,
-    /// which costs a query or a write, but changes no result.
+    /// which costs a leader request or a write, but changes no result.
     fn is_any_open(&self, leases: &[u64]) -> bool {
         self.service.log.read_stale(|store| {
             store.loaded().is_ok_and(|state| leases.iter().any(|id| state.leases().opening(*id).is_some()))
@@ -152,12 +152,12 @@ impl Session<'_> {
         if !self.is_any_open(&[id]) {
             return Ok(self.now(None));
         }
-        match (LeaseQuery::TimeLeft { leases: vec![id] }).send(&self.service.log).await {
+        match (LeaseRequest::TimeLeft { leases: vec![id] }).send(&self.service.log).await {
             Ok(left) if left[0].is_some() => return Ok(self.now(left[0])),
             // The lease was closed or revoked meanwhile.
             Ok(_) => self.wait_for(Consistency::Linearizable).await?,
             Err(Failure::Rejected(rejection)) => return Err(self.reject(Error::NotApplied(rejection))),
-            // This query changes nothing.
+            // This request changes nothing.
             Err(Failure::Unknown) => return Err(self.reject(Error::NotApplied(Rejection::NoLeader))),
         }
         Ok(self.now(None))

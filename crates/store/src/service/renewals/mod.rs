@@ -27,16 +27,16 @@ use tracing::debug;
 
 use self::open_leases::{Due, OpenLeases};
 use self::unapplied::Unapplied;
-use super::sampler::Sampler;
-use super::ticks::{self, RETRY_DELAY};
+use super::check_timer::CheckTimer;
+use super::leader_entries::{self, RETRY_DELAY};
 use crate::command::{Command, Identity, from_bytes, to_bytes};
 use crate::state::{Requirement, State};
 use crate::state_machine::Store;
 
-/// A query to the leader. The response has a number of milliseconds for each lease, or `None` if
-/// the leader declines. Both are part of the peer protocol.
+/// A leader request about leases. The response has a number of milliseconds for each lease, or
+/// `None` if the leader declines. Both are part of the peer protocol.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub enum LeaseQuery<'a> {
+pub enum LeaseRequest<'a> {
     /// Restarts the TTLs of open leases, and returns the TTLs.
     Renew {
         #[serde(borrow)]
@@ -47,10 +47,10 @@ pub enum LeaseQuery<'a> {
     TimeLeft { leases: Vec<u64> },
 }
 
-impl LeaseQuery<'_> {
-    /// Sends the query to the leader, and returns its response for each lease.
+impl LeaseRequest<'_> {
+    /// Sends the request to the leader, and returns its response for each lease.
     pub async fn send(&self, log: &Handle<Store>) -> Result<Vec<Option<u64>>, Failure> {
-        let (LeaseQuery::Renew { leases, .. } | LeaseQuery::TimeLeft { leases }) = self;
+        let (LeaseRequest::Renew { leases, .. } | LeaseRequest::TimeLeft { leases }) = self;
         let response = internal::ask_leader(log, to_bytes(self)).await?;
         let millis = response.and_then(|response| from_bytes::<Vec<Option<u64>>>(&response));
         Ok(millis.filter(|millis| millis.len() == leases.len()).unwrap_or_else(|| vec![None; leases.len()]))
@@ -70,15 +70,15 @@ struct Leader<'a> {
 }
 
 impl Leader<'_> {
-    async fn serve(&self, mut queries: mpsc::Receiver<LeaderRequest>) {
+    async fn serve(&self, mut requests: mpsc::Receiver<LeaderRequest>) {
         let mut unapplied = Unapplied::default();
-        while let Some(LeaderRequest { body, unapplied: entries, reply }) = queries.recv().await {
+        while let Some(LeaderRequest { body, unapplied: entries, reply }) = requests.recv().await {
             unapplied.extend(&entries, self.log.read_stale(|store| store.summary().applied));
-            let Some(query) = from_bytes(&body) else {
-                debug!("declining a query that this version does not know");
+            let Some(request) = from_bytes(&body) else {
+                debug!("declining a request that this version does not know");
                 continue;
             };
-            if let Some(millis) = self.with_leases(|state, open| answer(query, state, open, &unapplied)) {
+            if let Some(millis) = self.with_leases(|state, open| answer(request, state, open, &unapplied)) {
                 // The client may have left.
                 reply.send(Ok(to_bytes(&millis))).ok();
             }
@@ -87,24 +87,26 @@ impl Leader<'_> {
 
     /// Logs the deadline of each lease whose renewals have stopped.
     async fn close_leases(&self) {
-        let mut sampler = Sampler::new(self.log);
+        let mut timer = CheckTimer::new(self.log);
         loop {
             match self.with_leases(|state, open| open.next_due(state)).unwrap_or(Due::Later(Duration::MAX)) {
-                Due::Closings(closings) => ticks::propose(self.log, Command::CloseLeases(closings).into()).await,
-                Due::Probe => self.probe().await,
+                Due::Closings(closings) => {
+                    leader_entries::propose(self.log, Command::CloseLeases(closings).into()).await
+                }
+                Due::EmptyRequest => self.send_empty_request().await,
                 Due::Later(wait) => tokio::select! {
                     biased;
-                    () = sampler.due() => {}
+                    () = timer.due() => {}
                     () = sleep(wait) => {}
                 },
             }
         }
     }
 
-    /// Sends an empty query the way that a renewal takes.
-    async fn probe(&self) {
-        let query = to_bytes(&LeaseQuery::TimeLeft { leases: Vec::new() });
-        let outcome = internal::ask_leader(self.log, query).await;
+    /// Sends an empty request the way that a renewal takes.
+    async fn send_empty_request(&self) {
+        let request = to_bytes(&LeaseRequest::TimeLeft { leases: Vec::new() });
+        let outcome = internal::ask_leader(self.log, request).await;
         if !matches!(outcome, Ok(Some(_))) {
             debug!(?outcome, "the leader cannot serve renewals; retrying");
             sleep(RETRY_DELAY).await;
@@ -123,11 +125,11 @@ impl Leader<'_> {
     }
 }
 
-fn answer(query: LeaseQuery<'_>, state: &State, open: &mut OpenLeases, unapplied: &Unapplied) -> Vec<Option<u64>> {
-    open.note_query();
-    match query {
-        LeaseQuery::TimeLeft { leases } => leases.iter().map(|id| open.left_millis(state, *id)).collect(),
-        LeaseQuery::Renew { identity, leases } => {
+fn answer(request: LeaseRequest<'_>, state: &State, open: &mut OpenLeases, unapplied: &Unapplied) -> Vec<Option<u64>> {
+    open.note_request();
+    match request {
+        LeaseRequest::TimeLeft { leases } => leases.iter().map(|id| open.left_millis(state, *id)).collect(),
+        LeaseRequest::Renew { identity, leases } => {
             let command = Command::Renew { leases: leases.clone() };
             let is_permitted = state.authorize(identity, Requirement::Command(&command)).is_ok();
             let renew = |id: u64| {

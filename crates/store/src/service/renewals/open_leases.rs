@@ -11,7 +11,7 @@ use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Timestamp;
 
 use crate::command::Closing;
-use crate::state::{GAP_MILLIS_MAX, State, TICK_INTERVAL_MILLIS_MAX, TICK_INTERVAL_MILLIS_MIN};
+use crate::state::{ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX, State};
 
 /// The leader closes a lease at most this long after its last renewal. A new leader restarts the
 /// TTL of an open lease, so this bounds what an election adds to a long TTL.
@@ -61,8 +61,8 @@ impl OpenLease {
 #[derive(Debug, PartialEq)]
 pub enum Due {
     Closings(Vec<Closing>),
-    /// Send a query to itself. No client has, and the renewal clock needs one to go on.
-    Probe,
+    /// Send a request to itself. No client has, and the renewal clock needs one to go on.
+    EmptyRequest,
     /// Nothing, for this long or until the store changes.
     Later(Duration),
 }
@@ -73,7 +73,7 @@ impl OpenLeases {
         // A leader that has just been deposed follows its successor's clock, which may be behind.
         self.clock.cluster_millis = self.clock.cluster_millis.max(now.clock_millis);
         if self.leases.is_empty() {
-            self.clock.note_query();
+            self.clock.note_request();
         }
         for (id, opening) in state.leases().opened_after(self.applied) {
             let lease = state.leases().get(id).expect("an open lease exists");
@@ -88,9 +88,9 @@ impl OpenLeases {
         self.applied = state.applied();
     }
 
-    /// Notes that a query has arrived, which shows that the leader can serve renewals.
-    pub fn note_query(&mut self) {
-        self.clock.note_query();
+    /// Notes that a request has arrived, which shows that the leader can serve renewals.
+    pub fn note_request(&mut self) {
+        self.clock.note_request();
     }
 
     /// Restarts the TTL of a lease, and returns it. Returns `None` if that needs the log.
@@ -115,12 +115,12 @@ impl OpenLeases {
                 self.leases.remove(&id);
             } else if close_at < now {
                 return Due::Closings(self.begin_closing(state));
-            } else if self.clock.silent_millis() >= TICK_INTERVAL_MILLIS_MAX {
-                return Due::Probe;
+            } else if self.clock.silent_millis() >= ENTRY_INTERVAL_MILLIS_MAX {
+                return Due::EmptyRequest;
             } else {
-                let until_closing = TICK_INTERVAL_MILLIS_MIN.max(close_at + 1 - now);
-                let until_probe = TICK_INTERVAL_MILLIS_MAX - self.clock.silent_millis();
-                return Due::Later(Duration::from_millis(until_closing.min(until_probe)));
+                let until_closing = ENTRY_INTERVAL_MILLIS_MIN.max(close_at + 1 - now);
+                let until_request = ENTRY_INTERVAL_MILLIS_MAX - self.clock.silent_millis();
+                return Due::Later(Duration::from_millis(until_closing.min(until_request)));
             }
         }
         Due::Later(Duration::MAX)
@@ -157,14 +157,14 @@ impl OpenLeases {
     }
 }
 
-/// Advances by at most [`GAP_MILLIS_MAX`] between two queries, as the store's clock does between
+/// Advances by at most [`GAP_MILLIS_MAX`] between two requests, as the store's clock does between
 /// two entries. After a longer gap, the leader had no quorum or its store was stalled.
 #[derive(Default)]
 struct RenewalClock {
-    /// The cluster's clock now, and at the last query.
+    /// The cluster's clock now, and at the last request.
     cluster_millis: u64,
-    last_query_millis: u64,
-    /// The time that was skipped before the last query.
+    last_request_millis: u64,
+    /// The time that was skipped before the last request.
     skipped_before_millis: u64,
 }
 
@@ -174,15 +174,15 @@ impl RenewalClock {
     }
 
     fn silent_millis(&self) -> u64 {
-        self.cluster_millis - self.last_query_millis
+        self.cluster_millis - self.last_request_millis
     }
 
     fn skipped_millis(&self) -> u64 {
         self.skipped_before_millis + self.silent_millis().saturating_sub(GAP_MILLIS_MAX)
     }
 
-    fn note_query(&mut self) {
+    fn note_request(&mut self) {
         self.skipped_before_millis = self.skipped_millis();
-        self.last_query_millis = self.cluster_millis;
+        self.last_request_millis = self.cluster_millis;
     }
 }

@@ -173,7 +173,7 @@ fn opened() -> (State, OpenLeases) {
 /// Renews the lease in memory, this long after the last entry.
 fn renew_after(millis: u64, state: &State, open: &mut OpenLeases) -> Option<u64> {
     open.update(state, state.log_time().after(millis));
-    open.note_query();
+    open.note_request();
     open.renew(state, LEASE)
 }
 
@@ -181,8 +181,8 @@ fn renew_after(millis: u64, state: &State, open: &mut OpenLeases) -> Option<u64>
 fn stall_of_the_leader_counts_for_6_seconds() {
     let (state, mut open) = opened();
     open.update(&state, state.log_time().after(60_000));
-    assert_eq!((open.next_due(&state), open.left_millis(&state, LEASE)), (Due::Probe, Some(4000)));
-    open.note_query();
+    assert_eq!((open.next_due(&state), open.left_millis(&state, LEASE)), (Due::EmptyRequest, Some(4000)));
+    open.note_request();
     open.update(&state, state.log_time().after(64_001));
     let closing = Closing { lease: LEASE, opening: 3, deadline_millis: state.log_time().clock_millis + 64_000 };
     assert_eq!(open.next_due(&state), Due::Closings(vec![closing]));
@@ -200,7 +200,7 @@ fn long_ttl_is_not_renewed_while_it_closes() {
     }
     for millis in (0..=28_600).step_by(100) {
         open.update(&state, state.log_time().after(millis));
-        open.note_query();
+        open.note_request();
     }
     let Due::Closings(closings) = open.next_due(&state) else { panic!("lease 6 is idle for 30.1 s") };
     assert_eq!(Vec::from_iter(closings.iter().map(|closing| closing.lease)), [6, LEASE]);
@@ -209,7 +209,7 @@ fn long_ttl_is_not_renewed_while_it_closes() {
     // The log rejects the command for 50 s, of which 6 s count.
     for millis in (28_600..=78_600).step_by(100) {
         open.update(&state, state.log_time().after(millis));
-        open.note_query();
+        open.note_request();
     }
     let Due::Closings(retried) = open.next_due(&state) else { panic!("the store has not closed them") };
     assert_eq!(retried[0].deadline_millis, closings[0].deadline_millis + 44_000);
@@ -225,7 +225,7 @@ fn renewal_in_a_stall_outlasts_the_queued_entries() {
     for _ in 0..4 {
         state.apply_after(5000, Envelope::default());
         open.update(&state, began.after(20_000));
-        open.note_query();
+        open.note_request();
     }
     assert_eq!(open.left_millis(&state, LEASE), Some(5000));
 }
@@ -292,7 +292,7 @@ fn unapplied_entry_may_take_a_permission_away() {
         let mut unapplied = Unapplied::default();
         unapplied.extend(entries, state.applied());
         let identity = Identity { user, proof: Proof::Certificate, has_open_access: false };
-        answer(LeaseQuery::Renew { identity, leases: vec![LEASE] }, &state, &mut open, &unapplied)[0].is_some()
+        answer(LeaseRequest::Renew { identity, leases: vec![LEASE] }, &state, &mut open, &unapplied)[0].is_some()
     };
     assert!(!renew("unknown", &[]));
     for (command, is_renewed) in [
@@ -314,8 +314,8 @@ fn unapplied_entry_may_take_a_permission_away() {
 
 /// Any change of these bytes needs a new command format.
 #[test]
-fn queries_have_the_documented_format() {
-    let renew = LeaseQuery::Renew { identity: Identity::ANONYMOUS, leases: vec![7] };
+fn requests_have_the_documented_format() {
+    let renew = LeaseRequest::Renew { identity: Identity::ANONYMOUS, leases: vec![7] };
     assert_eq!(to_bytes(&renew), to_bytes(&(0_u32, "", 0_u32, true, vec![7_u64])));
-    assert_eq!(to_bytes(&LeaseQuery::TimeLeft { leases: vec![7] }), to_bytes(&(1_u32, vec![7_u64])));
+    assert_eq!(to_bytes(&LeaseRequest::TimeLeft { leases: vec![7] }), to_bytes(&(1_u32, vec![7_u64])));
 }

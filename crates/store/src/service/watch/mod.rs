@@ -37,7 +37,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use self::pacer::Pacer;
-use super::sampler::Sampler;
+use super::check_timer::CheckTimer;
 use super::{Caller, KeyRange, wait_until};
 use crate::command::{TokenHash, size_bytes};
 use crate::state::{ApplyError, Change, Cost, KeyValue, Requirement, Summary, WorkLimit};
@@ -427,11 +427,11 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
     let mut charge: Option<Charge> = None;
     let mut charged_id = 0;
     let mut checked_revision = 0;
-    let mut sampler = Sampler::new(log);
+    let mut timer = CheckTimer::new(log);
     loop {
         // Only a write starts a backlog, but watchers read it at any time.
         if log.read_stale(|store| store.backlog.bytes()) == 0 {
-            sampler.due().await;
+            timer.due().await;
         } else {
             sleep(RELEASE_INTERVAL).await;
         }

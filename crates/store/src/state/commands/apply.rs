@@ -97,7 +97,7 @@ impl State {
                 result => results.push(result),
             }
         }
-        // The leader closes a lease when it is overdue, so this saves the tick that would end it.
+        // The leader closes a lease when it is overdue, so this saves the entry that would end it.
         if let [Command::CloseLeases(_)] = commands[..] {
             self.expire_leases(EXPIRED_MAX.get());
         }

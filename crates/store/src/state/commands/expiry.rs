@@ -6,10 +6,10 @@
 //! ```text
 //! entry 7, at 100.000 s   writes a key with a TTL of 5 s
 //! entry 8, at 104.000 s   writes another key
-//! entry 9, at 105.001 s   a tick, because no client writes: the first key expires
+//! entry 9, at 105.001 s   a clock entry, because no client writes: the first key expires
 //! ```
 //!
-//! A *tick* is an entry without commands. The *cluster's time* is the time in the entries. The
+//! A *clock entry* has no commands. The *cluster's time* is the time in the entries. The
 //! *store's time* follows it, but skips most of an outage while leases exist, because clients
 //! cannot renew their leases then. All deadlines refer to the store's time.
 
@@ -26,14 +26,14 @@ use crate::state::journal::JournalRecord;
 pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000, tiny: 1 };
 
 /// While a deadline or a lease exists, the leader writes an entry at least this often.
-pub(crate) const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;
+pub(crate) const ENTRY_INTERVAL_MILLIS_MAX: u64 = 5000;
 
-/// A tick follows the previous entry by at least this much, so close deadlines share an fsync.
-pub(crate) const TICK_INTERVAL_MILLIS_MIN: u64 = 3;
+/// A clock entry follows the previous one by at least this much, so close deadlines share an fsync.
+pub(crate) const ENTRY_INTERVAL_MILLIS_MIN: u64 = 3;
 
 /// While leases exist, the store's clock advances by at most this much between two entries. A
-/// longer gap means that the log could not commit a tick, so clients could not renew either.
-pub(crate) const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
+/// longer gap means that the log could not commit an entry, so clients could not renew either.
+pub(crate) const GAP_MILLIS_MAX: u64 = ENTRY_INTERVAL_MILLIS_MAX + 1000;
 
 /// After an unplanned election, clients find the new leader within this time. So the election
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
@@ -90,15 +90,15 @@ impl State {
         deadline.is_some_and(|deadline| deadline < now.clock_millis)
     }
 
-    /// Returns when the leader must write a tick, on the store's clock. Returns `None` if nothing
-    /// can expire.
-    pub fn next_tick_millis(&self) -> Option<u64> {
+    /// Returns when the leader must write a clock entry, on the store's clock. Returns `None` if
+    /// nothing can expire.
+    pub fn next_clock_entry_millis(&self) -> Option<u64> {
         let now = self.clock_millis;
         let leases = self.leases.deadlines();
         let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
         let Some(earliest) = all.iter().filter_map(|deadlines| deadlines.first()).min() else {
             // An open lease has no deadline here, but the clock must go on.
-            return (!self.leases.is_empty()).then_some(now + TICK_INTERVAL_MILLIS_MAX);
+            return (!self.leases.is_empty()).then_some(now + ENTRY_INTERVAL_MILLIS_MAX);
         };
         if earliest < now {
             return Some(now);
@@ -106,7 +106,7 @@ impl State {
         // Only leases must expire on time. Stored results and tokens wait for the next entry.
         // A lease is overdue 1 ms after its deadline.
         let wait = leases.first().map_or(u64::MAX, |first| (first - now).saturating_add(1));
-        Some(now.saturating_add(wait.clamp(TICK_INTERVAL_MILLIS_MIN, TICK_INTERVAL_MILLIS_MAX)))
+        Some(now.saturating_add(wait.clamp(ENTRY_INTERVAL_MILLIS_MIN, ENTRY_INTERVAL_MILLIS_MAX)))
     }
 
     /// Sets the clock to the time of an entry, and expires a bounded part of what is overdue then.

@@ -120,9 +120,9 @@ mod tests {
     fn expiry_of_many_keys_is_slow() {
         let state = state_with_large_lease();
         let deadline = state.log_time().after(1000);
-        let tick = [Envelope::default()];
-        assert!(!state.is_slow(state.time_term, deadline, &tick));
-        assert!(state.is_slow(state.time_term, deadline.after(1), &tick));
+        let empty = [Envelope::default()];
+        assert!(!state.is_slow(state.time_term, deadline, &empty));
+        assert!(state.is_slow(state.time_term, deadline.after(1), &empty));
     }
 
     #[test]

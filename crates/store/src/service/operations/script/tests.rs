@@ -65,7 +65,7 @@ async fn ttl_of_script_after_a_gap_is_whole() {
         context.run(Block { then, ..Block::default() }).unwrap();
     });
     assert_eq!(member.serve(script, Member::commit).await, [Ok(())]);
-    assert_eq!(member.applier.view().state().expect_loaded().next_tick_millis(), Some(6000 + 1000 + 1));
+    assert_eq!(member.applier.view().state().expect_loaded().next_clock_entry_millis(), Some(6000 + 1000 + 1));
 }
 
 /// One Lua instruction can run for minutes.

@@ -36,18 +36,18 @@ fn run_late(command: Command<'_>) -> (Result<Output, ApplyError>, usize) {
 }
 
 #[test]
-fn mass_expiry_takes_several_ticks() {
+fn mass_expiry_takes_several_entries() {
     let mut state = STORE.clone();
-    assert_eq!(state.next_tick_millis(), Some(6));
+    assert_eq!(state.next_clock_entry_millis(), Some(6));
     state.apply_after(10, Envelope::default());
     let mut data = Vec::new();
     write_snapshot(&state, &mut data).unwrap();
     let mut state = read_snapshot(&data[..]).unwrap();
     for left in [2 * EXPIRED_MAX.get() + 1, EXPIRED_MAX.get() + 1, 1] {
-        assert_eq!((state.len(), state.next_tick_millis()), (left, Some(10)));
+        assert_eq!((state.len(), state.next_clock_entry_millis()), (left, Some(10)));
         state.apply_one(Envelope::default());
     }
-    assert_eq!((state.len(), state.next_tick_millis()), (0, None));
+    assert_eq!((state.len(), state.next_clock_entry_millis()), (0, None));
 }
 
 #[test]
@@ -72,12 +72,12 @@ fn stored_results_expire_without_other_writes() {
     for id in 0..=EXPIRED_MAX.get() as u16 {
         state.apply_one(Envelope { idempotency_key: Some(&id.to_be_bytes()), ..put.clone().into() });
     }
-    let mut ticks = 0;
-    while let Some(due) = state.next_tick_millis() {
+    let mut entries = 0;
+    while let Some(due) = state.next_clock_entry_millis() {
         state.apply_after(due - state.clock_millis, Envelope::default());
-        ticks += 1;
+        entries += 1;
     }
-    assert_eq!((ticks, state.clock_millis), (14, KEPT_MILLIS + TICK_INTERVAL_MILLIS_MAX));
+    assert_eq!((entries, state.clock_millis), (14, KEPT_MILLIS + ENTRY_INTERVAL_MILLIS_MAX));
 }
 
 /// The disk was full or hung, so no client could renew its lease.
@@ -89,7 +89,8 @@ fn minute_without_entries_ends_no_lease() {
     assert_eq!(renewed, Ok(Output::Renewed(vec![Some(10_000)])));
 }
 
-/// The disk was full for a minute, but reads still worked. Then a tick commits before the script.
+/// The disk was full for a minute, but reads still worked. Then a clock entry commits before the
+/// script.
 #[test]
 fn ttl_of_script_at_end_of_gap_is_whole() {
     let mut state = State::bootstrapped(1);
@@ -107,11 +108,11 @@ fn ttl_of_script_at_end_of_gap_is_whole() {
 }
 
 #[test]
-fn tick_follows_deadline_within_its_intervals() {
+fn clock_entry_follows_deadline_within_limits() {
     for (ttl_millis, due) in [(0, 103), (50, 151), (9000, 5100)] {
         let mut state = State::bootstrapped(1);
         state.apply_after(100, Command::Grant { lease: 7, ttl_millis });
-        assert_eq!(state.next_tick_millis(), Some(due));
+        assert_eq!(state.next_clock_entry_millis(), Some(due));
     }
 }
 

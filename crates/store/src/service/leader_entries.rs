@@ -1,7 +1,7 @@
-//! The entries that a leader writes in its own name: ticks, and the limit of the history.
+//! The entries that a leader writes in its own name: clock entries, and the limit of the history.
 //!
 //! The store's clock advances only with log entries. If a lease is due to expire while no client
-//! writes, the leader writes a *tick*: an envelope without commands.
+//! writes, the leader writes a *clock entry*: an envelope without commands.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use raftkv_log::Handle;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
-use super::sampler::Sampler;
+use super::check_timer::CheckTimer;
 use crate::command::{Command, Envelope};
 use crate::settings::HISTORY_BYTES;
 use crate::state_machine::Store;
@@ -19,10 +19,10 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs while this member is the leader of `term`.
 pub async fn run(log: &Handle<Store>, term: u64) {
-    let mut next_tick = log.read_stale(|store| store.next_tick.subscribe());
-    let mut sampler = Sampler::new(log);
+    let mut next_clock_entry = log.read_stale(|store| store.next_clock_entry.subscribe());
+    let mut timer = CheckTimer::new(log);
     loop {
-        let due_millis = *next_tick.borrow_and_update();
+        let due_millis = *next_clock_entry.borrow_and_update();
         let (now_millis, is_new_term) = log.read_stale(|store| {
             let now_millis = store.summary().time_at(log.now()).clock_millis;
             (now_millis, store.summary().time_term < term)
@@ -41,8 +41,8 @@ pub async fn run(log: &Handle<Store>, term: u64) {
         } else {
             tokio::select! {
                 biased;
-                Ok(()) = next_tick.changed() => {}
-                () = sampler.due() => {}
+                Ok(()) = next_clock_entry.changed() => {}
+                () = timer.due() => {}
                 () = sleep(wait) => {}
             }
         }

@@ -12,22 +12,22 @@ const SECOND: Duration = Duration::from_secs(1);
 
 struct Cluster {
     members: TestCluster<Store>,
-    tickers: JoinSet<()>,
+    leader_tasks: JoinSet<()>,
 }
 
 impl Cluster {
     async fn start() -> Self {
         let members = TestCluster::start_comparing(3, |store: &Store| store.expect_loaded().clone());
-        let mut cluster = Cluster { members, tickers: JoinSet::new() };
-        (1..=3).for_each(|id| cluster.start_ticks(id));
+        let mut cluster = Cluster { members, leader_tasks: JoinSet::new() };
+        (1..=3).for_each(|id| cluster.start_leader_task(id));
         cluster.members.leader().await;
         cluster
     }
 
-    fn start_ticks(&mut self, id: u64) {
+    fn start_leader_task(&mut self, id: u64) {
         let log = self.members.handle(MemberId(id));
         let log = log.with_setting(HISTORY_BYTES, HISTORY_BYTES_MAX);
-        self.tickers.spawn(async move { log.while_leading(|term| run(&log, term)).await });
+        self.leader_tasks.spawn(async move { log.while_leading(|term| run(&log, term)).await });
     }
 
     async fn leader(&mut self) -> Handle<Store> {
@@ -53,7 +53,7 @@ impl Cluster {
     async fn restart(&mut self, id: u64) {
         self.members.crash(MemberId(id)).await;
         self.members.restart(MemberId(id));
-        self.start_ticks(id);
+        self.start_leader_task(id);
     }
 
     /// Returns the milliseconds until the last lease expires, with `event` after each `interval`.
@@ -145,7 +145,10 @@ async fn idle_cluster_writes_only_for_a_deadline() {
     let applied = || log.read_stale(|store| store.summary().applied);
     sleep(100 * SECOND).await;
     let idle = applied();
-    assert!(idle < 25 && log.read_stale(|store| store.expect_loaded().next_tick_millis()).is_none(), "{idle} entries");
+    assert!(
+        idle < 25 && log.read_stale(|store| store.expect_loaded().next_clock_entry_millis()).is_none(),
+        "{idle} entries"
+    );
     sleep(100 * SECOND).await;
     assert_eq!(applied(), idle);
 }

@@ -17,14 +17,14 @@ use crate::state_machine::Store;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tells one task when to check again. Create it before the first check, so that it misses nothing.
-pub struct Sampler {
+pub struct CheckTimer {
     state: watch::Receiver<()>,
     settings: watch::Receiver<SharedSettings>,
 }
 
-impl Sampler {
+impl CheckTimer {
     pub fn new(log: &Handle<Store>) -> Self {
-        Sampler { state: log.watch_state(), settings: log.watch_settings() }
+        CheckTimer { state: log.watch_state(), settings: log.watch_settings() }
     }
 
     /// Waits for [`INTERVAL`], and then until something has changed since the last check.
@@ -57,22 +57,22 @@ mod tests {
     async fn check_is_due_only_after_a_change() {
         let state = watch::Sender::new(());
         let settings = watch::Sender::new(SharedSettings::default());
-        let mut sampler = Sampler { state: state.subscribe(), settings: settings.subscribe() };
+        let mut timer = CheckTimer { state: state.subscribe(), settings: settings.subscribe() };
 
         let began = Instant::now();
         state.send_replace(());
-        timeout(MINUTE, sampler.due()).await.unwrap();
+        timeout(MINUTE, timer.due()).await.unwrap();
         assert_eq!(began.elapsed(), INTERVAL);
 
         {
-            let mut due = pin!(sampler.due());
+            let mut due = pin!(timer.due());
             timeout(MINUTE, &mut due).await.expect_err("nothing has changed");
             settings.send_replace(SharedSettings::default());
             timeout(Duration::ZERO, due).await.expect("the interval has already passed");
         }
 
         drop((state, settings));
-        timeout(MINUTE, sampler.due()).await.expect_err("the member has stopped");
+        timeout(MINUTE, timer.due()).await.expect_err("the member has stopped");
     }
 
     #[tokio::test(start_paused = true)]
