@@ -50,9 +50,7 @@ pub(crate) enum JournalRecord<'a> {
 /// A queue of encoded records. A clone is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Journal {
-    /// The size limit, or 0 if the journal is stopped. A command that would exceed the limit stops
-    /// the journal.
-    bytes_max: u64,
+    mode: Mode,
     start: JournalPosition,
     end: JournalPosition,
     /// The log index and the Unix time of the last entry at which the leader set the time back, or
@@ -64,6 +62,28 @@ pub struct Journal {
     /// The block to which records are appended.
     #[serde(skip)]
     pub(super) open: Arc<Vec<u8>>,
+}
+
+/// Whether a journal takes new records. A snapshot has the limit, or 0 for a stopped journal.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+enum Mode {
+    #[default]
+    Stopped,
+    /// A command that would exceed the limit stops the journal.
+    Recording { bytes_max: u64 },
+}
+
+impl From<u64> for Mode {
+    fn from(bytes_max: u64) -> Self {
+        if bytes_max == 0 { Mode::Stopped } else { Mode::Recording { bytes_max } }
+    }
+}
+
+impl From<Mode> for u64 {
+    fn from(mode: Mode) -> Self {
+        if let Mode::Recording { bytes_max } = mode { bytes_max } else { 0 }
+    }
 }
 
 /// A journal as of one state.
@@ -99,7 +119,7 @@ impl Journal {
     /// Returns whether new changes are appended. If not, the store may be ahead of
     /// [`Journal::end`].
     pub fn is_recording(&self) -> bool {
-        self.bytes_max > 0
+        self.mode != Mode::Stopped
     }
 
     /// Returns the position before the first record. The archive ends there.
@@ -165,42 +185,28 @@ impl Journal {
 
     /// Discards all records, and continues from the state at `position` with a new limit.
     pub(super) fn reset(&mut self, position: JournalPosition, bytes_max: u64) {
-        *self = Journal { bytes_max, ..Journal::at(JournalPosition { offset: self.end.offset, ..position }) };
+        *self = Journal::at(JournalPosition { offset: self.end.offset, ..position });
+        self.mode = Mode::from(bytes_max);
     }
 
     /// Appends the records of one command, which lead to the state at `position`. If they do not
     /// all fit, it appends none of them, and stops the journal.
-    ///
-    /// Their size is known only once they are encoded. So each record goes into the open block, and
-    /// the blocks that fill up are sealed only after the last record has fit.
     pub(super) fn append<'a>(&mut self, records: impl Iterator<Item = JournalRecord<'a>>, position: JournalPosition) {
-        let room_bytes = self.bytes_max - self.size_bytes();
-        let open = Arc::make_mut(&mut self.open);
-        let before = open.len();
-        // A snapshot may have brought a larger open block.
-        let block_bytes = BLOCK_BYTES.get().max(before);
-        let mut full_blocks = Vec::new();
-        let mut added_bytes = 0;
+        let Mode::Recording { bytes_max } = self.mode else { return };
+        let room_bytes = bytes_max - self.size_bytes();
+        let mut tail = Tail::new(Arc::make_mut(&mut self.open));
         for record in records {
-            let start = open.len();
-            command::append_compact(open, &record);
-            added_bytes += (open.len() - start) as u64;
-            if added_bytes > room_bytes {
-                // Roll back. The records of earlier commands are the first `before` bytes of the
-                // first full block, or of the open block if none has filled up.
-                *open = full_blocks.first().map_or(&open[..], |first: &Bytes| first)[..before].to_vec();
-                // A limit of 0 marks the journal as stopped.
-                self.bytes_max = 0;
+            tail.encode(&record);
+            if tail.added_bytes > room_bytes {
+                tail.roll_back();
+                self.mode = Mode::Stopped;
                 return;
             }
-            if open.len() >= block_bytes {
-                full_blocks.extend(open.chunks_exact(block_bytes).map(Bytes::copy_from_slice));
-                open.drain(..open.len() - open.len() % block_bytes);
-            }
+            tail.split_off_full_blocks();
         }
-        self.end = JournalPosition { offset: self.end.offset + added_bytes, ..position };
-        if !full_blocks.is_empty() {
-            Arc::make_mut(&mut self.sealed).extend(full_blocks);
+        self.end = JournalPosition { offset: self.end.offset + tail.added_bytes, ..position };
+        if !tail.full_blocks.is_empty() {
+            Arc::make_mut(&mut self.sealed).extend(tail.full_blocks);
         }
     }
 
@@ -229,7 +235,44 @@ impl Journal {
     pub(super) fn is_valid(&self, block_bytes: usize) -> bool {
         let bytes = block_bytes as u64;
         self.end.offset.checked_sub(self.start.offset) == Some(bytes)
-            && (!self.is_recording() || bytes <= self.bytes_max)
+            && !matches!(self.mode, Mode::Recording { bytes_max } if bytes > bytes_max)
+    }
+}
+
+/// The end of a journal while a command appends to it. The size of the records is known only once
+/// they are encoded, so the blocks that fill up wait here until the last record has fit.
+struct Tail<'j> {
+    open: &'j mut Vec<u8>,
+    /// The length of the open block before the command.
+    earlier_bytes: usize,
+    added_bytes: u64,
+    full_blocks: Vec<Bytes>,
+}
+
+impl<'j> Tail<'j> {
+    fn new(open: &'j mut Vec<u8>) -> Self {
+        Tail { earlier_bytes: open.len(), open, added_bytes: 0, full_blocks: Vec::new() }
+    }
+
+    fn encode(&mut self, record: &JournalRecord<'_>) {
+        let start = self.open.len();
+        command::append_compact(self.open, record);
+        self.added_bytes += (self.open.len() - start) as u64;
+    }
+
+    fn split_off_full_blocks(&mut self) {
+        // A snapshot may have brought a larger open block.
+        let block_bytes = BLOCK_BYTES.get().max(self.earlier_bytes);
+        if self.open.len() >= block_bytes {
+            self.full_blocks.extend(self.open.chunks_exact(block_bytes).map(Bytes::copy_from_slice));
+            self.open.drain(..self.open.len() - self.open.len() % block_bytes);
+        }
+    }
+
+    /// Restores the open block as it was before the command.
+    fn roll_back(self) {
+        let first_block = self.full_blocks.first().map_or(&self.open[..], |block| block);
+        *self.open = first_block[..self.earlier_bytes].to_vec();
     }
 }
 
@@ -238,6 +281,10 @@ mod tests {
     use super::*;
 
     const VALUE: &[u8] = &[7; BLOCK_BYTES.normal / 3];
+
+    fn recording(bytes_max: u64) -> Journal {
+        Journal { mode: Mode::Recording { bytes_max }, ..Journal::default() }
+    }
 
     fn append(journal: &mut Journal, key: u8) -> JournalPosition {
         let record = JournalRecord::Key { key: &[key], packed: Some(VALUE) };
@@ -256,7 +303,7 @@ mod tests {
     /// A release may be repeated, or arrive after a later one.
     #[test]
     fn releases_in_any_order_keep_the_later_records() {
-        let mut whole = Journal { bytes_max: u64::MAX, ..Journal::default() };
+        let mut whole = recording(u64::MAX);
         let ends = Vec::from_iter((0..8).map(|key| append(&mut whole, key)));
         assert_eq!(whole.sealed.len(), 2);
         for first in &ends {
@@ -270,18 +317,18 @@ mod tests {
             }
         }
         assert!(!is_valid(&Journal { start: ends[0], ..whole.clone() }));
-        assert!(!is_valid(&Journal { bytes_max: 1, ..whole }));
+        assert!(!is_valid(&Journal { mode: Mode::Recording { bytes_max: 1 }, ..whole }));
     }
 
     #[test]
     fn large_command_fills_equal_blocks_or_none() {
-        let mut journal = Journal { bytes_max: 4 * BLOCK_BYTES.normal as u64, ..Journal::default() };
+        let mut journal = recording(4 * BLOCK_BYTES.normal as u64);
         let records = || (0..10).map(|_| JournalRecord::Key { key: b"k", packed: Some(VALUE) });
         journal.append(records(), JournalPosition::default());
         assert_eq!(Vec::from_iter(journal.sealed.iter().map(Bytes::len)), [BLOCK_BYTES.normal; 3]);
 
         let before = content(&journal);
-        journal.bytes_max += BLOCK_BYTES.normal as u64;
+        journal.mode = Mode::Recording { bytes_max: 5 * BLOCK_BYTES.normal as u64 };
         journal.append(records(), JournalPosition::default());
         assert!(!journal.is_recording() && is_valid(&journal) && content(&journal) == before);
     }
@@ -300,8 +347,8 @@ mod tests {
 
     #[test]
     fn journal_fills_to_its_limit_and_then_stops() {
-        let record_bytes = append(&mut Journal { bytes_max: u64::MAX, ..Journal::default() }, 0).offset;
-        let mut journal = Journal { bytes_max: 2 * record_bytes, ..Journal::default() };
+        let record_bytes = append(&mut recording(u64::MAX), 0).offset;
+        let mut journal = recording(2 * record_bytes);
         for (records, is_recording) in [(1, true), (2, true), (2, false)] {
             append(&mut journal, 0);
             assert_eq!((journal.size_bytes(), journal.is_recording()), (records * record_bytes, is_recording));
