@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use raftkv_store::{
-    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Session, Timestamp,
+    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Session, StoreTime,
     TxnResult,
 };
 
@@ -26,11 +26,11 @@ pub type ToReply<'a> = Box<dyn FnOnce(ReplyContext<'_>, TxnResult) -> Frame + Se
 pub struct ReplyContext<'a> {
     pub kv: Session<'a>,
     /// The time, if the command runs in a script.
-    pub script_time: Option<Timestamp>,
+    pub script_time: Option<StoreTime>,
 }
 
 impl ReplyContext<'_> {
-    pub fn now(&self) -> Timestamp {
+    pub fn now(&self) -> StoreTime {
         self.script_time.unwrap_or_else(|| self.kv.time())
     }
 }
@@ -182,7 +182,7 @@ impl TimeUnit {
 
     /// Returns the time that is left at `now`, in milliseconds. It is not positive if it has
     /// passed.
-    pub fn millis_left(self, text: &[u8], now: Timestamp) -> Result<i64, Frame> {
+    pub fn millis_left(self, text: &[u8], now: StoreTime) -> Result<i64, Frame> {
         Ok(self.millis(text)?.saturating_sub_unsigned(if self.is_timestamp { now.unix_millis } else { 0 }))
     }
 

@@ -29,6 +29,7 @@ pub use self::format::{FORMAT, OPEN_LEASES_FORMAT};
 pub use self::journal::{JournalChange, JournalPosition};
 pub(crate) use self::range::quote_key;
 pub use self::range::{KeyRange, Order, OrderBy, Query};
+use crate::clocks::ClusterInstant;
 
 /// Largest key, in bytes. It is the same on all members.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
@@ -108,8 +109,8 @@ pub struct Closing {
     /// The index of the entry that has opened the lease. A closing that arrives after another
     /// opening has no effect.
     pub opening: u64,
-    /// When the lease expires, on the cluster's clock.
-    pub deadline_millis: u64,
+    /// When the lease expires.
+    pub deadline: ClusterInstant,
 }
 
 /// The effects of a script that a member has run on a copy of the state.

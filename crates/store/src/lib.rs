@@ -16,6 +16,7 @@
 #![warn(missing_docs, clippy::disallowed_types)]
 
 pub mod backup;
+pub mod clocks;
 pub mod command;
 pub mod duration;
 pub mod moment;

@@ -252,13 +252,13 @@ impl Scenario {
         lock(&self.world).oracle.model().revision
     }
 
-    /// Returns the revision that the model had this long ago, on the cluster's clock.
+    /// Returns the revision that the model had this long ago, on the store's clock.
     fn revision_before(&self, millis: Millis) -> u64 {
         let world = lock(&self.world);
         let services = world.hosts.keys().filter_map(|id| world.service(*id));
-        let clocks = services.map(|service| service.now().clock_millis);
-        let now = clocks.fold(world.oracle.model().time.clock_millis, u64::max);
-        world.oracle.entry_history().revision_at_clock(now.saturating_sub(millis))
+        let clocks = services.map(|service| service.now().clock);
+        let now = clocks.fold(world.oracle.model().time.clock, Ord::max);
+        world.oracle.entry_history().revision_at_clock(now.before(millis))
     }
 
     fn oldest_retained(&self) -> u64 {

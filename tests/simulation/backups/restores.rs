@@ -141,7 +141,7 @@ impl Scenario {
         }
         // The archive lacks the renewals, which a full backup has.
         for (id, lease) in state.leases().iter() {
-            let has_full_ttl = lease.deadline_millis == state.time().clock_millis + lease.ttl_millis;
+            let has_full_ttl = lease.deadline == state.time().clock.after(lease.ttl_millis);
             if *has_replayed && !lease.is_of_key && !has_full_ttl {
                 return Err(format!("lease {id} lacks its full TTL at {:?}: {lease:?}", state.time()));
             }

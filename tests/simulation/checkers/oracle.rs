@@ -567,7 +567,7 @@ impl Oracle {
         if index == self.last() {
             let model = &self.expected.model;
             let leases = state.leases().iter();
-            let leases = leases.map(|(id, lease)| (id, (lease.ttl_millis, lease.is_of_key, lease.deadline_millis)));
+            let leases = leases.map(|(id, lease)| (id, (lease.ttl_millis, lease.is_of_key, lease.deadline)));
             let expected =
                 model.leases.iter().map(|(id, lease)| (*id, (lease.ttl_millis, lease.is_of_key, lease.deadline)));
             let same = self.expected.may_be_compacted_to(state.compacted())

@@ -1,8 +1,8 @@
 //! The clock and the leases of the store model after each entry. The model itself keeps only its
 //! past keys, but a restore must also match the time and the leases of its moment.
 
-use raftkv_log::Timestamp;
 use raftkv_store::state::State;
+use raftkv_store::{StoreInstant, StoreTime};
 
 use crate::models::store::StoreModel;
 
@@ -17,7 +17,7 @@ struct Entry {
     revision: u64,
     /// Whether the entry has raised the revision.
     is_change: bool,
-    time: Timestamp,
+    time: StoreTime,
     leases: Vec<Lease>,
 }
 
@@ -27,7 +27,7 @@ struct Lease {
     id: u64,
     ttl_millis: u64,
     /// Only the TTL of a key keeps its deadline.
-    deadline_millis: Option<u64>,
+    deadline: Option<StoreInstant>,
 }
 
 impl EntryHistory {
@@ -36,15 +36,15 @@ impl EntryHistory {
         let leases = model.leases.iter().map(|(&id, lease)| Lease {
             id,
             ttl_millis: lease.ttl_millis,
-            deadline_millis: lease.is_of_key.then_some(lease.deadline),
+            deadline: lease.is_of_key.then_some(lease.deadline),
         });
         let is_change = model.revision > self.entries.last().map_or(1, |last| last.revision);
         self.entries.push(Entry { revision: model.revision, is_change, time: model.time, leases: leases.collect() });
     }
 
-    /// Returns the revision at a reading of the cluster's clock.
-    pub fn revision_at_clock(&self, millis: u64) -> u64 {
-        self.last_change(|time| time.clock_millis <= millis)
+    /// Returns the revision at a reading of the store's clock.
+    pub fn revision_at_clock(&self, clock: StoreInstant) -> u64 {
+        self.last_change(|time| time.clock <= clock)
     }
 
     /// Returns the revision that a Unix time means in the history. If a clock correction has
@@ -53,7 +53,7 @@ impl EntryHistory {
         self.last_change(|time| time.unix_millis <= millis)
     }
 
-    fn last_change(&self, matches: impl Fn(Timestamp) -> bool) -> u64 {
+    fn last_change(&self, matches: impl Fn(StoreTime) -> bool) -> u64 {
         let last = self.entries.iter().rfind(|entry| entry.is_change && matches(entry.time));
         last.map_or(1, |entry| entry.revision)
     }
@@ -74,15 +74,15 @@ impl EntryHistory {
         let leases = Vec::from_iter(state.leases().iter().map(|(id, lease)| Lease {
             id,
             ttl_millis: lease.ttl_millis,
-            deadline_millis: lease.is_of_key.then_some(lease.deadline_millis),
+            deadline: lease.is_of_key.then_some(lease.deadline),
         }));
-        let clock_millis = state.time().clock_millis;
+        let clock = state.time().clock;
         let expected = Vec::from_iter(self.entries.iter().filter(|entry| entry.revision == state.revision()));
-        let is_equal = expected.iter().any(|entry| entry.time.clock_millis == clock_millis && entry.leases == leases);
+        let is_equal = expected.iter().any(|entry| entry.time.clock == clock && entry.leases == leases);
         // A revision in the middle of an entry is not recorded.
         if is_equal || expected.is_empty() {
             return Ok(());
         }
-        Err(format!("it has {leases:?} at {clock_millis} ms, and the model {expected:?}"))
+        Err(format!("it has {leases:?} at {clock:?}, and the model {expected:?}"))
     }
 }

@@ -11,6 +11,7 @@ use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
+use raftkv_store::clocks::{ClusterInstant, StoreInstant};
 use raftkv_store::command::{
     Block, Command, Compare, Envelope, JournalChange, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
     Relation, Script,
@@ -242,9 +243,9 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
         Step::Open { id } => Command::OpenLeases { leases: vec![*id, 77] },
         Step::Close { id, left_millis, is_outdated } => {
             let opening = state.leases().opening(*id).unwrap_or(1) - u64::from(*is_outdated);
-            let now = state.log_time().clock_millis;
-            let deadline_millis = left_millis.map_or(now.saturating_sub(1000), |left_millis| now + left_millis);
-            Command::CloseLeases(vec![raftkv_store::command::Closing { lease: *id, opening, deadline_millis }])
+            let now = ClusterInstant::of(state.log_time());
+            let deadline = left_millis.map_or(now.before(1000), |left_millis| now.after(left_millis));
+            Command::CloseLeases(vec![raftkv_store::command::Closing { lease: *id, opening, deadline }])
         }
         Step::ClockEntry { .. } | Step::Election { .. } => return Some(Envelope::default()),
         Step::Scripts { age_millis, blocks } => {
@@ -305,17 +306,16 @@ fn check(state: &State, model: &StoreModel) {
         *before = None;
     }
     assert_eq!(changes.collect::<Vec<_>>(), expected);
-    let leases =
-        state.leases().iter().map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key, lease.deadline_millis));
+    let leases = state.leases().iter().map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key, lease.deadline));
     let expected = model.leases.iter().map(|(id, lease)| (*id, lease.ttl_millis, lease.is_of_key, lease.deadline));
     assert!(leases.eq(expected), "{:?}", model.leases);
     assert!(model.leases.iter().all(|(id, lease)| state.leases().opening(*id) == lease.opening), "{:?}", model.leases);
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
-        let expected = state.leases().deadline_millis(found.revisions.lease);
+        let expected = state.leases().deadline(found.revisions.lease);
         let expiry = state.leases().expiry(found.revisions.lease);
         assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.expiry), Ok(expiry), "{key:?}");
-        let deadline = Timestamp { clock_millis: expected.unwrap_or(u64::MAX), ..state.time() };
+        let deadline = expected.unwrap_or(StoreInstant(u64::MAX));
         assert!(!state.is_overdue(key, deadline), "{key:?}");
         assert_eq!(state.is_overdue(key, deadline.after(1)), expected.is_some(), "{key:?}");
         assert_eq!((state.knows(key), state.mod_revision(key)), (true, found.revisions.modify));
@@ -387,9 +387,7 @@ fn check_replay(backup: &State, state: &State, model: &StoreModel, times: &BTree
     // Only the TTLs of keys keep their deadlines.
     let leases = |state: &State| {
         let leases = state.leases().iter();
-        Vec::from_iter(
-            leases.map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key.then_some(lease.deadline_millis))),
-        )
+        Vec::from_iter(leases.map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key.then_some(lease.deadline))))
     };
     assert_eq!(leases(&restore(None)), leases(state));
 }

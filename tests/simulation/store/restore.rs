@@ -15,6 +15,7 @@ use raftkv_cluster::{LogPosition, MemberId};
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
+use raftkv_store::clocks::ClusterInstant;
 use raftkv_store::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, PasswordHash, Proof,
     ROOT,
@@ -150,8 +151,8 @@ fn envelope<'a>(action: &'a Action, state: &State) -> Option<Envelope<'a>> {
         Action::Close(lease) => {
             let lease = *lease.get(&leases);
             let opening = state.leases().opening(lease).unwrap_or(0);
-            let deadline_millis = state.log_time().clock_millis;
-            Command::CloseLeases(vec![raftkv_store::command::Closing { lease, opening, deadline_millis }])
+            let deadline = ClusterInstant::of(state.log_time());
+            Command::CloseLeases(vec![raftkv_store::command::Closing { lease, opening, deadline }])
         }
         Action::Revoke(lease) => Command::Revoke { lease: *lease.get(&leases) },
     };
@@ -223,9 +224,9 @@ fn check_data(restored: &State, expected: &State) {
     let leases = renewed.leases();
     assert_eq!(leases.len(), expected.leases().len());
     for (id, lease) in expected.leases().iter() {
-        let full_ttl = restored.time().clock_millis + lease.ttl_millis;
-        let deadline = if lease.is_of_key { lease.deadline_millis } else { full_ttl };
-        assert_eq!(leases.deadline_millis(id), Some(deadline), "{lease:?}");
+        let full_ttl = restored.time().clock.after(lease.ttl_millis);
+        let deadline = if lease.is_of_key { lease.deadline } else { full_ttl };
+        assert_eq!(leases.deadline(id), Some(deadline), "{lease:?}");
         assert_eq!(
             leases.get(id).map(|own| (own.ttl_millis, own.is_of_key)),
             Some((lease.ttl_millis, lease.is_of_key))

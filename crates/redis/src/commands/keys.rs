@@ -9,7 +9,7 @@
 //! `None` keeps the value, and `names` reads keys without their values.
 
 use bytes::Bytes;
-use raftkv_store::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, Timestamp, TxnResult};
+use raftkv_store::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, StoreInstant, StoreTime, TxnResult};
 
 use crate::glob;
 use crate::resp::Frame;
@@ -70,25 +70,22 @@ pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
 pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
     // The minimum is 1 ms. An overdue key exists until its expiry is committed, and clients would
     // read 0 as "no TTL".
-    expiry(arguments, unit_millis, |deadline, now| deadline.saturating_sub(now.clock_millis).max(1))
+    expiry(arguments, unit_millis, |deadline, now| deadline.millis_since(now.clock).max(1))
 }
 
-/// `EXPIRETIME` and `PEXPIRETIME`. A deadline is on the cluster's monotonic clock, `clock_millis`,
-/// so this converts it to Unix time.
+/// `EXPIRETIME` and `PEXPIRETIME`.
 pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
-    expiry(arguments, unit_millis, |deadline, now| {
-        deadline.saturating_add(now.unix_millis).saturating_sub(now.clock_millis)
-    })
+    expiry(arguments, unit_millis, |deadline, now| now.unix_millis_at(deadline))
 }
 
 /// Replies with the milliseconds that `convert` returns for a key's deadline, rounded to the unit.
-fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(u64, Timestamp) -> u64) -> Parsed<'_> {
+fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(StoreInstant, StoreTime) -> u64) -> Parsed<'_> {
     Ok(Step::with_context(vec![Op::Get(names(single_key(&arguments[1])))], move |context, result| {
         let page = page(result);
         Frame::Integer(match page.expiry {
             Some(expiry) => {
                 let now = context.now();
-                let millis = convert(expiry.deadline_millis(now), now).saturating_add(unit_millis / 2);
+                let millis = convert(expiry.deadline(now.clock), now).saturating_add(unit_millis / 2);
                 i64::try_from(millis / unit_millis).unwrap_or(i64::MAX)
             }
             // Redis replies -2 for a missing key, and -1 for a key without a TTL.

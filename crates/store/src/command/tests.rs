@@ -111,7 +111,7 @@ fn every_command_keeps_its_number() {
         Command::RecordBackup { term: 1, record: "{}", journal: JournalChange::None.into() },
         Command::RevokeToken([7; 32]),
         Command::OpenLeases { leases: vec![1, 2] },
-        Command::CloseLeases(vec![Closing { lease: 1, opening: 2, deadline_millis: 3 }]),
+        Command::CloseLeases(vec![Closing { lease: 1, opening: 2, deadline: ClusterInstant(3) }]),
     ];
     for (number, command) in (0..).zip(commands) {
         assert_eq!(to_bytes(&command)[0], number);
@@ -177,7 +177,7 @@ fn fields_of_commands_keep_their_format() {
         diff(Command::RevokeToken([7; 32]), (13_u32, [7_u8; 32])),
         diff(Command::OpenLeases { leases: vec![1, 2] }, (14_u32, vec![1_u64, 2])),
         diff(
-            Command::CloseLeases(vec![Closing { lease: 1, opening: 2, deadline_millis: 3 }]),
+            Command::CloseLeases(vec![Closing { lease: 1, opening: 2, deadline: ClusterInstant(3) }]),
             (15_u32, vec![[1_u64, 2, 3]]),
         ),
         diff(JournalChange::Reset { bytes_max: 1 }, (1_u32, 1_u64)),

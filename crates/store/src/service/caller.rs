@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use raftkv_memory_budget::Account;
 
+use crate::clocks::StoreInstant;
 use crate::command::{Identity, Proof, ROOT, TokenHash, is_valid_name};
 use crate::state::{Auth, Denial, Leases, Requirement, State};
 use crate::state_machine::{Loading, Store};
@@ -36,20 +37,20 @@ pub struct Login {
     pub(super) proof: Proof,
     /// The token that the client has sent, if it is valid.
     pub(super) token: Option<TokenHash>,
-    /// When that token stops working for new requests, on the store's clock.
-    pub(super) deadline_millis: Option<u64>,
+    /// When that token stops working for new requests.
+    pub(super) deadline: Option<StoreInstant>,
 }
 
 impl Login {
     /// Returns the login of a client whose credentials name no user.
     pub fn invalid() -> Arc<Self> {
-        Arc::new(Login { user: String::new(), proof: Proof::Invalid, token: None, deadline_millis: None })
+        Arc::new(Login { user: String::new(), proof: Proof::Invalid, token: None, deadline: None })
     }
 
     /// Returns the login of a client whose verified certificate has this common name.
     pub fn certificate(name: &str) -> Arc<Self> {
         let user = if is_valid_name(name) { name.to_owned() } else { String::new() };
-        Arc::new(Login { user, proof: Proof::Certificate, token: None, deadline_millis: None })
+        Arc::new(Login { user, proof: Proof::Certificate, token: None, deadline: None })
     }
 }
 

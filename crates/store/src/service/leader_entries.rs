@@ -22,16 +22,16 @@ pub async fn run(log: &Handle<Store>, term: u64) {
     let mut next_clock_entry = log.read_stale(|store| store.next_clock_entry.subscribe());
     let mut timer = CheckTimer::new(log);
     loop {
-        let due_millis = *next_clock_entry.borrow_and_update();
-        let (now_millis, is_new_term) = log.read_stale(|store| {
-            let now_millis = store.summary().time_at(log.now()).clock_millis;
-            (now_millis, store.summary().time_term < term)
+        let due = *next_clock_entry.borrow_and_update();
+        let (now, is_new_term) = log.read_stale(|store| {
+            let now = store.summary().time_at(log.now()).clock;
+            (now, store.summary().time_term < term)
         });
-        let wait = match due_millis {
+        let wait = match due {
             None => Duration::MAX,
             // The first entry of a term starts the grace period of the leases, so it is due now.
             Some(_) if is_new_term => Duration::ZERO,
-            Some(due_millis) => Duration::from_millis(due_millis.saturating_sub(now_millis)),
+            Some(due) => Duration::from_millis(due.millis_since(now)),
         };
 
         if wait.is_zero() {

@@ -42,7 +42,7 @@ use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 pub use raftkv_log::{
     ChangeFailure, ClusterChange, ClusterId, Conflict, JoinRequest, Leadership, Member, MemberId, PeerUrl, Profile,
-    Rejection, Timestamp, URLS_MAX,
+    Rejection, URLS_MAX,
 };
 use raftkv_memory_budget::FairSemaphore;
 use tokio::sync::{RwLock, Semaphore};
@@ -72,6 +72,7 @@ pub use self::operations::writes::{check_key, fits_log_entry};
 pub use self::revisioned::{Header, Result, Revisioned};
 pub use self::session::{Consistency, DenialNote, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
+pub use crate::clocks::{StoreInstant, StoreTime};
 pub use crate::command::{
     Access, AuthChange, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, LeaseOption,
     OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
@@ -226,7 +227,7 @@ impl Service {
     }
 
     /// Returns the store's time. See [`Handle::now`] for its precision.
-    pub fn now(&self) -> Timestamp {
+    pub fn now(&self) -> StoreTime {
         self.log.read_stale(|store| store.summary().time_at(self.log.now()))
     }
 

@@ -18,6 +18,7 @@ use raftkv_log::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::leases::Lease;
+use crate::clocks::StoreInstant;
 use crate::command::{self, AuthChange, JournalPosition};
 
 /// The open block is sealed at this size. That bounds what a write must copy while a clone of the
@@ -29,7 +30,7 @@ const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum JournalRecord<'a> {
     /// The following records come from a log entry with this time.
-    Time { clock_millis: u64, log_time: Timestamp },
+    Time { clock: StoreInstant, log_time: Timestamp },
     /// The following changes of keys have this revision, and this user. An expiry has no user.
     Revision(u64, #[serde(borrow)] Option<&'a str>),
     /// A key has this packed value now, or was deleted.
@@ -338,7 +339,7 @@ mod tests {
         let mut records = Vec::new();
         for (revision, unix_millis) in [(2, 10), (3, 20)] {
             let log_time = Timestamp { unix_millis, ..Timestamp::default() };
-            command::append_compact(&mut records, &JournalRecord::Time { clock_millis: 0, log_time });
+            command::append_compact(&mut records, &JournalRecord::Time { clock: StoreInstant(0), log_time });
             command::append_compact(&mut records, &JournalRecord::Revision(revision, None));
         }
         let revisions = [9, 10, 19, 20].map(|millis| Journal::revision_at(&records, millis));

@@ -12,14 +12,14 @@
 
 use std::sync::Arc;
 
-use raftkv_log::Timestamp;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::map::deadlines::{Deadlines, prefixed};
+use super::map::deadlines::{Deadlines, prefixed, split};
 use super::map::key::Key;
 use super::map::relocation::{Defragment, Relocate};
 use super::map::tree::{Count, Countable, Seek, Tree};
+use crate::clocks::StoreInstant;
 
 /// Memory for a lease, and for each of its keys besides the name.
 pub(super) const LEASE_BYTES: u64 = 128;
@@ -37,9 +37,9 @@ pub struct Lease {
     /// Whether this is a single-key lease: the TTL of one key, which ends with the next write of
     /// that key.
     pub is_of_key: bool,
-    /// When the lease expires unless it is renewed, on the store's clock. For an open lease, this
-    /// only reflects the renewal that has opened it.
-    pub deadline_millis: u64,
+    /// When the lease expires unless it is renewed. For an open lease, this only reflects the
+    /// renewal that has opened it.
+    pub deadline: StoreInstant,
     /// The term of the last renewal. Only later elections extend the lease, so a single-key lease
     /// has `u64::MAX`.
     pub term: u64,
@@ -49,14 +49,13 @@ pub struct Lease {
 
 impl Lease {
     /// Returns a lease that an entry of this term grants or renews at the time `now`.
-    pub fn renewable(ttl_millis: u64, now: u64, term: u64) -> Self {
+    pub fn renewable(ttl_millis: u64, now: StoreInstant, term: u64) -> Self {
         Lease { is_of_key: false, term, ..Lease::of_key(ttl_millis, now) }
     }
 
     /// Returns the time to live of a key that is written at the time `now`. No election extends it.
-    pub fn of_key(ttl_millis: u64, now: u64) -> Self {
-        let deadline_millis = now.saturating_add(ttl_millis);
-        Lease { ttl_millis, is_of_key: true, deadline_millis, term: u64::MAX, grace_millis: 0 }
+    pub fn of_key(ttl_millis: u64, now: StoreInstant) -> Self {
+        Lease { ttl_millis, is_of_key: true, deadline: now.after(ttl_millis), term: u64::MAX, grace_millis: 0 }
     }
 }
 
@@ -64,19 +63,24 @@ impl Lease {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Expiry {
-    /// The lease expires at this time on the store's clock, unless it is renewed.
-    At { deadline_millis: u64 },
+    /// The lease expires at this time, unless it is renewed.
+    At { deadline: StoreInstant },
     /// The lease is open, so only the leader knows its deadline.
     Open { ttl_millis: u64 },
 }
 
 impl Expiry {
-    /// Returns the deadline as seen at the store's time `now`. An open lease has its full TTL.
-    pub fn deadline_millis(self, now: Timestamp) -> u64 {
+    /// Returns the deadline as seen at `now`. An open lease has its full TTL.
+    pub fn deadline(self, now: StoreInstant) -> StoreInstant {
         match self {
-            Expiry::At { deadline_millis } => deadline_millis,
-            Expiry::Open { ttl_millis } => now.clock_millis.saturating_add(ttl_millis),
+            Expiry::At { deadline } => deadline,
+            Expiry::Open { ttl_millis } => now.after(ttl_millis),
         }
+    }
+
+    /// Returns the time from `now` to the deadline.
+    pub fn left_millis(self, now: StoreInstant) -> u64 {
+        self.deadline(now).millis_since(now)
     }
 }
 
@@ -111,8 +115,8 @@ pub struct Leases {
     deadlines: Deadlines,
     /// The *opening* of each open lease, by ID: the index of the entry that has opened it.
     openings: Tree<u64>,
-    /// The open leases, ordered by their openings.
-    opening_order: Deadlines,
+    /// The IDs of the open leases, each prefixed with its opening.
+    opening_order: Tree<()>,
     /// Increases with each generated ID.
     pub generated_ids: u64,
     /// The last unplanned elections, oldest first.
@@ -160,18 +164,18 @@ impl Leases {
         if self.opening(id).is_some() {
             return Some(Expiry::Open { ttl_millis: lease.ttl_millis });
         }
-        let deadline_millis = lease.deadline_millis.saturating_add(self.pending_grace_millis(lease).into());
-        Some(Expiry::At { deadline_millis })
+        let deadline = lease.deadline.after(self.pending_grace_millis(lease).into());
+        Some(Expiry::At { deadline })
     }
 
     /// Like [`Leases::expiry`], but returns `None` for an open lease.
-    pub fn deadline_millis(&self, id: u64) -> Option<u64> {
-        if let Expiry::At { deadline_millis } = self.expiry(id)? { Some(deadline_millis) } else { None }
+    pub fn deadline(&self, id: u64) -> Option<StoreInstant> {
+        if let Expiry::At { deadline } = self.expiry(id)? { Some(deadline) } else { None }
     }
 
     /// Returns whether a lease must now get its pending grace, or else expire.
-    pub fn is_due(&self, id: u64, now: u64) -> bool {
-        self.get(id).is_some_and(|lease| lease.deadline_millis < now) && self.opening(id).is_none()
+    pub fn is_due(&self, id: u64, now: StoreInstant) -> bool {
+        self.get(id).is_some_and(|lease| lease.deadline < now) && self.opening(id).is_none()
     }
 
     /// Returns the index of the entry that has opened a lease, if the lease is open.
@@ -186,7 +190,8 @@ impl Leases {
 
     /// Returns the ID and the opening of each open lease that an entry after `index` has opened.
     pub fn opened_after(&self, index: u64) -> impl Iterator<Item = (u64, u64)> {
-        self.opening_order.after(index).map(|(opening, id)| (id_of(id), opening))
+        let later = self.opening_order.range(&(index + 1).to_be_bytes()).map(|(key, ())| split(key));
+        later.map(|(opening, id)| (id_of(id), opening))
     }
 
     /// Opens a lease in the entry at `index`, unless it is a single-key lease.
@@ -195,26 +200,26 @@ impl Leases {
         if !lease.is_of_key {
             self.unschedule(id, lease);
             self.openings.insert(Key::from(&id.to_be_bytes()[..]), index);
-            self.opening_order.add(&id.to_be_bytes(), index);
+            self.opening_order.insert(prefixed(index, &id.to_be_bytes()), ());
         }
     }
 
     /// Gives a lease its deadline, if it is still open since the entry at the index `opening`.
-    pub fn close(&mut self, id: u64, opening: u64, deadline_millis: u64) {
+    pub fn close(&mut self, id: u64, opening: u64, deadline: StoreInstant) {
         if let Some(lease) = self.get(id)
             && self.opening(id) == Some(opening)
         {
-            self.replace(id, Lease { deadline_millis, ..lease });
+            self.replace(id, Lease { deadline, ..lease });
         }
     }
 
     /// Closes all open leases, because the memory with their deadlines is gone. Each gets a full
     /// TTL from the time `start`, which counts as including `grace_millis`.
-    pub fn close_all(&mut self, start: u64, grace_millis: u32) {
+    pub fn close_all(&mut self, start: StoreInstant, grace_millis: u32) {
         while let Some((id, _)) = self.openings.nth(0) {
             let id = id_of(id);
             let lease = self.get(id).expect("an open lease exists");
-            self.replace(id, Lease { deadline_millis: start.saturating_add(lease.ttl_millis), grace_millis, ..lease });
+            self.replace(id, Lease { deadline: start.after(lease.ttl_millis), grace_millis, ..lease });
         }
     }
 
@@ -222,8 +227,8 @@ impl Leases {
     fn unschedule(&mut self, id: u64, lease: Lease) {
         let id = id.to_be_bytes();
         match self.openings.remove(&id) {
-            Some(opening) => self.opening_order.remove(&id, opening),
-            None => self.deadlines.remove(&id, lease.deadline_millis),
+            Some(opening) => self.opening_order.remove(&prefixed(opening, &id)).expect("both have the open leases"),
+            None => self.deadlines.remove(&id, lease.deadline),
         }
     }
 
@@ -248,8 +253,8 @@ impl Leases {
         if more == 0 {
             return false;
         }
-        let deadline_millis = lease.deadline_millis.saturating_add(more.into());
-        self.replace(id, Lease { deadline_millis, grace_millis: lease.grace_millis + more, ..lease });
+        let deadline = lease.deadline.after(more.into());
+        self.replace(id, Lease { deadline, grace_millis: lease.grace_millis + more, ..lease });
         true
     }
 
@@ -294,7 +299,7 @@ impl Leases {
     /// Adds a lease with a new ID.
     pub fn add(&mut self, id: u64, lease: Lease) {
         self.leases.insert(Key::from(&id.to_be_bytes()[..]), lease);
-        self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
+        self.deadlines.add(&id.to_be_bytes(), lease.deadline);
     }
 
     /// Returns the user that has granted a lease, if authentication was on.
@@ -318,7 +323,7 @@ impl Leases {
     }
 
     /// Restarts a lease's countdown in an entry of this term. Returns its time to live.
-    pub fn renew(&mut self, id: u64, now: u64, term: u64) -> Option<u64> {
+    pub fn renew(&mut self, id: u64, now: StoreInstant, term: u64) -> Option<u64> {
         let Lease { ttl_millis, is_of_key, .. } = self.get(id)?;
         let renewed = if is_of_key { Lease::of_key(ttl_millis, now) } else { Lease::renewable(ttl_millis, now, term) };
         self.replace(id, renewed);
@@ -329,7 +334,7 @@ impl Leases {
     pub fn replace(&mut self, id: u64, lease: Lease) {
         let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
         self.unschedule(id, old);
-        self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
+        self.deadlines.add(&id.to_be_bytes(), lease.deadline);
     }
 
     /// Removes a lease without keys.
@@ -362,13 +367,13 @@ impl Leases {
     }
 
     /// Returns the earliest overdue lease.
-    pub fn first_overdue(&self, now: u64) -> Option<u64> {
+    pub fn first_overdue(&self, now: StoreInstant) -> Option<u64> {
         self.deadlines.first_overdue(now).map(|id| id_of(&id))
     }
 
     /// Returns the ID of each overdue lease, followed by its keys. Their number estimates the work
     /// of expiring them.
-    pub fn overdue(&self, now: u64) -> impl Iterator<Item = &[u8]> {
+    pub fn overdue(&self, now: StoreInstant) -> impl Iterator<Item = &[u8]> {
         self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
     }
 
@@ -380,7 +385,7 @@ impl Leases {
             &mut self.owners,
             &mut self.openings,
             self.deadlines.tree(),
-            self.opening_order.tree(),
+            &mut self.opening_order,
         ]
     }
 
@@ -409,7 +414,7 @@ mod tests {
     fn owner_is_counted_until_its_leases_end() {
         let mut leases = Leases::default();
         for id in 1..=3 {
-            leases.add(id, Lease::renewable(5, 0, 1));
+            leases.add(id, Lease::renewable(5, StoreInstant(0), 1));
             leases.set_owner(id, "app");
         }
         for left in [2, 1, 0] {
@@ -422,24 +427,24 @@ mod tests {
     #[test]
     fn grace_is_limited_and_restarts_in_new_cluster() {
         let mut leases = Leases::default();
-        leases.add(7, Lease::renewable(100, 0, 1));
+        leases.add(7, Lease::renewable(100, StoreInstant(0), 1));
         leases.attach(7, b"key");
         for (term, deadline) in (1..).zip([100, 6100, 12_100, 15_100, 15_100]) {
             leases.on_election(term, 6000);
-            assert_eq!(leases.deadline_millis(7), Some(deadline));
+            assert_eq!(leases.deadline(7), Some(StoreInstant(deadline)));
             leases.apply_grace(7);
-            assert_eq!([deadline, deadline + 1].map(|now| leases.overdue(now).count()), [0, 2]);
+            assert_eq!([deadline, deadline + 1].map(|now| leases.overdue(StoreInstant(now)).count()), [0, 2]);
         }
         leases.begin_new_cluster();
         leases.on_election(1, 6000);
-        assert_eq!(leases.deadline_millis(7), Some(21_100));
+        assert_eq!(leases.deadline(7), Some(StoreInstant(21_100)));
     }
 
     #[test]
     fn chosen_id_skips_an_existing_lease() {
         let mut leases = Leases::default();
         let taken = leases.clone().choose_id(0);
-        leases.add(taken, Lease::renewable(5, 0, 1));
+        leases.add(taken, Lease::renewable(5, StoreInstant(0), 1));
         assert_ne!(leases.choose_id(0), taken);
     }
 }

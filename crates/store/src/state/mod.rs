@@ -84,6 +84,7 @@ pub use self::result::{
 pub use self::stored_results::KEPT_MILLIS;
 use self::stored_results::StoredResults;
 pub use self::summary::Summary;
+use crate::clocks::StoreInstant;
 use crate::command;
 use crate::command::{Command, Identity, KeyRange, LeaseOption, Op};
 
@@ -135,7 +136,7 @@ pub struct State {
     /// Above this size, the history drops its oldest changes.
     history_bytes_max: u64,
     /// The store's clock, to which all deadlines refer.
-    clock_millis: u64,
+    clock: StoreInstant,
     /// The time and the term of the last entry that had a time.
     log_time: Timestamp,
     time_term: u64,
@@ -367,7 +368,7 @@ impl State {
             id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
             id => id,
         };
-        self.leases.add(lease, Lease::renewable(ttl_millis, self.clock_millis, term));
+        self.leases.add(lease, Lease::renewable(ttl_millis, self.clock, term));
         // Without authentication, the name is unverified.
         self.leases.set_owner(lease, if self.auth.is_enabled() { user } else { "" });
         Ok(Output::Granted { lease, ttl_millis })
@@ -385,7 +386,7 @@ impl State {
         self.auth.tokens = Tokens::default();
         self.backup_record = Arc::default();
         self.journal = Journal::default();
-        self.leases.close_all(self.clock_millis, 0);
+        self.leases.close_all(self.clock, 0);
         self.leases.begin_new_cluster();
         self.time_term = 0;
         assert!(revision > self.revision, "revision {revision} does not follow {}", self.revision);
@@ -471,9 +472,9 @@ impl State {
         self.stored_results.size_bytes()
     }
 
-    /// Returns the time on the store's clock at which the oldest stored result was written.
-    pub(crate) fn oldest_result_millis(&self) -> Option<u64> {
-        Some(self.stored_results.deadlines().first()?.saturating_sub(KEPT_MILLIS))
+    /// Returns when the oldest stored result was written.
+    pub(crate) fn oldest_result_time(&self) -> Option<StoreInstant> {
+        Some(self.stored_results.deadlines().first()?.before(KEPT_MILLIS))
     }
 
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.

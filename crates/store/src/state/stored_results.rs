@@ -15,6 +15,7 @@ use super::map::deadlines::Deadlines;
 use super::map::key::Key;
 use super::map::relocation::{Defragment, Defragmentation, MOVED_BYTES_MAX, Relocate};
 use super::map::tree::Tree;
+use crate::clocks::StoreInstant;
 
 /// How long a result is stored. Clients must stop retrying before then.
 pub const KEPT_MILLIS: u64 = 60_000;
@@ -41,7 +42,7 @@ pub struct StoredResult {
     pub command: u64,
     /// The result, in the format of `command::to_bytes`.
     pub result: Bytes,
-    pub deadline_millis: u64,
+    pub deadline: StoreInstant,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -86,24 +87,24 @@ impl StoredResults {
     }
 
     /// Stores the result of a new write at the time `now`.
-    pub fn keep(&mut self, id: &[u8], command: u64, result: Bytes, now: u64) {
-        self.add(id, StoredResult { command, result, deadline_millis: now.saturating_add(KEPT_MILLIS) });
+    pub fn keep(&mut self, id: &[u8], command: u64, result: Bytes, now: StoreInstant) {
+        self.add(id, StoredResult { command, result, deadline: now.after(KEPT_MILLIS) });
     }
 
     /// Stores a result that already has a deadline, such as one from a snapshot.
     pub fn add(&mut self, id: &[u8], stored: StoredResult) {
         self.bytes += size_bytes(id, &stored);
         self.large_bytes += large_bytes(id, &stored);
-        self.deadlines.add(id, stored.deadline_millis);
+        self.deadlines.add(id, stored.deadline);
         self.by_id.insert(Key::from(id), stored);
     }
 
     /// Drops up to `count_max` overdue results.
-    pub fn expire(&mut self, now: u64, count_max: usize) {
+    pub fn expire(&mut self, now: StoreInstant, count_max: usize) {
         for _ in 0..count_max {
             let Some(id) = self.deadlines.first_overdue(now) else { return };
             let stored = self.by_id.remove(&id).expect("a result exists until its deadline");
-            self.deadlines.remove(&id, stored.deadline_millis);
+            self.deadlines.remove(&id, stored.deadline);
             self.bytes -= size_bytes(&id, &stored);
             self.large_bytes -= large_bytes(&id, &stored);
         }
@@ -165,10 +166,10 @@ mod tests {
     #[test]
     fn result_takes_space_until_past_its_deadline() {
         let mut results = StoredResults::default();
-        results.keep(b"one", 0, vec![0; 4997].into(), 0);
-        results.keep(b"two", 0, vec![0; 4997].into(), 1);
+        results.keep(b"one", 0, vec![0; 4997].into(), StoreInstant(0));
+        results.keep(b"two", 0, vec![0; 4997].into(), StoreInstant(1));
         for (late_millis, left) in [(0, 2), (1, 1), (2, 0)] {
-            results.expire(KEPT_MILLIS + late_millis, 9);
+            results.expire(StoreInstant(KEPT_MILLIS + late_millis), 9);
             assert_eq!(results.size_bytes(), left * (5000 + OVERHEAD_BYTES));
             assert_eq!(results.large_bytes(), left * 5000);
         }

@@ -5,6 +5,7 @@ use raftkv_log::{MemberId, Timestamp};
 use super::State;
 use super::commands::expiry::time_at;
 use super::journal::JournalExtent;
+use crate::clocks::StoreTime;
 
 /// The position and the size of a state. A member keeps them while it loads a snapshot, so that it
 /// never seems empty.
@@ -28,14 +29,14 @@ pub struct Summary {
     pub log_hash: u64,
     pub is_new: bool,
     pub time_term: u64,
-    pub time: Timestamp,
+    pub time: StoreTime,
     pub log_time: Timestamp,
 }
 
 impl Summary {
     /// Like [`State::time_at`].
-    pub fn time_at(&self, log_time: Timestamp) -> Timestamp {
-        time_at(self.time.clock_millis, self.log_time, log_time, self.leases > 0)
+    pub fn time_at(&self, log_time: Timestamp) -> StoreTime {
+        time_at(self.time.clock, self.log_time, log_time, self.leases > 0)
     }
 }
 

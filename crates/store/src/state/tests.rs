@@ -4,6 +4,7 @@ use super::{
     Author, HistoryCursor, HistoryQuery, KEPT_MILLIS, OpResult, Output, ReplayError, read_snapshot, stored_results,
     write_snapshot, *,
 };
+use crate::clocks::StoreTime;
 use crate::command::{
     Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Order, OrderBy, Query, VALUE_BYTES_MAX,
 };
@@ -60,7 +61,8 @@ fn retried_write_gets_its_first_result() {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"a", value: b"1" };
     let first = apply(&mut state, once(b"first", &put));
-    let others = stored_results::StoredResult { command: 0, result: vec![0; 64 << 20].into(), deadline_millis: 1 };
+    let others =
+        stored_results::StoredResult { command: 0, result: vec![0; 64 << 20].into(), deadline: StoreInstant(1) };
     state.stored_results.add(b"others", others);
     let full = Err(ApplyError::TooManyResults);
     assert_eq!(apply(&mut state, once(b"new", &put)).result, full);
@@ -391,7 +393,7 @@ fn operations_keep_their_exact_cost() {
         (put(b"a", b"1", LeaseOption::None), 0, 512),
     ] {
         let (command, work_limit) = (txn(op), WorkLimit::new(Cost { keys, bytes }));
-        three_keys().transact(Timestamp::default(), command.blocks(), None, &work_limit).unwrap();
+        three_keys().transact(StoreTime::default(), command.blocks(), None, &work_limit).unwrap();
         assert_eq!(work_limit.spent(), Cost { keys, bytes }, "{command:?}");
     }
 }

@@ -22,6 +22,7 @@ pub use self::content::Loading;
 pub use self::copies::SnapshotCopies;
 use self::lists::Lists;
 pub(crate) use self::lists::{ListAborted, ListCursor};
+use crate::clocks::StoreInstant;
 use crate::command::{Command, Envelope, FORMAT, format};
 use crate::state::{Auth, Defragmentation, Results, State, Summary, check_snapshot, read_snapshot};
 
@@ -39,14 +40,14 @@ pub struct Store {
     pub(crate) copies: Arc<SnapshotCopies>,
     /// Keys that are reserved for the next attempt of a script.
     pub(crate) claims: Arc<Claims>,
-    /// When the leader must next write an entry to advance the clock: [`State::next_clock_entry_millis`].
+    /// When the leader must next write an entry to advance the clock: [`State::next_clock_entry`].
     /// Receivers wake only when that time becomes earlier.
-    pub(crate) next_clock_entry: watch::Sender<Option<u64>>,
+    pub(crate) next_clock_entry: watch::Sender<Option<StoreInstant>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        let next_clock_entry = watch::Sender::new(state.next_clock_entry_millis());
+        let next_clock_entry = watch::Sender::new(state.next_clock_entry());
         Store {
             content: Content::Loaded(state),
             backlog: Arc::default(),
@@ -168,7 +169,7 @@ impl StateMachine for Store {
     fn after_entry(&mut self) {
         let (state, observer) = self.for_apply();
         state.after_entry(&observer);
-        let next = state.next_clock_entry_millis();
+        let next = state.next_clock_entry();
         self.next_clock_entry.send_if_modified(|known| {
             let previous = mem::replace(known, next);
             next.is_some_and(|next| previous.is_none_or(|previous| next < previous))
@@ -209,7 +210,7 @@ impl StateMachine for Store {
     /// Carries over what the service's tasks share with the `old` store when a snapshot replaces
     /// it.
     fn on_replace(&mut self, old: &Self) {
-        old.next_clock_entry.send_replace(self.expect_loaded().next_clock_entry_millis());
+        old.next_clock_entry.send_replace(self.expect_loaded().next_clock_entry());
         self.copies = old.copies.clone();
         self.claims = old.claims.clone();
         self.next_clock_entry = old.next_clock_entry.clone();

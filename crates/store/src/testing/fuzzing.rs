@@ -5,6 +5,7 @@ use arbitrary::{Result, Unstructured};
 use raftkv_log::{Entry, LogPosition};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::clocks::ClusterInstant;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Closing, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op,
     Proof, ROOT, Script,
@@ -80,7 +81,7 @@ fn generate_command<'a>(state: &State, kind: u8, counter: u64, len: u8, key: &'a
             1 => Command::OpenLeases { leases: vec![number] },
             _ => {
                 let opening = state.leases().opening(number).unwrap_or(0);
-                Command::CloseLeases(vec![Closing { lease: number, opening, deadline_millis: counter }])
+                Command::CloseLeases(vec![Closing { lease: number, opening, deadline: ClusterInstant(counter) }])
             }
         },
     }

@@ -13,6 +13,7 @@ use std::mem;
 use raftkv_log::Timestamp;
 use raftkv_store::command::{Block, Closing, Command, KeyRange, LeaseOption, Op};
 use raftkv_store::state::{ApplyError, EXPIRED_MAX, Output};
+use raftkv_store::{StoreInstant, StoreTime};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::StoreModel;
@@ -33,7 +34,7 @@ pub struct Lease {
     pub ttl_millis: u64,
     /// Whether the lease is the TTL of a single key. Such a lease gets no grace.
     pub is_of_key: bool,
-    pub deadline: u64,
+    pub deadline: StoreInstant,
     /// The index of the entry that has opened the lease, while it is open.
     pub opening: Option<u64>,
     /// The grace of all elections since the last renewal.
@@ -43,8 +44,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    fn new(ttl_millis: u64, is_of_key: bool, now: Timestamp) -> Self {
-        let deadline = now.clock_millis + ttl_millis;
+    fn new(ttl_millis: u64, is_of_key: bool, now: StoreTime) -> Self {
+        let deadline = now.clock.after(ttl_millis);
         Lease { ttl_millis, is_of_key, deadline, opening: None, total_grace_millis: 0, unused_grace_millis: 0 }
     }
 }
@@ -61,7 +62,7 @@ impl StoreModel {
     }
 
     /// Grants the lease for a key with a TTL, and returns its ID.
-    pub(super) fn grant_to_key(&mut self, ttl_millis: u64, now: Timestamp) -> u64 {
+    pub(super) fn grant_to_key(&mut self, ttl_millis: u64, now: StoreTime) -> u64 {
         let id = self.choose_lease();
         self.leases.insert(id, Lease::new(ttl_millis, true, now));
         id
@@ -95,8 +96,7 @@ impl StoreModel {
             && lease.opening == Some(closing.opening)
         {
             lease.opening = None;
-            lease.deadline =
-                closing.deadline_millis.saturating_sub(self.log_time.clock_millis - self.time.clock_millis);
+            lease.deadline = StoreInstant(closing.deadline.before(self.log_time.clock_millis - self.time.clock.0).0);
         }
     }
 
@@ -106,7 +106,7 @@ impl StoreModel {
         for lease in self.leases.values_mut().filter(|lease| lease.opening.is_some()) {
             let grace_millis = mem::take(&mut lease.unused_grace_millis).min(GRACE_MILLIS);
             lease.opening = None;
-            lease.deadline = self.time.clock_millis + lease.ttl_millis + grace_millis;
+            lease.deadline = self.time.clock.after(lease.ttl_millis + grace_millis);
         }
     }
 
@@ -136,7 +136,7 @@ impl StoreModel {
         let log_time = self.log_time.advance_to(entry_time);
         let gap_millis = log_time.clock_millis - self.log_time.clock_millis;
         let elapsed_millis = if self.leases.is_empty() { gap_millis } else { gap_millis.min(GAP_MILLIS_MAX) };
-        self.time = Timestamp { clock_millis: self.time.clock_millis + elapsed_millis, ..log_time };
+        self.time = StoreTime { clock: self.time.clock.after(elapsed_millis), unix_millis: log_time.unix_millis };
         self.log_time = log_time;
         elapsed_millis
     }
@@ -151,7 +151,7 @@ impl StoreModel {
     }
 
     fn is_overdue(&self, id: u64) -> bool {
-        self.leases.get(&id).is_some_and(|lease| lease.opening.is_none() && lease.deadline < self.time.clock_millis)
+        self.leases.get(&id).is_some_and(|lease| lease.opening.is_none() && lease.deadline < self.time.clock)
     }
 
     /// Expires overdue leases until this many keys are deleted. Each lease counts as at least one.
@@ -174,7 +174,7 @@ impl StoreModel {
     fn expire(&mut self, id: u64) {
         let lease = self.leases.get_mut(&id).expect("the lease is overdue");
         if lease.unused_grace_millis > 0 {
-            lease.deadline += mem::take(&mut lease.unused_grace_millis);
+            lease.deadline = lease.deadline.after(mem::take(&mut lease.unused_grace_millis));
         } else {
             self.end_lease(id);
         }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use raftkv_log::Timestamp;
 use raftkv_store::command::{Block, Command, Envelope, LeaseOption, Op};
 use raftkv_store::state::{ApplyError, CommandResult, EXPIRED_MAX, KEPT_MILLIS, KeyValue, Output, Results, State};
+use raftkv_store::{StoreInstant, StoreTime};
 
 use self::leases::Lease;
 pub use self::queries::{clear_expiries, read};
@@ -28,7 +29,7 @@ pub struct StoreModel {
     pub compactions: BTreeSet<u64>,
     pub history_bytes_max: u64,
     /// The store's clock, by which leases expire. Unlike `log_time`, it skips long outages.
-    pub time: Timestamp,
+    pub time: StoreTime,
     /// The time and the term of the last entry with commands.
     log_time: Timestamp,
     term: u64,
@@ -54,7 +55,7 @@ pub struct StoreModel {
 struct StoredResult {
     command: Bytes,
     result: CommandResult,
-    deadline: u64,
+    deadline: StoreInstant,
 }
 
 impl Default for StoreModel {
@@ -64,7 +65,7 @@ impl Default for StoreModel {
             compacted: 1,
             compactions: BTreeSet::new(),
             history_bytes_max: 32 << 20,
-            time: Timestamp::default(),
+            time: StoreTime::default(),
             log_time: Timestamp::default(),
             term: 0,
             index: 0,
@@ -117,7 +118,7 @@ impl StoreModel {
 
     fn expire_stored_results(&mut self) {
         let by_deadline = self.stored_results.iter().map(|(key, stored)| (stored.deadline, key.clone()));
-        let overdue = BTreeSet::from_iter(by_deadline.filter(|(deadline, _)| *deadline < self.time.clock_millis));
+        let overdue = BTreeSet::from_iter(by_deadline.filter(|(deadline, _)| *deadline < self.time.clock));
         for (_, key) in overdue.iter().take(EXPIRED_MAX.get()) {
             self.stored_results.remove(key);
         }
@@ -164,7 +165,7 @@ impl StoreModel {
             if let Ok(Output::Revoked { keys }) = &mut result.result {
                 *keys = 0;
             }
-            let deadline = self.time.clock_millis + KEPT_MILLIS;
+            let deadline = self.time.clock.after(KEPT_MILLIS);
             self.stored_results.insert(key.to_vec(), StoredResult { command: encoded, result, deadline });
         }
         first
@@ -187,8 +188,9 @@ impl StoreModel {
             Command::Script(script) => {
                 // Its TTLs began when it ran. Convert that time from the log's clock to the store's.
                 let clock_millis =
-                    (self.time.clock_millis + script.log_time.clock_millis).saturating_sub(self.log_time.clock_millis);
-                self.transact(Timestamp { clock_millis, ..script.log_time }, command.blocks())
+                    (self.time.clock.0 + script.log_time.clock_millis).saturating_sub(self.log_time.clock_millis);
+                let now = StoreTime { clock: StoreInstant(clock_millis), unix_millis: script.log_time.unix_millis };
+                self.transact(now, command.blocks())
             }
             Command::Compact { revision } => self.compact(*revision),
             Command::Grant { lease, ttl_millis } => self.grant(*lease, *ttl_millis),

@@ -1,6 +1,6 @@
 //! Runs the operations of a transaction on a copy of all keys.
 
-use raftkv_log::Timestamp;
+use raftkv_store::StoreTime;
 use raftkv_store::command::{Block, LeaseOption, Op, Query};
 use raftkv_store::state::{ApplyError, OpResult, Output, TxnResult};
 
@@ -17,7 +17,7 @@ impl StoreModel {
     }
 
     /// Applies a transaction, or changes nothing if it fails. Its TTLs begin at `now`.
-    pub(super) fn transact(&mut self, now: Timestamp, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
+    pub(super) fn transact(&mut self, now: StoreTime, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
         let before = (self.leases.clone(), self.chosen_leases);
         let mut draft = self.draft();
         let succeeded = holds_all(&self.newest, &blocks[0]);
@@ -36,7 +36,7 @@ impl StoreModel {
     /// Runs one branch of `blocks[nth]`. Its operations read and write the draft.
     fn run_block(
         &mut self,
-        now: Timestamp,
+        now: StoreTime,
         blocks: &[Block<'_>],
         nth: usize,
         succeeded: bool,
@@ -64,7 +64,7 @@ impl StoreModel {
     }
 
     /// Runs an operation that writes.
-    fn change(&mut self, now: Timestamp, op: &Op<'_>, draft: &mut Draft) -> Result<OpResult, ApplyError> {
+    fn change(&mut self, now: StoreTime, op: &Op<'_>, draft: &mut Draft) -> Result<OpResult, ApplyError> {
         match op {
             Op::Put { key, value, lease, prev } => {
                 let found = draft.keys.get(&**key).cloned();

@@ -7,6 +7,7 @@ use raftkv_base::blocking::WriteFn;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::etcdserverpb::{AlarmMember, AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
 use raftkv_store::KeyRange;
+use raftkv_store::StoreInstant;
 use raftkv_store::backup::{Access, PasswordHash, SnapshotCopy, StateBuilder, read_snapshot};
 use raftkv_store::state::{Cost, WorkLimit, write_snapshot};
 use serde_json::json;
@@ -165,7 +166,7 @@ fn generated_history_survives_both_directions() {
         for state in [restored, back.state()] {
             assert_eq!((state.revision(), state.compacted()), (30, compacted.max(1)));
             assert_eq!(state.explicitly_compacted().max(1), compacted.max(1));
-            assert_eq!(state.leases().deadline_millis(7), Some(7000));
+            assert_eq!(state.leases().deadline(7), Some(StoreInstant(7000)));
             for (revision, keys) in past.range(compacted..) {
                 assert!(keys_at(&state, *revision) == *keys, "revision {revision}, compacted at {compacted}");
             }
@@ -383,7 +384,7 @@ fn export_names_what_etcd_cannot_represent() {
     let app = User::decode(&back.0[USERS][&b"app"[..]][..]).unwrap();
     assert!(app.password.is_empty() && !app.options.unwrap().no_password);
     assert_eq!(back.state().auth().user("root").unwrap().password, Some(hash));
-    assert_eq!(back.state().leases().deadline_millis(u64::MAX), Some(3000));
+    assert_eq!(back.state().leases().deadline(u64::MAX), Some(StoreInstant(3000)));
 }
 
 #[test]

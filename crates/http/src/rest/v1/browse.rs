@@ -233,8 +233,8 @@ async fn preview(kv: Session<'_>, KeyEntry { key, .. }: KeyEntry) -> Result<Opti
     let Some(mut found) = found else { return Ok(None) };
     let query = Query { keys_only: true, ..Query::new(KeyRange::One(key.to_vec().into())) };
     let expiry = kv.list(query, Consistency::Stale).await.map_err(ApiError::read)?.value.page.expiry;
-    let now = kv.time();
-    let left_ms = expiry.map(|expiry| expiry.deadline_millis(now).saturating_sub(now.clock_millis));
+    let now = kv.time().clock;
+    let left_ms = expiry.map(|expiry| expiry.left_millis(now));
     let size_bytes = found.value.len();
     found.value = found.value[..size_bytes.min(PREVIEW_BYTES)].to_vec().into();
     Ok(Some((KeyEntry { key, found }, Preview { size_bytes, left_ms })))

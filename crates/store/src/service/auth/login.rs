@@ -19,6 +19,7 @@ use tracing::debug;
 
 use super::passwords::{LastPassword, PasswordAttempt, Passwords, random_bytes};
 use super::policy::{LoginPolicy, TokenTtl};
+use crate::clocks::StoreInstant;
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::watch::Watchers;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Login, Result, Session};
@@ -101,11 +102,11 @@ impl Logins {
             let (tokens, summary) = log.read_stale(|store| (store.auth().tokens().clone(), store.summary()));
             // The store's clock advances only with entries, but a member's own TTL also runs in
             // between.
-            let now_millis = match self.token_ttl {
-                Some(TokenTtl::SinceUse(_)) => summary.time_at(log.now()).clock_millis,
-                Some(TokenTtl::SinceLogin(_)) | None => summary.time.clock_millis,
+            let now = match self.token_ttl {
+                Some(TokenTtl::SinceUse(_)) => summary.time_at(log.now()).clock,
+                Some(TokenTtl::SinceLogin(_)) | None => summary.time.clock,
             };
-            let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
+            let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now);
             let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX.get()));
             if due.is_empty() {
                 continue;
@@ -133,12 +134,12 @@ fn is_held_by_client(login: &Arc<Login>) -> bool {
 
 /// Returns whether a token looks like those from [`Session::issue_token`].
 fn is_well_formed(token: &[u8]) -> bool {
-    let is_complete = token.len() == TOKEN_DIGITS || deadline_millis(token).is_some();
+    let is_complete = token.len() == TOKEN_DIGITS || deadline_of(token).is_some();
     is_complete && token[..TOKEN_DIGITS].iter().all(u8::is_ascii_hexdigit)
 }
 
-fn deadline_millis(token: &[u8]) -> Option<u64> {
-    str::from_utf8(token.get(TOKEN_DIGITS..)?.strip_prefix(b".")?).ok()?.parse().ok()
+fn deadline_of(token: &[u8]) -> Option<StoreInstant> {
+    str::from_utf8(token.get(TOKEN_DIGITS..)?.strip_prefix(b".")?).ok()?.parse().ok().map(StoreInstant)
 }
 
 impl Session<'_> {
@@ -158,7 +159,7 @@ impl Session<'_> {
                 let attempt =
                     PasswordAttempt { session: *self, address: self.caller.address.ip(), user, password, last };
                 let proof = self.prove(attempt).await?;
-                Arc::new(Login { user: user.to_owned(), proof, token: None, deadline_millis: None })
+                Arc::new(Login { user: user.to_owned(), proof, token: None, deadline: None })
             }
         };
         Ok(Caller { login: Some(login), ..self.caller.clone() })
@@ -176,7 +177,7 @@ impl Session<'_> {
         if let Some(TokenTtl::SinceLogin(ttl)) = self.service.logins.token_ttl {
             // The clock of a member that has just started is behind.
             self.wait_for(Consistency::Linearizable).await?;
-            token += &format!(".{}", self.service.now().clock_millis.saturating_add(ttl.as_millis() as u64));
+            token += &format!(".{}", self.service.now().clock.after(ttl.as_millis() as u64).0);
         }
         let command = Command::IssueToken(Sha256::digest(&token).into());
         let issued = self.service.session(&caller).write(command, None).await?;
@@ -203,20 +204,20 @@ impl Session<'_> {
 
     /// Returns whether the caller's token has passed its deadline since its stream began.
     pub fn has_expired_token(&self) -> bool {
-        self.is_past(self.caller.login.as_ref().and_then(|login| login.deadline_millis))
+        self.is_past(self.caller.login.as_ref().and_then(|login| login.deadline))
     }
 
-    fn is_past(&self, deadline_millis: Option<u64>) -> bool {
-        deadline_millis.is_some_and(|deadline| deadline < self.service.now().clock_millis)
+    fn is_past(&self, deadline: Option<StoreInstant>) -> bool {
+        deadline.is_some_and(|deadline| deadline < self.service.now().clock)
     }
 
     async fn token_login(&self, token: &[u8]) -> std::result::Result<Arc<Login>, Error> {
-        let deadline_millis = deadline_millis(token);
-        if self.is_past(deadline_millis) {
+        let deadline = deadline_of(token);
+        if self.is_past(deadline) {
             return Ok(Login::invalid());
         }
         let hash = Sha256::digest(token).into();
-        if let Some(login) = self.find_token(&hash, deadline_millis) {
+        if let Some(login) = self.find_token(&hash, deadline) {
             return Ok(login);
         }
         // For example, a proxy has passed on its own token. No member can have issued that.
@@ -224,20 +225,20 @@ impl Session<'_> {
             return Ok(Login::invalid());
         }
         self.catch_up_before_rejecting().await?;
-        Ok(self.find_token(&hash, deadline_millis).unwrap_or_else(Login::invalid))
+        Ok(self.find_token(&hash, deadline).unwrap_or_else(Login::invalid))
     }
 
-    fn find_token(&self, hash: &TokenHash, deadline_millis: Option<u64>) -> Option<Arc<Login>> {
+    fn find_token(&self, hash: &TokenHash, deadline: Option<StoreInstant>) -> Option<Arc<Login>> {
         self.service.log.read_stale(|state| {
             let token @ Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
             if let Some(TokenTtl::SinceUse(ttl)) = self.service.logins.token_ttl {
-                let now_millis = state.summary().time_at(self.service.log.now()).clock_millis;
-                if Duration::from_millis(token.age_millis(now_millis)) > ttl {
+                let now = state.summary().time_at(self.service.log.now()).clock;
+                if Duration::from_millis(token.age_millis(now)) > ttl {
                     return None;
                 }
             }
             let proof = Proof::Login { auth_version: *auth_version };
-            let login = || Login { user: user.clone(), proof, token: Some(*hash), deadline_millis };
+            let login = || Login { user: user.clone(), proof, token: Some(*hash), deadline };
             Some(self.service.logins.tokens.lock().entry(*hash).or_insert_with(|| Arc::new(login())).clone())
         })
     }

@@ -145,10 +145,7 @@ async fn idle_cluster_writes_only_for_a_deadline() {
     let applied = || log.read_stale(|store| store.summary().applied);
     sleep(100 * SECOND).await;
     let idle = applied();
-    assert!(
-        idle < 25 && log.read_stale(|store| store.expect_loaded().next_clock_entry_millis()).is_none(),
-        "{idle} entries"
-    );
+    assert!(idle < 25 && log.read_stale(|store| store.expect_loaded().next_clock_entry()).is_none(), "{idle} entries");
     sleep(100 * SECOND).await;
     assert_eq!(applied(), idle);
 }

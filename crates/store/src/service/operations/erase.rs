@@ -46,11 +46,10 @@ impl Session<'_> {
     /// it has now. Both may hold deleted values. Returns false if that takes too long.
     async fn wait_for_older_copies(&self) -> Result<bool> {
         let deadline = Instant::now() + WAIT_MAX;
-        let (millis, offset) =
-            self.read_current(|state| (state.time().clock_millis, state.journal().end().offset)).await?.value;
+        let (now, offset) = self.read_current(|state| (state.time().clock, state.journal().end().offset)).await?.value;
         let are_gone = |state: &State| {
             let is_uploaded = state.journal().size_bytes() == 0 || state.journal().start().offset >= offset;
-            is_uploaded && state.oldest_result_millis().is_none_or(|oldest| oldest > millis)
+            is_uploaded && state.oldest_result_time().is_none_or(|oldest| oldest > now)
         };
         loop {
             let checked = self.read_current(are_gone).await?;

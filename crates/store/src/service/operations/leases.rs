@@ -13,7 +13,7 @@ use super::writes::unexpected;
 use crate::command::{Command, OPEN_LEASES_FORMAT};
 use crate::service::renewals::LeaseRequest;
 use crate::service::session::Guarded;
-use crate::service::{Consistency, Error, Result, Session, Timestamp};
+use crate::service::{Consistency, Error, Result, Session, StoreTime};
 use crate::state::{ApplyError, Expiry, KeyEntry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
@@ -123,10 +123,10 @@ impl Session<'_> {
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
             let Some(lease) = state.leases().get(id) else { return Ok(None) };
-            let now = state.time_at(log.now());
+            let now = state.time_at(log.now()).clock;
             let left_millis = match (state.leases().expiry(id), left_at_leader) {
                 (Some(Expiry::Open { .. }), Some(left_millis)) => left_millis.min(lease.ttl_millis),
-                (Some(expiry), _) => expiry.deadline_millis(now).saturating_sub(now.clock_millis),
+                (Some(expiry), _) => expiry.left_millis(now),
                 (None, _) => return Ok(None),
             };
 
@@ -164,7 +164,7 @@ impl Session<'_> {
     }
 
     /// Returns the store's time, to which the expiry in a [`Page`](crate::Page) refers.
-    pub fn time(&self) -> Timestamp {
+    pub fn time(&self) -> StoreTime {
         self.service.now()
     }
 
@@ -182,7 +182,7 @@ impl Session<'_> {
                 work_limit.copy(LISTED_LEASE_BYTES)?;
                 ids.push(id);
             }
-            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.deadline_millis(state.time())));
+            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.deadline(state.time().clock)));
             Ok(ids)
         })
         .await

@@ -10,6 +10,7 @@ use std::time::Duration;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Timestamp;
 
+use crate::clocks::{ClusterInstant, RenewalInstant};
 use crate::command::Closing;
 use crate::state::{ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX, State};
 
@@ -29,7 +30,7 @@ pub struct OpenLeases {
     /// By ID. A lease that was closed or revoked stays until it is due.
     leases: BTreeMap<u64, OpenLease>,
     /// [`OpenLease::close_at`] and the ID of each lease.
-    closing_order: BTreeSet<(u64, u64)>,
+    closing_order: BTreeSet<(RenewalInstant, u64)>,
     /// The index of the last entry whose openings are known here.
     applied: u64,
     clock: RenewalClock,
@@ -40,20 +41,20 @@ struct OpenLease {
     /// The index of the entry that has opened the lease.
     opening: u64,
     ttl_millis: u64,
-    renewed_at: u64,
+    renewed_at: RenewalInstant,
     /// When the leader first proposed to close it. That command may be in the log, so no later
     /// renewal may rely on this memory.
-    closing_since: Option<u64>,
+    closing_since: Option<RenewalInstant>,
 }
 
 impl OpenLease {
-    fn deadline(&self) -> u64 {
-        self.renewed_at.saturating_add(self.ttl_millis)
+    fn deadline(&self) -> RenewalInstant {
+        self.renewed_at.after(self.ttl_millis)
     }
 
     /// Returns the last moment at which the lease stays open.
-    fn close_at(&self) -> u64 {
-        self.renewed_at + self.ttl_millis.min(IDLE_MILLIS_MAX.get())
+    fn close_at(&self) -> RenewalInstant {
+        self.renewed_at.after(self.ttl_millis.min(IDLE_MILLIS_MAX.get()))
     }
 }
 
@@ -71,18 +72,18 @@ impl OpenLeases {
     /// Sets the time, and takes in the leases that the store has opened since the last call.
     pub fn update(&mut self, state: &State, now: Timestamp) {
         // A leader that has just been deposed follows its successor's clock, which may be behind.
-        self.clock.cluster_millis = self.clock.cluster_millis.max(now.clock_millis);
+        self.clock.cluster_now = self.clock.cluster_now.max(ClusterInstant::of(now));
         if self.leases.is_empty() {
             self.clock.note_request();
         }
         for (id, opening) in state.leases().opened_after(self.applied) {
             let lease = state.leases().get(id).expect("an open lease exists");
             // The store's clock may skip time, but never adds any. So this errs on the late side.
-            let opened_at = lease.deadline_millis.saturating_sub(lease.ttl_millis);
-            let age = state.time_at(now).clock_millis.saturating_sub(opened_at);
+            let opened_at = lease.deadline.before(lease.ttl_millis);
+            let age_millis = state.time_at(now).clock.millis_since(opened_at);
             // The leader may have renewed an earlier opening while this one waited for its commit.
-            let previous = self.leases.get(&id).map_or(0, |previous| previous.renewed_at);
-            let renewed_at = self.clock.now().saturating_sub(age).max(previous);
+            let previous = self.leases.get(&id).map(|previous| previous.renewed_at).unwrap_or_default();
+            let renewed_at = self.clock.now().before(age_millis).max(previous);
             self.insert(id, OpenLease { opening, ttl_millis: lease.ttl_millis, renewed_at, closing_since: None });
         }
         self.applied = state.applied();
@@ -103,7 +104,7 @@ impl OpenLeases {
 
     /// Returns the time until a lease expires, if it is open.
     pub fn left_millis(&self, state: &State, id: u64) -> Option<u64> {
-        self.get(state, id).map(|lease| lease.deadline().saturating_sub(self.clock.now()))
+        self.get(state, id).map(|lease| lease.deadline().millis_since(self.clock.now()))
     }
 
     /// Returns the leader's next step. The leases that it must close can no longer be renewed.
@@ -118,7 +119,7 @@ impl OpenLeases {
             } else if self.clock.silent_millis() >= ENTRY_INTERVAL_MILLIS_MAX {
                 return Due::EmptyRequest;
             } else {
-                let until_closing = ENTRY_INTERVAL_MILLIS_MIN.max(close_at + 1 - now);
+                let until_closing = ENTRY_INTERVAL_MILLIS_MIN.max(close_at.millis_since(now) + 1);
                 let until_request = ENTRY_INTERVAL_MILLIS_MAX - self.clock.silent_millis();
                 return Due::Later(Duration::from_millis(until_closing.min(until_request)));
             }
@@ -128,17 +129,18 @@ impl OpenLeases {
 
     fn begin_closing(&mut self, state: &State) -> Vec<Closing> {
         let now = self.clock.now();
-        let horizon = now + EARLY_MILLIS_MAX;
+        let horizon = now.after(EARLY_MILLIS_MAX);
         let mut closings = Vec::new();
         for &(close_at, id) in self.closing_order.range(..(horizon, 0)).take(CLOSINGS_MAX.get()) {
             let lease = self.leases.get_mut(&id).expect("both have the same leases");
-            let is_due = close_at < now || lease.renewed_at + IDLE_MILLIS_MAX.get() < horizon;
+            let is_due = close_at < now || lease.renewed_at.after(IDLE_MILLIS_MAX.get()) < horizon;
             if is_due && state.leases().opening(id) == Some(lease.opening) {
                 count_reached("leases: the leader closes a lease");
                 // A log that rejects this command rejects the lease's renewals, too.
-                let outage_millis = (now - *lease.closing_since.get_or_insert(now)).saturating_sub(GAP_MILLIS_MAX);
-                let deadline_millis = lease.deadline().saturating_add(self.clock.skipped_millis() + outage_millis);
-                closings.push(Closing { lease: id, opening: lease.opening, deadline_millis });
+                let outage_millis =
+                    now.millis_since(*lease.closing_since.get_or_insert(now)).saturating_sub(GAP_MILLIS_MAX);
+                let deadline = self.clock.cluster_instant_at(lease.deadline().after(outage_millis));
+                closings.push(Closing { lease: id, opening: lease.opening, deadline });
             }
         }
         closings
@@ -161,28 +163,29 @@ impl OpenLeases {
 /// two entries. After a longer gap, the leader had no quorum or its store was stalled.
 #[derive(Default)]
 struct RenewalClock {
-    /// The cluster's clock now, and at the last request.
-    cluster_millis: u64,
-    last_request_millis: u64,
-    /// The time that was skipped before the last request.
-    skipped_before_millis: u64,
+    cluster_now: ClusterInstant,
+    /// The time of the last request, on both clocks.
+    last_request: ClusterInstant,
+    at_last_request: RenewalInstant,
 }
 
 impl RenewalClock {
-    fn now(&self) -> u64 {
-        self.cluster_millis - self.skipped_millis()
+    fn now(&self) -> RenewalInstant {
+        self.at_last_request.after(self.cluster_now.counted_millis_since(self.last_request))
+    }
+
+    /// Converts an instant by the distance that the two clocks have now.
+    fn cluster_instant_at(&self, instant: RenewalInstant) -> ClusterInstant {
+        let skipped_millis = self.cluster_now.0 - self.now().0;
+        ClusterInstant(instant.after(skipped_millis).0)
     }
 
     fn silent_millis(&self) -> u64 {
-        self.cluster_millis - self.last_request_millis
-    }
-
-    fn skipped_millis(&self) -> u64 {
-        self.skipped_before_millis + self.silent_millis().saturating_sub(GAP_MILLIS_MAX)
+        self.cluster_now.millis_since(self.last_request)
     }
 
     fn note_request(&mut self) {
-        self.skipped_before_millis = self.skipped_millis();
-        self.last_request_millis = self.cluster_millis;
+        self.at_last_request = self.now();
+        self.last_request = self.cluster_now;
     }
 }

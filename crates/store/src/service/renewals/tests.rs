@@ -7,6 +7,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::*;
+use crate::clocks::ClusterInstant;
 use crate::command::{Access, AuthChange, Block, Bounds, Closing, Envelope, KeyRange, LeaseOption, Op, Proof, ROOT};
 use crate::state::{Expiry, read_snapshot, write_snapshot};
 use crate::testing::{caller, payload};
@@ -184,7 +185,7 @@ fn stall_of_the_leader_counts_for_6_seconds() {
     assert_eq!((open.next_due(&state), open.left_millis(&state, LEASE)), (Due::EmptyRequest, Some(4000)));
     open.note_request();
     open.update(&state, state.log_time().after(64_001));
-    let closing = Closing { lease: LEASE, opening: 3, deadline_millis: state.log_time().clock_millis + 64_000 };
+    let closing = Closing { lease: LEASE, opening: 3, deadline: ClusterInstant::of(state.log_time()).after(64_000) };
     assert_eq!(open.next_due(&state), Due::Closings(vec![closing]));
     assert_eq!(open.renew(&state, LEASE), None);
 }
@@ -212,7 +213,7 @@ fn long_ttl_is_not_renewed_while_it_closes() {
         open.note_request();
     }
     let Due::Closings(retried) = open.next_due(&state) else { panic!("the store has not closed them") };
-    assert_eq!(retried[0].deadline_millis, closings[0].deadline_millis + 44_000);
+    assert_eq!(retried[0].deadline, closings[0].deadline.after(44_000));
 }
 
 #[test]
@@ -245,7 +246,7 @@ fn late_opening_keeps_a_later_renewal_in_memory() {
 fn closing_of_an_earlier_opening_has_no_effect() {
     let (mut state, _) = opened();
     state.apply_one(Command::OpenLeases { leases: vec![LEASE] });
-    let close = |opening| Command::CloseLeases(vec![Closing { lease: LEASE, opening, deadline_millis: 0 }]);
+    let close = |opening| Command::CloseLeases(vec![Closing { lease: LEASE, opening, deadline: ClusterInstant(0) }]);
     state.apply_after(1, close(3));
     assert_eq!(state.leases().expiry(LEASE), Some(Expiry::Open { ttl_millis: 10_000 }));
     state.apply_after(1, close(4));
@@ -261,7 +262,7 @@ fn restore_gives_an_open_lease_its_full_ttl() {
     let mut restored = read_snapshot(&snapshot[..]).unwrap();
     assert_eq!((snapshot[0], restored.leases()), (11, state.leases()));
     restored.begin_new_cluster(100, 0);
-    assert_eq!(restored.leases().deadline_millis(LEASE), Some(restored.time().clock_millis + 10_000));
+    assert_eq!(restored.leases().deadline(LEASE), Some(restored.time().clock.after(10_000)));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The tokens of logins. They are replicated, so a token works on every member and after a restart.
 
+use crate::clocks::StoreInstant;
 use crate::command::TokenHash;
 use crate::state::map::deadlines::{Deadlines, prefixed};
 use crate::state::map::key::Key;
@@ -27,14 +28,14 @@ pub struct Token {
     pub user: String,
     /// The version of the users and roles at the login.
     pub auth_version: u64,
-    /// When the token expires unless it is renewed, on the store's clock.
-    pub deadline_millis: u64,
+    /// When the token expires unless it is renewed.
+    pub deadline: StoreInstant,
 }
 
 impl Token {
     /// Returns the time since the login or the last renewal.
-    pub(crate) fn age_millis(&self, now_millis: u64) -> u64 {
-        TOKEN_TTL_MILLIS.saturating_sub(self.deadline_millis.saturating_sub(now_millis))
+    pub(crate) fn age_millis(&self, now: StoreInstant) -> u64 {
+        TOKEN_TTL_MILLIS.saturating_sub(self.deadline.millis_since(now))
     }
 }
 
@@ -52,10 +53,9 @@ impl Tokens {
         self.by_hash.get(hash)
     }
 
-    /// Returns whether a token that is in use is due for a renewal at this time of the store's
-    /// clock.
-    pub fn needs_renewal(&self, hash: &TokenHash, now_millis: u64) -> bool {
-        self.get(hash).is_some_and(|token| token.age_millis(now_millis) >= RENEWAL_MILLIS)
+    /// Returns whether a token that is in use is due for a renewal at the time `now`.
+    pub fn needs_renewal(&self, hash: &TokenHash, now: StoreInstant) -> bool {
+        self.get(hash).is_some_and(|token| token.age_millis(now) >= RENEWAL_MILLIS)
     }
 
     pub fn len(&self) -> usize {
@@ -75,7 +75,13 @@ impl Tokens {
     }
 
     /// Adds the token of a login at the time `now`. Fails if the user has too many tokens in use.
-    pub(crate) fn issue(&mut self, hash: TokenHash, user: &str, auth_version: u64, now: u64) -> Result<(), AuthError> {
+    pub(crate) fn issue(
+        &mut self,
+        hash: TokenHash,
+        user: &str,
+        auth_version: u64,
+        now: StoreInstant,
+    ) -> Result<(), AuthError> {
         if let Some(owned) = self.by_user.get(user.as_bytes())
             && owned.len() >= TOKENS_PER_USER_MAX
         {
@@ -85,8 +91,8 @@ impl Tokens {
             }
             self.remove(&oldest);
         }
-        let deadline_millis = now.saturating_add(TOKEN_TTL_MILLIS);
-        self.add(hash, Token { user: user.to_owned(), auth_version, deadline_millis });
+        let deadline = now.after(TOKEN_TTL_MILLIS);
+        self.add(hash, Token { user: user.to_owned(), auth_version, deadline });
         Ok(())
     }
 
@@ -94,16 +100,16 @@ impl Tokens {
         self.remove(&hash);
         let user = token.user.as_bytes();
         let mut owned = self.by_user.remove(user).unwrap_or_default();
-        owned.insert(prefixed(token.deadline_millis, &hash), hash);
+        owned.insert(prefixed(token.deadline.0, &hash), hash);
         self.by_user.insert(user.into(), owned);
-        self.deadlines.add(&hash, token.deadline_millis);
+        self.deadlines.add(&hash, token.deadline);
         self.by_hash.insert(hash[..].into(), token);
     }
 
     /// Restarts a token's countdown at the time `now`, unless the token has ended.
-    pub(crate) fn renew(&mut self, hash: TokenHash, now: u64) {
+    pub(crate) fn renew(&mut self, hash: TokenHash, now: StoreInstant) {
         if let Some(token) = self.remove(&hash) {
-            self.add(hash, Token { deadline_millis: now.saturating_add(TOKEN_TTL_MILLIS), ..token });
+            self.add(hash, Token { deadline: now.after(TOKEN_TTL_MILLIS), ..token });
         }
     }
 
@@ -116,9 +122,9 @@ impl Tokens {
 
     pub(crate) fn remove(&mut self, hash: &[u8]) -> Option<Token> {
         let token = self.by_hash.remove(hash)?;
-        self.deadlines.remove(hash, token.deadline_millis);
+        self.deadlines.remove(hash, token.deadline);
         let owned = self.by_user.get_mut(token.user.as_bytes()).expect("each token is listed with its user");
-        owned.remove(&prefixed(token.deadline_millis, hash));
+        owned.remove(&prefixed(token.deadline.0, hash));
         if owned.is_empty() {
             self.by_user.remove(token.user.as_bytes());
         }
@@ -126,7 +132,7 @@ impl Tokens {
     }
 
     /// Drops up to `count_max` overdue tokens.
-    pub(crate) fn expire(&mut self, now: u64, count_max: usize) {
+    pub(crate) fn expire(&mut self, now: StoreInstant, count_max: usize) {
         for _ in 0..count_max {
             let Some(hash) = self.deadlines.first_overdue(now) else { return };
             self.remove(&hash);
@@ -148,11 +154,11 @@ mod tests {
     fn flood_of_logins_ends_only_own_unused_token() {
         let mut tokens = Tokens::default();
         let next = TOKENS_PER_USER_MAX as u64 + 2;
-        tokens.issue(hash(1), "quiet", 1, 1).unwrap();
-        (2..next).for_each(|number| tokens.issue(hash(number), "busy", 1, number).unwrap());
-        assert_eq!(tokens.issue(hash(next), "busy", 1, 15_001), Err(AuthError::TooManyTokens));
-        tokens.renew(hash(2), 2 + RENEWAL_MILLIS);
-        tokens.issue(hash(next), "busy", 1, 15_003).unwrap();
+        tokens.issue(hash(1), "quiet", 1, StoreInstant(1)).unwrap();
+        (2..next).for_each(|number| tokens.issue(hash(number), "busy", 1, StoreInstant(number)).unwrap());
+        assert_eq!(tokens.issue(hash(next), "busy", 1, StoreInstant(15_001)), Err(AuthError::TooManyTokens));
+        tokens.renew(hash(2), StoreInstant(2 + RENEWAL_MILLIS));
+        tokens.issue(hash(next), "busy", 1, StoreInstant(15_003)).unwrap();
         assert_eq!([1, 2, 3, 4].map(|number| tokens.get(&hash(number)).is_some()), [true, true, false, true]);
         tokens.remove_of_user("busy");
         tokens.remove_of_user("quiet");
@@ -162,12 +168,12 @@ mod tests {
     #[test]
     fn token_is_renewed_and_expires_on_time() {
         let mut tokens = Tokens::default();
-        tokens.issue(hash(1), "app", 1, 5).unwrap();
-        assert_eq!([10_004, 10_005].map(|now| tokens.needs_renewal(&hash(1), now)), [false, true]);
-        tokens.renew(hash(1), 20);
-        assert_eq!(tokens.deadlines().first(), Some(TOKEN_TTL_MILLIS + 20));
+        tokens.issue(hash(1), "app", 1, StoreInstant(5)).unwrap();
+        assert_eq!([10_004, 10_005].map(|now| tokens.needs_renewal(&hash(1), StoreInstant(now))), [false, true]);
+        tokens.renew(hash(1), StoreInstant(20));
+        assert_eq!(tokens.deadlines().first(), Some(StoreInstant(TOKEN_TTL_MILLIS + 20)));
         for (millis, has_expired) in [(20, false), (21, true)] {
-            tokens.expire(TOKEN_TTL_MILLIS + millis, 1);
+            tokens.expire(StoreInstant(TOKEN_TTL_MILLIS + millis), 1);
             assert_eq!(tokens.is_empty(), has_expired);
         }
     }

@@ -24,9 +24,8 @@
 //! an entry, and each may copy values into the history.
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::{Entry, LogPosition, Space, Timestamp};
+use raftkv_log::{Entry, LogPosition, Space};
 
-use super::expiry::EXPIRED_MAX;
 use super::txn::Draft;
 use crate::command::{self, AuthChange, Closing, Command, Envelope, Identity, KeyRange};
 use crate::state::State;
@@ -97,10 +96,7 @@ impl State {
                 result => results.push(result),
             }
         }
-        // The leader closes a lease when it is overdue, so this saves the entry that would end it.
-        if let [Command::CloseLeases(_)] = commands[..] {
-            self.expire_leases(EXPIRED_MAX.get());
-        }
+        self.expire_closed(envelope);
         results
     }
 
@@ -160,7 +156,7 @@ impl State {
         };
         let result = CommandResult::new(self.revision, result);
         if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
-            self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock_millis);
+            self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock);
         }
         result
     }
@@ -216,9 +212,8 @@ impl State {
                 Ok(Output::Renewed(leases.iter().map(|lease| self.renew(position, *lease, opens)).collect()))
             }
             Command::CloseLeases(ref closings) => {
-                for &Closing { lease, opening, deadline_millis } in closings {
-                    let deadline = self.time_back_at(Timestamp { clock_millis: deadline_millis, ..self.log_time });
-                    self.leases.close(lease, opening, deadline.clock_millis);
+                for &Closing { lease, opening, deadline } in closings {
+                    self.leases.close(lease, opening, self.clock_back_at(deadline));
                 }
                 Ok(Output::Done)
             }
@@ -239,7 +234,7 @@ impl State {
             }
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
-                self.auth.tokens.issue(hash, identity.user, self.auth.version, self.clock_millis)?;
+                self.auth.tokens.issue(hash, identity.user, self.auth.version, self.clock)?;
                 Ok(Output::Done)
             }
             Command::RevokeToken(hash) => {
@@ -248,7 +243,7 @@ impl State {
             }
             Command::RenewTokens(ref hashes) => {
                 for hash in hashes {
-                    self.auth.tokens.renew(*hash, self.clock_millis);
+                    self.auth.tokens.renew(*hash, self.clock);
                 }
                 Ok(Output::Done)
             }
@@ -268,7 +263,7 @@ impl State {
         // The leader may have renewed an open lease in its memory since it has appended this entry.
         // So only the leader can tell its deadline, and it must stay open.
         let opens = opens || self.leases.opening(lease).is_some();
-        let ttl_millis = self.leases.renew(lease, self.clock_millis, position.term)?;
+        let ttl_millis = self.leases.renew(lease, self.clock, position.term)?;
         if opens {
             self.leases.open(lease, position.index);
         }

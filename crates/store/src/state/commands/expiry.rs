@@ -16,6 +16,7 @@
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 use raftkv_log::{Entry, Timestamp};
 
+use crate::clocks::{ClusterInstant, StoreInstant, StoreTime};
 use crate::command::{Block, Command, Envelope, Op};
 use crate::state::State;
 use crate::state::history::Author;
@@ -39,18 +40,18 @@ pub(crate) const GAP_MILLIS_MAX: u64 = ENTRY_INTERVAL_MILLIS_MAX + 1000;
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
 const GRACE_MILLIS: u64 = 5000;
 
-/// Returns the store's time for the `next` entry, if its clock showed `clock_millis` at the `last`.
-pub fn time_at(clock_millis: u64, last: Timestamp, next: Timestamp, has_leases: bool) -> Timestamp {
+/// Returns the store's time for the `next` entry, if it showed `clock` at the `last`.
+pub fn time_at(clock: StoreInstant, last: Timestamp, next: Timestamp, has_leases: bool) -> StoreTime {
     let next = last.advance_to(next);
-    let gap = next.clock_millis - last.clock_millis;
-    let counted = if has_leases { gap.min(GAP_MILLIS_MAX) } else { gap };
-    Timestamp { clock_millis: clock_millis + counted, ..next }
+    let (from, to) = (ClusterInstant::of(last), ClusterInstant::of(next));
+    let counted_millis = if has_leases { to.counted_millis_since(from) } else { to.millis_since(from) };
+    StoreTime { clock: clock.after(counted_millis), unix_millis: next.unix_millis }
 }
 
 impl State {
     /// Returns the store's time as of the last entry.
-    pub fn time(&self) -> Timestamp {
-        Timestamp { clock_millis: self.clock_millis, ..self.log_time }
+    pub fn time(&self) -> StoreTime {
+        StoreTime { clock: self.clock, unix_millis: self.log_time.unix_millis }
     }
 
     /// Returns the cluster's time as of the last entry. Unlike [`State::time`], its clock includes
@@ -60,8 +61,8 @@ impl State {
     }
 
     /// Returns the store's time for an entry with this time of the cluster.
-    pub fn time_at(&self, log_time: Timestamp) -> Timestamp {
-        time_at(self.clock_millis, self.log_time, log_time, !self.leases.is_empty())
+    pub fn time_at(&self, log_time: Timestamp) -> StoreTime {
+        time_at(self.clock, self.log_time, log_time, !self.leases.is_empty())
     }
 
     /// Converts a cluster time from before the last entry to the store's time. A script's TTLs
@@ -70,9 +71,14 @@ impl State {
     /// This counts back from the last entry, so a TTL has lost exactly the time that has passed
     /// since. [`State::time_at`] on the script's copy of the state could return too early a time:
     /// it may skip part of a gap that later entries have filled.
-    pub(crate) fn time_back_at(&self, log_time: Timestamp) -> Timestamp {
-        let uncounted = self.log_time.clock_millis - self.clock_millis;
-        Timestamp { clock_millis: log_time.clock_millis.saturating_sub(uncounted), ..log_time }
+    pub(crate) fn time_back_at(&self, log_time: Timestamp) -> StoreTime {
+        StoreTime { clock: self.clock_back_at(ClusterInstant::of(log_time)), unix_millis: log_time.unix_millis }
+    }
+
+    /// Converts an instant by the distance that the two clocks have at the last entry.
+    pub(crate) fn clock_back_at(&self, instant: ClusterInstant) -> StoreInstant {
+        let skipped_millis = self.log_time.clock_millis - self.clock.0;
+        StoreInstant(instant.before(skipped_millis).0)
     }
 
     /// Returns the term of the last entry that had a time.
@@ -80,47 +86,46 @@ impl State {
         self.time_term
     }
 
-    /// Returns whether an entry at the store's time `now` would expire a key.
-    pub fn is_overdue(&self, key: &[u8], now: Timestamp) -> bool {
-        if !self.leases.deadlines().has_overdue(now.clock_millis) {
+    /// Returns whether an entry at `now` would expire a key.
+    pub fn is_overdue(&self, key: &[u8], now: StoreInstant) -> bool {
+        if !self.leases.deadlines().has_overdue(now) {
             return false;
         }
         let Some(value) = self.keys.get(key) else { return false };
-        let deadline = self.leases.deadline_millis(value.revisions().lease);
-        deadline.is_some_and(|deadline| deadline < now.clock_millis)
+        let deadline = self.leases.deadline(value.revisions().lease);
+        deadline.is_some_and(|deadline| deadline < now)
     }
 
-    /// Returns when the leader must write a clock entry, on the store's clock. Returns `None` if
-    /// nothing can expire.
-    pub fn next_clock_entry_millis(&self) -> Option<u64> {
-        let now = self.clock_millis;
+    /// Returns when the leader must write a clock entry, or `None` if nothing can expire.
+    pub fn next_clock_entry(&self) -> Option<StoreInstant> {
+        let now = self.clock;
         let leases = self.leases.deadlines();
         let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
         let Some(earliest) = all.iter().filter_map(|deadlines| deadlines.first()).min() else {
             // An open lease has no deadline here, but the clock must go on.
-            return (!self.leases.is_empty()).then_some(now + ENTRY_INTERVAL_MILLIS_MAX);
+            return (!self.leases.is_empty()).then_some(now.after(ENTRY_INTERVAL_MILLIS_MAX));
         };
         if earliest < now {
             return Some(now);
         }
         // Only leases must expire on time. Stored results and tokens wait for the next entry.
         // A lease is overdue 1 ms after its deadline.
-        let wait = leases.first().map_or(u64::MAX, |first| (first - now).saturating_add(1));
-        Some(now.saturating_add(wait.clamp(ENTRY_INTERVAL_MILLIS_MIN, ENTRY_INTERVAL_MILLIS_MAX)))
+        let wait = leases.first().map_or(u64::MAX, |first| first.millis_since(now).saturating_add(1));
+        Some(now.after(wait.clamp(ENTRY_INTERVAL_MILLIS_MIN, ENTRY_INTERVAL_MILLIS_MAX)))
     }
 
     /// Sets the clock to the time of an entry, and expires a bounded part of what is overdue then.
     pub(crate) fn advance_time(&mut self, entry: &Entry<'_>) {
         let Some(log_time) = entry.time() else { return };
-        let now = self.time_at(log_time).clock_millis;
+        let now = self.time_at(log_time).clock;
         // A planned election is a leadership transfer with no other term in between.
         let is_planned = entry.is_transferred() && entry.position.term == self.time_term + 1;
         if entry.position.term > self.time_term && !is_planned {
             // Since its last entry, the previous leader may have been without a quorum.
-            let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now - self.clock_millis);
+            let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now.millis_since(self.clock));
             self.leases.on_election(entry.position.term, grace_millis as u32);
             // A full TTL from now already makes up for that gap.
-            self.leases.close_all(now + GRACE_MILLIS, grace_millis as u32);
+            self.leases.close_all(now.after(GRACE_MILLIS), grace_millis as u32);
         } else if entry.position.term > self.time_term {
             self.leases.close_all(now, 0);
         }
@@ -134,7 +139,7 @@ impl State {
             // The leader has set Unix time back. A point-in-time restore must know where.
             self.journal.step_back = (entry.position.index, log_time.unix_millis);
         }
-        self.clock_millis = now;
+        self.clock = now;
         self.log_time = log_time;
         self.time_term = entry.position.term;
 
@@ -148,7 +153,7 @@ impl State {
     /// An entry expires only [`EXPIRED_MAX`] keys, so others may still be overdue. No command may
     /// see such a key.
     pub(crate) fn expire_named(&mut self, envelope: &Envelope<'_>) {
-        if !self.leases.deadlines().has_overdue(self.clock_millis) {
+        if !self.leases.deadlines().has_overdue(self.clock) {
             return;
         }
 
@@ -174,17 +179,25 @@ impl State {
         }
         for lease in leases {
             // The first round may only add a grace period, which may have passed as well.
-            while self.leases.is_due(lease, self.clock_millis) {
+            while self.leases.is_due(lease, self.clock) {
                 count_reached("expiry: a command names an overdue lease");
                 self.expire_lease(lease);
             }
         }
     }
 
-    pub(super) fn expire_leases(&mut self, keys_max: usize) {
+    /// Expires the leases that an envelope has closed after their deadlines, which saves a clock
+    /// entry.
+    pub(crate) fn expire_closed(&mut self, envelope: &Envelope<'_>) {
+        if let [Command::CloseLeases(_)] = envelope.commands[..] {
+            self.expire_leases(EXPIRED_MAX.get());
+        }
+    }
+
+    fn expire_leases(&mut self, keys_max: usize) {
         let mut keys = 0;
         while keys < keys_max
-            && let Some(lease) = self.leases.first_overdue(self.clock_millis)
+            && let Some(lease) = self.leases.first_overdue(self.clock)
         {
             // A lease without keys takes time, too.
             keys += self.expire_lease(lease).max(1);

@@ -37,7 +37,7 @@ impl State {
 
     /// Returns how many keys and leases expire at this time. It stops counting above [`KEYS_MAX`].
     fn expiring(&self, log_time: Timestamp) -> usize {
-        let now = self.time_at(log_time).clock_millis;
+        let now = self.time_at(log_time).clock;
         if !self.leases.deadlines().has_overdue(now) {
             return 0;
         }

@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 use std::mem;
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
-use raftkv_log::Timestamp;
 
+use crate::clocks::StoreTime;
 use crate::command::{self, Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
 use crate::state::State;
 use crate::state::cost::WorkLimit;
@@ -61,7 +61,7 @@ impl State {
     /// there is space to store its result.
     pub(crate) fn transact(
         &mut self,
-        now: Timestamp,
+        now: StoreTime,
         blocks: &[Block<'_>],
         idempotency_key: Option<&[u8]>,
         work_limit: &WorkLimit,
@@ -208,7 +208,7 @@ struct EvaluatedTxn<'t> {
 /// ```
 pub(crate) struct Draft<'s> {
     state: &'s mut State,
-    now: Timestamp,
+    now: StoreTime,
     revision: u64,
     /// In the order of the operations.
     changes: Vec<DraftChange>,
@@ -235,7 +235,7 @@ struct NetChange {
 }
 
 impl<'s> Draft<'s> {
-    pub fn new(state: &'s mut State, now: Timestamp) -> Self {
+    pub fn new(state: &'s mut State, now: StoreTime) -> Self {
         let revision = state.revision + 1;
         let generated_lease_ids = state.leases.generated_ids;
         Draft { state, now, revision, changes: Vec::new(), granted: Vec::new(), generated_lease_ids }
@@ -358,7 +358,7 @@ impl<'s> Draft<'s> {
     /// Creates the lease of a single key, and returns its ID.
     fn grant(&mut self, ttl_millis: u64) -> u64 {
         let id = self.state.leases.choose_id(self.state.time().unix_millis);
-        self.state.leases.add(id, Lease::of_key(ttl_millis, self.now.clock_millis));
+        self.state.leases.add(id, Lease::of_key(ttl_millis, self.now.clock));
         self.granted.push(id);
         id
     }
@@ -523,6 +523,7 @@ fn parse_number(value: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clocks::StoreInstant;
     use crate::command::{Command, Envelope};
     use crate::state::Cost;
 
@@ -545,7 +546,7 @@ mod tests {
     /// Returns the deadline that each read reports.
     fn deadlines(txn: &TxnResult) -> Vec<Option<u64>> {
         let pages = txn.results.iter().filter_map(|op| if let OpResult::Got(page) = op { Some(page) } else { None });
-        pages.map(|page| page.expiry.map(|expiry| expiry.deadline_millis(Timestamp::default()))).collect()
+        pages.map(|page| page.expiry.map(|expiry| expiry.left_millis(StoreInstant(0)))).collect()
     }
 
     #[test]
@@ -566,7 +567,7 @@ mod tests {
 
     #[test]
     fn expiry_is_not_part_of_stored_result() {
-        let page = Page { expiry: Some(crate::state::Expiry::At { deadline_millis: 5 }), ..Page::default() };
+        let page = Page { expiry: Some(crate::state::Expiry::At { deadline: StoreInstant(5) }), ..Page::default() };
         assert_eq!(command::to_bytes(&page)[..], [0; 8 + 1 + 1], "no entries, no more, no count");
     }
 
@@ -591,7 +592,7 @@ mod tests {
     #[test]
     fn txn_can_fail_if_its_result_may_not_fit() {
         let mut state = State::bootstrapped(1);
-        state.stored_results.keep(b"others", 0, vec![0; 48 << 20].into(), 0);
+        state.stored_results.keep(b"others", 0, vec![0; 48 << 20].into(), StoreInstant(0));
         let mut then = vec![put(LeaseOption::None); 4];
         then.push(Op::Step(1));
         let blocks = [Block { then, ..Block::default() }, Block::default()];

@@ -72,7 +72,7 @@ impl StateBuilder {
 
     /// Adds a lease with its full TTL.
     pub fn add_lease(&mut self, id: u64, ttl_millis: u64) {
-        self.state.leases.add(id, Lease::renewable(ttl_millis, self.state.clock_millis, 0));
+        self.state.leases.add(id, Lease::renewable(ttl_millis, self.state.clock, 0));
     }
 
     /// Adds a user.

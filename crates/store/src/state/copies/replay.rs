@@ -109,8 +109,7 @@ impl State {
 
         // The records of each log entry and of each archive file start with the time.
         let needs_time = end.index != self.applied || self.journal.size_bytes() == 0;
-        let time =
-            needs_time.then_some(JournalRecord::Time { clock_millis: self.clock_millis, log_time: self.log_time });
+        let time = needs_time.then_some(JournalRecord::Time { clock: self.clock, log_time: self.log_time });
         let changes = self.history.of_newest(end.revision + 1).flat_map(|change| {
             let ttl = change.after.parts().and_then(|(revisions, _)| ttl_record(&self.leases, revisions.lease));
             ttl.into_iter().chain(iter::once(JournalRecord::Key { key: change.key, packed: change.after.packed() }))
@@ -181,7 +180,7 @@ impl State {
     /// renewals.
     pub fn renew_granted_leases(&mut self) {
         for (id, _) in self.leases.clone().granted() {
-            self.leases.renew(id, self.clock_millis, self.time_term);
+            self.leases.renew(id, self.clock, self.time_term);
         }
     }
 
@@ -201,12 +200,12 @@ impl State {
     /// Applies one record. Returns `None` if no store could have written the record in this state.
     fn replay_record(&mut self, record: JournalRecord<'_>) -> Option<()> {
         match record {
-            JournalRecord::Time { clock_millis, log_time } => {
+            JournalRecord::Time { clock, log_time } => {
                 // The store's clock skips outages, so it is never ahead of the cluster's.
-                if clock_millis > log_time.clock_millis {
+                if clock.0 > log_time.clock_millis {
                     return None;
                 }
-                self.clock_millis = clock_millis;
+                self.clock = clock;
                 self.log_time = log_time;
             }
             JournalRecord::Revision(revision, _) => {

@@ -2,6 +2,7 @@ use std::collections::BTreeSet;
 
 use super::super::history::Version;
 use super::*;
+use crate::clocks::StoreInstant;
 use crate::state::leases::Lease;
 use crate::state::map::relocation::{MOVED_BYTES_MAX, VISIT_BYTES};
 
@@ -22,11 +23,11 @@ fn delete(state: &mut State, key: &[u8]) {
 /// Returns a state whose history has replaced some values, deleted some, and forgotten the rest.
 fn used_state() -> State {
     let mut state = State::bootstrapped(1);
-    state.leases.add(7, Lease::renewable(5, 0, 1));
+    state.leases.add(7, Lease::renewable(5, StoreInstant(0), 1));
     for number in 0..KEYS {
         state.put(&key(number), &[1; 300]);
         state.leases.attach(7, &key(number));
-        state.stored_results.keep(&key(number), 0, vec![0; 50].into(), 0);
+        state.stored_results.keep(&key(number), 0, vec![0; 50].into(), StoreInstant(0));
     }
     state.forget_history();
     (0..KEYS).step_by(2).for_each(|number| state.put(&key(number), &[2; 400]));

@@ -3,6 +3,7 @@
 use super::key::Key;
 use super::relocation::Defragment;
 use super::tree::Tree;
+use crate::clocks::StoreInstant;
 
 /// Items in expiry order. An item is an arbitrary byte string.
 ///
@@ -13,7 +14,7 @@ pub struct Deadlines {
     /// Keyed by deadline and item.
     items: Tree<()>,
     /// The earliest deadline. It is cached, because every log entry checks it.
-    first: Option<u64>,
+    first: Option<StoreInstant>,
 }
 
 /// Returns a key that sorts by `number`, then by `item`.
@@ -21,22 +22,23 @@ pub fn prefixed(number: u64, item: &[u8]) -> Key {
     Key::from(&[&number.to_be_bytes(), item].concat()[..])
 }
 
-fn split(key: &[u8]) -> (u64, &[u8]) {
+/// Reverses [`prefixed`].
+pub fn split(key: &[u8]) -> (u64, &[u8]) {
     let (number, item) = key.split_first_chunk().expect("a key starts with a number");
     (u64::from_be_bytes(*number), item)
 }
 
 impl Deadlines {
     /// Adds an item, which must not be present.
-    pub fn add(&mut self, item: &[u8], deadline: u64) {
-        self.items.insert(prefixed(deadline, item), ());
+    pub fn add(&mut self, item: &[u8], deadline: StoreInstant) {
+        self.items.insert(prefixed(deadline.0, item), ());
         self.first = Some(self.first.map_or(deadline, |first| first.min(deadline)));
     }
 
-    pub fn remove(&mut self, item: &[u8], deadline: u64) {
-        assert!(self.items.remove(&prefixed(deadline, item)).is_some(), "no item has the deadline {deadline}");
+    pub fn remove(&mut self, item: &[u8], deadline: StoreInstant) {
+        assert!(self.items.remove(&prefixed(deadline.0, item)).is_some(), "no item has the deadline {deadline:?}");
         if self.first == Some(deadline) {
-            self.first = self.items.iter().next().map(|(key, ())| split(key).0);
+            self.first = self.items.iter().next().map(|(key, ())| StoreInstant(split(key).0));
         }
     }
 
@@ -46,27 +48,22 @@ impl Deadlines {
     }
 
     /// Returns the earliest deadline.
-    pub fn first(&self) -> Option<u64> {
+    pub fn first(&self) -> Option<StoreInstant> {
         self.first
     }
 
-    pub fn has_overdue(&self, now: u64) -> bool {
+    pub fn has_overdue(&self, now: StoreInstant) -> bool {
         self.first.is_some_and(|first| first < now)
     }
 
     /// Returns the overdue items, earliest first.
-    pub fn overdue(&self, now: u64) -> impl Iterator<Item = &[u8]> {
+    pub fn overdue(&self, now: StoreInstant) -> impl Iterator<Item = &[u8]> {
         let items = self.items.iter().map(|(key, ())| split(key));
-        items.take_while(move |(deadline, _)| *deadline < now).map(|(_, item)| item)
-    }
-
-    /// Returns the items with a deadline after `time`, earliest first, each with its deadline.
-    pub fn after(&self, time: u64) -> impl Iterator<Item = (u64, &[u8])> {
-        self.items.range(&(time + 1).to_be_bytes()).map(|(key, ())| split(key))
+        items.take_while(move |(deadline, _)| StoreInstant(*deadline) < now).map(|(_, item)| item)
     }
 
     /// Returns the earliest overdue item.
-    pub fn first_overdue(&self, now: u64) -> Option<Key> {
+    pub fn first_overdue(&self, now: StoreInstant) -> Option<Key> {
         if !self.has_overdue(now) {
             return None;
         }

@@ -11,13 +11,13 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftkv_log::{Space, Timestamp};
+use raftkv_log::Space;
 use tokio::time::Instant;
 
 use crate::command::{
     Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, RANGE_COMPARES_MAX, Relation, Script, size_bytes,
 };
-use crate::service::{Error, Session, check_key};
+use crate::service::{Error, Session, StoreTime, check_key};
 use crate::state::{ApplyError, Cost, Output, Requirement, State, TxnResult, WorkLimit};
 
 /// The memory of a script's command besides its conditions and writes.
@@ -70,7 +70,7 @@ pub struct TxnContext<'a> {
     /// The state with the writes of this script so far.
     state: State,
     /// The store's time at the start of the script.
-    time: Timestamp,
+    time: StoreTime,
     effects: ScriptEffects,
     read_keys: BTreeSet<Vec<u8>>,
     read_ranges: Vec<KeyRange<'static>>,
@@ -122,12 +122,12 @@ impl<'a> TxnContext<'a> {
     /// Returns the store's time at the start of the script. All its TTLs refer to this moment, so a
     /// TTL that it reads and writes back keeps its deadline, unless the log has stood still
     /// meanwhile.
-    pub fn time(&self) -> Timestamp {
+    pub fn time(&self) -> StoreTime {
         self.time
     }
 
     /// Returns the store's time now.
-    pub fn current_time(&self) -> Timestamp {
+    pub fn current_time(&self) -> StoreTime {
         self.before.time_at(self.session.service.log.now())
     }
 
@@ -267,7 +267,7 @@ impl<'a> TxnContext<'a> {
         let keys = KeyRange::One(owned(key));
         self.add_condition(Compare { keys, relation: Relation::Equal, operand: Operand::ModRevision(revision) })?;
         self.read_keys.insert(key.to_vec());
-        self.effects.has_read_overdue_key |= self.before.is_overdue(key, self.time());
+        self.effects.has_read_overdue_key |= self.before.is_overdue(key, self.time.clock);
         Ok(())
     }
 

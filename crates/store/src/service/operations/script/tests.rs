@@ -9,6 +9,7 @@ use raftkv_channels::{Commit, Request};
 use raftkv_log::{Failure, LogPosition, MemberId, Timestamp};
 
 use super::*;
+use crate::clocks::StoreInstant;
 use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};
 use crate::testing::{Member, caller, payload};
 use crate::{Block, Caller, KeyRange, Login, Op, OpResult, Query, Service};
@@ -65,7 +66,7 @@ async fn ttl_of_script_after_a_gap_is_whole() {
         context.run(Block { then, ..Block::default() }).unwrap();
     });
     assert_eq!(member.serve(script, Member::commit).await, [Ok(())]);
-    assert_eq!(member.applier.view().state().expect_loaded().next_clock_entry_millis(), Some(6000 + 1000 + 1));
+    assert_eq!(member.applier.view().state().expect_loaded().next_clock_entry(), Some(StoreInstant(6000 + 1000 + 1)));
 }
 
 /// One Lua instruction can run for minutes.

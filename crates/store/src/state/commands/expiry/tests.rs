@@ -38,16 +38,16 @@ fn run_late(command: Command<'_>) -> (Result<Output, ApplyError>, usize) {
 #[test]
 fn mass_expiry_takes_several_entries() {
     let mut state = STORE.clone();
-    assert_eq!(state.next_clock_entry_millis(), Some(6));
+    assert_eq!(state.next_clock_entry(), Some(StoreInstant(6)));
     state.apply_after(10, Envelope::default());
     let mut data = Vec::new();
     write_snapshot(&state, &mut data).unwrap();
     let mut state = read_snapshot(&data[..]).unwrap();
     for left in [2 * EXPIRED_MAX.get() + 1, EXPIRED_MAX.get() + 1, 1] {
-        assert_eq!((state.len(), state.next_clock_entry_millis()), (left, Some(10)));
+        assert_eq!((state.len(), state.next_clock_entry()), (left, Some(StoreInstant(10))));
         state.apply_one(Envelope::default());
     }
-    assert_eq!((state.len(), state.next_clock_entry_millis()), (0, None));
+    assert_eq!((state.len(), state.next_clock_entry()), (0, None));
 }
 
 #[test]
@@ -73,11 +73,11 @@ fn stored_results_expire_without_other_writes() {
         state.apply_one(Envelope { idempotency_key: Some(&id.to_be_bytes()), ..put.clone().into() });
     }
     let mut entries = 0;
-    while let Some(due) = state.next_clock_entry_millis() {
-        state.apply_after(due - state.clock_millis, Envelope::default());
+    while let Some(due) = state.next_clock_entry() {
+        state.apply_after(due.millis_since(state.clock), Envelope::default());
         entries += 1;
     }
-    assert_eq!((entries, state.clock_millis), (14, KEPT_MILLIS + ENTRY_INTERVAL_MILLIS_MAX));
+    assert_eq!((entries, state.clock.0), (14, KEPT_MILLIS + ENTRY_INTERVAL_MILLIS_MAX));
 }
 
 /// The disk was full or hung, so no client could renew its lease.
@@ -112,7 +112,7 @@ fn clock_entry_follows_deadline_within_limits() {
     for (ttl_millis, due) in [(0, 103), (50, 151), (9000, 5100)] {
         let mut state = State::bootstrapped(1);
         state.apply_after(100, Command::Grant { lease: 7, ttl_millis });
-        assert_eq!(state.next_clock_entry_millis(), Some(due));
+        assert_eq!(state.next_clock_entry(), Some(StoreInstant(due)));
     }
 }
 

@@ -12,6 +12,7 @@ use raftkv_log::{COMMAND_BYTES_MAX, MemberId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{FORMAT, OPEN_LEASE, OPEN_LEASES_FORMAT, SINGLE_KEY_LEASE, STEP_BYTES};
+use crate::clocks::StoreInstant;
 use crate::command;
 use crate::state::State;
 use crate::state::auth::role::{Permissions, Role};
@@ -96,7 +97,7 @@ fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), Invalid
 /// Reads the fields that precede the keys. Returns the expected content hash.
 fn read_before_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<u64, InvalidSnapshot> {
     (state.applied, state.revision) = read_start(input)?;
-    [state.compacted, state.next_compaction, state.clock_millis, state.history_bytes_max] = input.numbers()?;
+    [state.compacted, state.next_compaction, state.clock.0, state.history_bytes_max] = input.numbers()?;
     let content_hash = input.number()?;
     state.log_hash = input.number()?;
     ensure(state.compacted <= state.revision, "its revisions are not in order")?;
@@ -132,7 +133,7 @@ fn ensure(is_valid: bool, why: &'static str) -> Result<(), InvalidSnapshot> {
 fn read_clocks(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
     [state.time_term, state.history_start_millis] = input.numbers()?;
-    ensure(state.clock_millis <= state.log_time.clock_millis, "its clock is ahead of the log")
+    ensure(state.clock.0 <= state.log_time.clock_millis, "its clock is ahead of the log")
 }
 
 fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
@@ -150,7 +151,7 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
     for _ in 0..input.number()? {
         let hash = input.array()?;
         let user = input.text()?;
-        auth.tokens.add(hash, Token { user, auth_version: input.number()?, deadline_millis: input.number()? });
+        auth.tokens.add(hash, Token { user, auth_version: input.number()?, deadline: StoreInstant(input.number()?) });
     }
     Ok(auth)
 }
@@ -306,7 +307,7 @@ fn read_leases(
         last = id;
         let term = input.number()?;
         let grace_millis = input.number_u32()?;
-        let lease = Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis };
+        let lease = Lease { ttl_millis, is_of_key, deadline: StoreInstant(input.number()?), term, grace_millis };
         let owner = input.text()?;
         // Both lists are sorted by ID, so only the first missing lease can match.
         missing = missing.strip_prefix(&[id]).unwrap_or(missing);
@@ -337,7 +338,7 @@ fn read_stored_results(input: &mut HashedReader<impl Read>, mode: Mode) -> Resul
         let result = input.bytes()?;
         ensure(last.as_ref().is_none_or(|last| id > *last), "its results of idempotent requests are not in order")?;
         if mode == Mode::Load {
-            stored_results.add(&id, StoredResult { command, result, deadline_millis });
+            stored_results.add(&id, StoredResult { command, result, deadline: StoreInstant(deadline_millis) });
         }
         last = Some(id);
     }

@@ -7,6 +7,7 @@ use raftkv_base::blocking::WriteFn;
 use raftkv_log::StateMachine;
 
 use super::*;
+use crate::clocks::StoreInstant;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op, PasswordHash, ROOT,
 };
@@ -55,7 +56,7 @@ fn state_with_users(large_bytes: usize) -> State {
     for change in changes {
         state.auth.change(change).unwrap();
     }
-    state.auth.tokens.add([7; 32], Token { user: root(), auth_version: 5, deadline_millis: 5 });
+    state.auth.tokens.add([7; 32], Token { user: root(), auth_version: 5, deadline: StoreInstant(5) });
     state
 }
 
@@ -144,7 +145,7 @@ fn copy_does_not_change_under_later_writes() {
 #[test]
 fn unordered_results_or_deletions_are_rejected() {
     let mut state = state(1);
-    state.stored_results.keep(b"later ID", 0, Bytes::new(), 0);
+    state.stored_results.keep(b"later ID", 0, Bytes::new(), StoreInstant(0));
     let mut data = encode(&state);
     let at = data.windows(8).position(|bytes| bytes == b"later ID").unwrap();
     data[at] = b'a';

@@ -71,8 +71,8 @@ impl SnapshotCopy {
 /// Encodes the header: the format, the revisions, the hashes and the users.
 fn encode_before_keys(state: &State, block: &mut PendingBlock) {
     block.put(&[if state.leases.open_count() > 0 { OPEN_LEASES_FORMAT } else { FORMAT }]);
-    let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
-    block.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max]);
+    let State { applied, revision, compacted, next_compaction, clock, history_bytes_max, .. } = *state;
+    block.numbers([applied, revision, compacted, next_compaction, clock.0, history_bytes_max]);
     block.numbers([state.content_hash, state.log_hash]);
     // The users and roles come first, so that the keys of a truncated snapshot are never
     // salvaged without their permissions.
@@ -96,7 +96,7 @@ fn encode_auth(auth: &Auth, block: &mut PendingBlock) {
     for (hash, token) in auth.tokens.iter() {
         block.put(hash);
         block.bytes(token.user.as_bytes());
-        block.numbers([token.auth_version, token.deadline_millis]);
+        block.numbers([token.auth_version, token.deadline.0]);
     }
 }
 
@@ -198,7 +198,7 @@ fn write_leases(writer: &mut BlockWriter<'_>) -> io::Result<()> {
             }
             block.number(lease.term);
             block.put(&lease.grace_millis.to_le_bytes());
-            block.number(lease.deadline_millis);
+            block.number(lease.deadline.0);
             block.bytes(leases.owner(id).unwrap_or_default().as_bytes());
         })
     })
@@ -209,7 +209,7 @@ fn write_stored_results(writer: &mut BlockWriter<'_>) -> io::Result<()> {
     writer.encode_list(|state, done, block| {
         block.fill(state.stored_results.iter_from(done), |block, (id, stored)| {
             block.bytes(id);
-            block.numbers([stored.command, stored.deadline_millis]);
+            block.numbers([stored.command, stored.deadline.0]);
             block.bytes(&stored.result);
         })
     })

@@ -1,0 +1,86 @@
+//! A type for each monotonic clock, so that a mix-up does not compile. `docs/design/store/time.md`
+//! has their rules.
+//!
+//! The clocks agree until the first outage, and each skips a different part of it. Only these
+//! functions convert between them:
+//!
+//! ```text
+//! cluster ──▶ store     State::time_at, State::time_back_at, State::clock_back_at
+//! cluster ──▶ renewal   RenewalClock::now
+//! renewal ──▶ cluster   RenewalClock::cluster_instant_at
+//! ```
+
+use raftkv_log::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::state::GAP_MILLIS_MAX;
+
+/// Defines the type of a clock's readings, in milliseconds. All its arithmetic saturates.
+macro_rules! instant {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub struct $name(pub u64);
+
+        impl $name {
+            /// Returns the instant that is `millis` later.
+            pub fn after(self, millis: u64) -> Self {
+                Self(self.0.saturating_add(millis))
+            }
+
+            /// Returns the instant that is `millis` earlier.
+            pub fn before(self, millis: u64) -> Self {
+                Self(self.0.saturating_sub(millis))
+            }
+
+            /// Returns the time from `earlier` to this instant, or 0 if `earlier` is later.
+            pub fn millis_since(self, earlier: Self) -> u64 {
+                self.0.saturating_sub(earlier.0)
+            }
+        }
+    };
+}
+
+instant! {
+    /// A reading of the cluster's clock, with which the leader stamps each entry.
+    ClusterInstant
+}
+
+instant! {
+    /// A reading of the store's clock, to which all deadlines in the state refer.
+    StoreInstant
+}
+
+instant! {
+    /// A reading of the renewal clock, to which the deadlines in the leader's memory refer.
+    RenewalInstant
+}
+
+impl ClusterInstant {
+    /// Returns the monotonic part of the cluster's time.
+    pub fn of(time: Timestamp) -> Self {
+        ClusterInstant(time.clock_millis)
+    }
+
+    /// Returns how much of the time since `last` counts against leases, if no client could renew
+    /// in between.
+    pub(crate) fn counted_millis_since(self, last: Self) -> u64 {
+        self.millis_since(last).min(GAP_MILLIS_MAX)
+    }
+}
+
+/// The store's time. It is a [`Timestamp`] with the store's clock in place of the cluster's.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StoreTime {
+    /// The clock for deadlines.
+    pub clock: StoreInstant,
+    /// The wall-clock time since 1970.
+    pub unix_millis: u64,
+}
+
+impl StoreTime {
+    /// Converts a deadline to Unix time.
+    pub fn unix_millis_at(self, deadline: StoreInstant) -> u64 {
+        deadline.0.saturating_add(self.unix_millis).saturating_sub(self.clock.0)
+    }
+}
