@@ -100,6 +100,8 @@ impl Error {
     /// Returns what must happen to the data directory, or `None` if it can stay as it is.
     pub fn remedy(&self) -> Option<Remedy> {
         match self {
+            // A start fails with such a mark only if the member cannot heal.
+            Error::Marked(marked) if marked.mark.remedy() == Remedy::Heal => Some(Remedy::MoveAside),
             Error::Marked(marked) => Some(marked.mark.remedy()),
             Error::Disk(error) => error.is_medium_error().then_some(Remedy::MoveAside),
             Error::LogMissing { .. } => Some(Remedy::MoveAside),
