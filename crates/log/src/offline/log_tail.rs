@@ -86,7 +86,7 @@ impl EntryContent {
             None => return Some(EntryContent::Empty),
             Some(Notice::Bootstrap { .. }) => "cluster ID".to_owned(),
             Some(Notice::Member { id, .. }) => format!("profile of member {id}"),
-            Some(Notice::NoOp) => "no-op".to_owned(),
+            Some(Notice::DiskCheck) => "disk check".to_owned(),
         };
         Some(EntryContent::Internal(description))
     }

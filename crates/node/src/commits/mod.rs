@@ -166,7 +166,7 @@ pub fn commit<A>(
                 }
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
-            Some(Notice::NoOp) | None => {}
+            Some(Notice::DiskCheck) | None => {}
         }
         return Ok(Commit::Skip { position });
     }

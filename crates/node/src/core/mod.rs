@@ -506,7 +506,7 @@ impl Core {
     /// resumes its replication.
     pub fn send_heartbeats(&mut self) {
         self.empty_append_waits.clear();
-        self.raft.ping();
+        self.raft.send_heartbeats();
     }
 
     /// Sends a heartbeat to every peer. The responses echo `number` as their context.

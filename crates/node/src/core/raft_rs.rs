@@ -56,7 +56,7 @@ impl RaftRs {
         self.raw.campaign()
     }
 
-    pub fn ping(&mut self) {
+    pub fn send_heartbeats(&mut self) {
         self.raw.ping();
     }
 

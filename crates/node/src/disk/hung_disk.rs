@@ -127,7 +127,7 @@ impl HungDisk {
             self.write.others_took.is_none() && (self.write.has_timed_out || (self.write.is_late && is_behind));
         if needs_evidence && core.is_leader() && core.commit_index() == core.last_index() {
             // The next tick retries on failure.
-            core.propose_notice(&Notice::NoOp).ok();
+            core.propose_notice(&Notice::DiskCheck).ok();
         }
     }
 
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_op_follows_an_early_commit_of_the_others() {
+    async fn disk_check_follows_an_early_commit_of_others() {
         let (mut hung_disk, wal, mut core) = stall(Some(1), 11).await;
         let appends = core.handle_ready().messages;
         appends.iter().filter_map(agree).for_each(|response| core.step(response));
@@ -248,7 +248,7 @@ mod tests {
 
     /// The disk hangs in a compaction, so no entry shows whether the other disks work.
     #[tokio::test]
-    async fn idle_leader_with_hung_disk_proposes_one_no_op() {
+    async fn idle_leader_with_hung_disk_checks_others_once() {
         let (wal, mut disk) = new_log(64 << 10, 0);
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();

@@ -18,7 +18,7 @@ pub enum Notice {
     Member { id: MemberId, process: Process },
     /// Changes nothing. Its commit shows a leader with a hung disk that the other disks work.
     #[serde(rename = "probe")]
-    NoOp,
+    DiskCheck,
 }
 
 impl Notice {

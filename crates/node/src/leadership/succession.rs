@@ -474,7 +474,7 @@ mod tests {
             [(&ALL[..], 2, vec![]), (&[1, 2], 1, vec![]), (&[1, 2], 2, vec![(11, 2), (611, 2)])]
         {
             let mut cluster = Cluster::new([NORMAL, ReportedHealth { connected_voters, ..NORMAL }, NORMAL], &ALL);
-            cluster.core.propose_notice(&Notice::NoOp).unwrap();
+            cluster.core.propose_notice(&Notice::DiskCheck).unwrap();
             let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
             cluster.core.step(agree(&append).unwrap());
             let mut transfers = Vec::new();

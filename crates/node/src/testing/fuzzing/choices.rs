@@ -104,7 +104,7 @@ fn any_entry(u: &mut Unstructured<'_>, index: &mut u64, term: &mut u64, term_max
             let len: u8 = u.arbitrary()?;
             entry.data = Bytes::copy_from_slice(u.bytes(usize::from(len).min(u.len()))?);
         }
-        3 => entry.data = Notice::NoOp.to_bytes().into(),
+        3 => entry.data = Notice::DiskCheck.to_bytes().into(),
         4 => {
             let write = |nth: u8| {
                 let request = RequestId { node: MemberId(2 + u64::from(nth)), boot: 1, counter: *index };

@@ -180,7 +180,7 @@ impl TestNode {
             228..=231 => self.core.report_snapshot(MemberId(peer), choice & 0x80 != 0),
             232..=235 => {
                 // The core may reject it.
-                self.core.propose_notice(&Notice::NoOp).ok();
+                self.core.propose_notice(&Notice::DiskCheck).ok();
             }
             236..=243 => self.take_snapshot(),
             244..=251 => self.finish_snapshot(u64::from(choice)),
