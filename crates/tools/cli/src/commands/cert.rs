@@ -76,7 +76,7 @@ impl Cert {
 
 fn user_name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.contains('/') {
-        return Err("the user name is used as a file name, so it cannot contain a slash".to_owned());
+        return Err("the user name is used as a file name, so it cannot be empty or contain a slash".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -95,7 +95,7 @@ fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> R
     out.result(&json!({ "cert": cert, "key": key }), &format!("wrote {cert} and {key}"))
 }
 
-/// Creates a file in `dir` that does not exist yet. A failure leaves no partial file.
+/// Creates the file `path` in `dir`, and fails if it exists. A failure leaves no partial file.
 fn create(dir: &Path, path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut file = NamedTempFile::new_in(dir)?;
     file.write_all(text.as_bytes())?;
