@@ -21,7 +21,8 @@ use crate::{convert, error};
 /// All levels and branches together may have this many times `--max-txn-ops` operations.
 const ALL_OPS_FACTOR: usize = 32;
 
-/// The search for duplicate keys leaves the async runtime above this number of operations.
+/// Above this number of operations, the search for duplicate keys counts as blocking work: its
+/// thread first hands its other tasks to another one.
 const INLINE_OPS_MAX: usize = 256;
 
 /// Returns the blocks of a transaction.
@@ -205,7 +206,7 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
     Ok(all)
 }
 
-/// Converts a transaction's result. The caller fills in the header.
+/// Converts a transaction's result. The caller fills in the outermost `ResponseHeader`.
 ///
 /// Each operation reports the revision that it saw. For example, if a get and then a put create
 /// revision 8, the get reports 7 and the put 8. If the get reported 8, a client that watches from

@@ -37,7 +37,7 @@ impl From<Error> for ScriptError {
 
 /// Why a library function has no result. `M` is the type of the error message.
 #[derive(Debug, thiserror::Error)]
-pub enum Stop<M> {
+pub enum LibraryError<M> {
     /// An error that the script can catch.
     #[error("{0}")]
     Invalid(M),
@@ -68,8 +68,8 @@ pub fn check_deadline(lua: &Lua) -> Result<()> {
 /// times.
 ///
 /// Each limit starts at `ScriptLimits::memory_bytes`. A run has one for all its commands, and one
-/// for its reply. A third is stored in the Lua state and never decreases: each call of
-/// `cjson.encode` spends from its own copy.
+/// for its reply. A third is stored in the Lua state and never decreases: it is the amount with
+/// which each call of `cjson.encode` starts.
 #[derive(Clone, Copy)]
 pub struct OutputLimit(pub usize);
 

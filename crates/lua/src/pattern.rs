@@ -35,8 +35,8 @@ pub fn search(
     let mut values = match found {
         Ok(Some((start, end))) => (start + 1, end).into_lua_multi(lua)?,
         Ok(None) => return Value::Nil.into_lua_multi(lua),
-        Err(Stop::Invalid(message)) => return (false, message).into_lua_multi(lua),
-        Err(Stop::Limit(error)) => return Err(error),
+        Err(LibraryError::Invalid(message)) => return (false, message).into_lua_multi(lua),
+        Err(LibraryError::Limit(error)) => return Err(error),
     };
     for capture in matcher.captures {
         values.push_back(match capture {
@@ -48,7 +48,7 @@ pub fn search(
     Ok(values)
 }
 
-type Stop = crate::limits::Stop<&'static str>;
+type LibraryError = crate::limits::LibraryError<&'static str>;
 
 #[derive(Clone, Copy)]
 enum Capture {
@@ -61,7 +61,7 @@ enum Capture {
 }
 
 /// The end of a match in the subject, if there is a match.
-type MatchResult = Result<Option<usize>, Stop>;
+type MatchResult = Result<Option<usize>, LibraryError>;
 
 /// A backtracking matcher. A failed attempt leaves the captures as it found them.
 struct Matcher<'a> {
@@ -73,7 +73,7 @@ struct Matcher<'a> {
 
 impl Matcher<'_> {
     /// Returns the start and the end of the first match from `offset` on.
-    fn find(&mut self, pattern: &[u8], offset: usize) -> Result<Option<(usize, usize)>, Stop> {
+    fn find(&mut self, pattern: &[u8], offset: usize) -> Result<Option<(usize, usize)>, LibraryError> {
         let anchored = pattern.strip_prefix(b"^");
         for start in offset..=self.subject.len() {
             if let Some(end) = self.sequence(anchored.unwrap_or(pattern), start, 0)? {
@@ -89,7 +89,7 @@ impl Matcher<'_> {
     /// Matches all of `pattern` at the offset `at`.
     fn sequence(&mut self, mut pattern: &[u8], mut at: usize, depth: usize) -> MatchResult {
         if depth > DEPTH_MAX {
-            return Err(Stop::Invalid("pattern too complex"));
+            return Err(LibraryError::Invalid("pattern too complex"));
         }
         loop {
             self.spend(1)?;
@@ -100,7 +100,7 @@ impl Matcher<'_> {
                 [b'(', rest @ ..] => return self.open(Capture::Open(at), rest, at, depth + 1),
                 [b')', rest @ ..] => return self.close(rest, at, depth + 1),
                 [b'%', b'b', open, close, rest @ ..] => (self.balanced(*open, *close, at)?, rest),
-                [b'%', b'b', ..] => return Err(Stop::Invalid("unbalanced pattern")),
+                [b'%', b'b', ..] => return Err(LibraryError::Invalid("unbalanced pattern")),
                 // A frontier matches between a byte outside the set and a byte inside it.
                 [b'%', b'f', b'[', ..] => {
                     let (set, rest) = self.split_class(&pattern[2..])?;
@@ -108,7 +108,7 @@ impl Matcher<'_> {
                     let after = self.subject.get(at).copied().unwrap_or(0);
                     ((!in_class(set, before) && in_class(set, after)).then_some(at), rest)
                 }
-                [b'%', b'f', ..] => return Err(Stop::Invalid("missing '[' after '%f' in pattern")),
+                [b'%', b'f', ..] => return Err(LibraryError::Invalid("missing '[' after '%f' in pattern")),
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.back_reference(*digit, at)?, rest),
                 _ => match self.split_class(pattern)? {
                     (class, [quantifier @ (b'*' | b'+' | b'?' | b'-'), rest @ ..]) => {
@@ -152,7 +152,7 @@ impl Matcher<'_> {
     /// Starts a capture, and matches `rest`.
     fn open(&mut self, capture: Capture, rest: &[u8], at: usize, depth: usize) -> MatchResult {
         if self.captures.len() == CAPTURES_MAX {
-            return Err(Stop::Invalid("too many captures"));
+            return Err(LibraryError::Invalid("too many captures"));
         }
         self.captures.push(capture);
         let found = self.sequence(rest, at, depth)?;
@@ -168,7 +168,7 @@ impl Matcher<'_> {
             Capture::Open(start) => Some((index, *start)),
             Capture::Closed(..) | Capture::Position(_) => None,
         });
-        let (index, start) = innermost.ok_or(Stop::Invalid("invalid pattern capture"))?;
+        let (index, start) = innermost.ok_or(LibraryError::Invalid("invalid pattern capture"))?;
         self.captures[index] = Capture::Closed(start, at);
         let found = self.sequence(rest, at, depth)?;
         if found.is_none() {
@@ -204,20 +204,20 @@ impl Matcher<'_> {
                 Ok(self.subject[at..].starts_with(&self.subject[start..end]).then_some(at + end - start))
             }
             Some(Capture::Position(_)) => Ok(None),
-            Some(Capture::Open(_)) | None => Err(Stop::Invalid("invalid capture index")),
+            Some(Capture::Open(_)) | None => Err(LibraryError::Invalid("invalid capture index")),
         }
     }
 
     /// Splits a pattern that is not empty after its first character class.
-    fn split_class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), Stop> {
+    fn split_class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), LibraryError> {
         let length = match pattern {
-            [b'%'] => return Err(Stop::Invalid("malformed pattern (ends with '%')")),
+            [b'%'] => return Err(LibraryError::Invalid("malformed pattern (ends with '%')")),
             [b'%', ..] => 2,
             [b'[', ..] => {
                 // The first member of a set can be `]`.
                 let mut end = if pattern.get(1) == Some(&b'^') { 2 } else { 1 };
                 loop {
-                    let byte = pattern.get(end).ok_or(Stop::Invalid("malformed pattern (missing ']')"))?;
+                    let byte = pattern.get(end).ok_or(LibraryError::Invalid("malformed pattern (missing ']')"))?;
                     end += if *byte == b'%' { 2 } else { 1 };
                     if pattern.get(end) == Some(&b']') {
                         break end + 1;
@@ -230,13 +230,13 @@ impl Matcher<'_> {
         Ok(pattern.split_at(length))
     }
 
-    fn accepts(&mut self, class: &[u8], at: usize) -> Result<bool, Stop> {
+    fn accepts(&mut self, class: &[u8], at: usize) -> Result<bool, LibraryError> {
         self.spend(class.len())?;
         Ok(self.subject.get(at).is_some_and(|&byte| in_class(class, byte)))
     }
 
     /// Counts work, and checks the deadline regularly.
-    fn spend(&mut self, steps: usize) -> Result<(), Stop> {
+    fn spend(&mut self, steps: usize) -> Result<(), LibraryError> {
         self.steps += steps;
         if self.steps >= STEPS_PER_CHECK {
             self.steps = 0;

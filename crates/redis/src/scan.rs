@@ -17,14 +17,14 @@ use raftkv_store::{Consistency, Error, KeyRange, Op, Query, Session};
 use super::database::{Database, Prefix};
 use super::glob;
 use super::resp::Frame;
-use super::step::{Parsed, Step, integer, is, names, page, syntax_error};
+use super::step::{Parsed, Step, integer, is, keys_only, page, syntax_error};
 
 /// The default and the maximum number of keys that one `SCAN` examines.
 const COUNT_DEFAULT: u64 = 10;
 const COUNT_MAX: u64 = 1000;
 
-/// The low bits of a cursor count the restarts of its scan. Without this limit, a scan that changes
-/// members at each page would never end.
+/// How often a scan may restart from the first key. The low bits of its cursor hold the count.
+/// Without this limit, a scan that changes members at each page would never end.
 const RESTARTS_MAX: u64 = 0b111;
 
 /// Maps each cursor to the last key that its scan visited. Cursors are local to this member.
@@ -44,8 +44,8 @@ impl Cursors {
     }
 
     /// Creates the cursor that follows `previous`, and forgets the one before `previous`. A cursor
-    /// is random, so that it differs from the cursors before a restart.
-    fn keep(&self, account: &Account, last: &[u8], previous: u64, restarts: u64) -> u64 {
+    /// is random, so that it differs from the cursors of this member's earlier processes.
+    fn create(&self, account: &Account, last: &[u8], previous: u64, restarts: u64) -> u64 {
         // JavaScript clients have 53-bit integers. Cursor 0 means the start or the end of a scan.
         let random = (getrandom::u64().expect("the system has random numbers") >> 11).max(RESTARTS_MAX + 1);
         let number = (random & !RESTARTS_MAX) | restarts;
@@ -72,7 +72,7 @@ pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -
         let account = context.kv.account();
         prefix.strip_all(&mut page.entries);
         let next = match page.entries.last() {
-            Some(last) if page.more => cursors.keep(account, &last.key, cursor, restarts),
+            Some(last) if page.more => cursors.create(account, &last.key, cursor, restarts),
             Some(_) | None => 0,
         };
         match glob::filter(&pattern, page.entries, account) {
@@ -138,5 +138,5 @@ fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanR
     };
     // All values are strings, so another type matches no key.
     let limit = if wants_strings { count } else { 0 };
-    Ok(ScanRequest { query: Query { limit, ..names(keys) }, pattern, cursor, restarts })
+    Ok(ScanRequest { query: Query { limit, ..keys_only(keys) }, pattern, cursor, restarts })
 }

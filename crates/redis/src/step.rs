@@ -73,7 +73,7 @@ pub fn get(key: &[u8]) -> Op<'_> {
 }
 
 /// Returns a read of keys without their values.
-pub fn names(keys: KeyRange<'_>) -> Query<'_> {
+pub fn keys_only(keys: KeyRange<'_>) -> Query<'_> {
     Query { keys_only: true, ..Query::new(keys) }
 }
 

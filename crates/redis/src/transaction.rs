@@ -16,7 +16,7 @@ use super::database::Database;
 use super::errors::error_reply;
 use super::resp::{ErrorCode, Frame};
 use super::script::{CommandContext, ScriptCall};
-use super::step::{ReplyContext, ToReply, found, names};
+use super::step::{ReplyContext, ToReply, found, keys_only};
 
 /// Remembers the revisions of keys. `EXEC` does nothing if one has changed. The member must have
 /// passed a read barrier, so that the stale read here sees every acknowledged write.
@@ -38,7 +38,7 @@ pub async fn watch(kv: &Session<'_>, client: &mut ClientState, keys: &[Bytes]) -
     }
     keys.iter().try_for_each(|key| check_key(key))?;
 
-    let then = keys.iter().map(|key| Op::Get(names(KeyRange::One(key[..].into())))).collect();
+    let then = keys.iter().map(|key| Op::Get(keys_only(KeyRange::One(key[..].into())))).collect();
     let result = kv.read_stale(vec![Block { then, ..Block::default() }]).await?.value;
     let revisions = found(result).map(|found| found.map_or(0, |found| found.revisions.modify));
     watched.keys.extend(keys.into_iter().zip(revisions));

@@ -30,9 +30,12 @@ use crate::{BackupParts, Checksum, Error, FileName, PARTIAL, read_chunks};
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The bytes between two fsyncs double while an fsync takes less than [`SYNC_TIME_GOAL`], and halve
-/// otherwise. So a slow network file system stays within the timeout. An fsync of more than the
-/// maximum could delay those of the WAL on the same disk.
+/// The bounds on how many bytes are written between two fsyncs.
+///
+/// The amount starts at the minimum. It doubles after an fsync that takes less than
+/// [`SYNC_TIME_GOAL`], and halves after a slower one. So each fsync stays within [`STEP_TIMEOUT`],
+/// even on a slow network file system. The maximum protects a WAL on the same disk, whose fsyncs
+/// could wait behind a larger one.
 const UNSYNCED_BYTES_MIN: u64 = 128 << 10;
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 const SYNC_TIME_GOAL: Duration = Duration::from_secs(1);
@@ -127,8 +130,10 @@ impl BackupDirectory {
         })
     }
 
-    /// Returns the names in a range, without those in subdirectories. A year has 8,760 hours, so
-    /// they fit into memory.
+    /// Returns the names in `range` at the top level of the directory.
+    ///
+    /// They fit into memory, because the schedule writes its files into one subdirectory per hour.
+    /// That adds only 8,760 names a year to the top level.
     async fn sorted_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
         let path = self.path.clone();
         let entries = self.step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
@@ -157,8 +162,8 @@ impl BackupDirectory {
     /// verified.
     pub async fn put(&self, name: FileName, mut parts: impl BackupParts) -> Result<Checksum, Error> {
         let path = self.path.join(name.to_string());
-        // Members that stop may write the same archive file at once, so each gives its unfinished
-        // copy a random index.
+        // Several members that shut down together may write the same archive file. To keep their
+        // unfinished files apart, each replaces the index in the name with a random number.
         let unfinished =
             if name.is_archive() { FileName { index: RandomState::new().hash_one(0), ..name } } else { name };
         let directory = self.create_parent(&path).await?;

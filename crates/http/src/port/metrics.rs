@@ -38,7 +38,7 @@ impl Protocol for MetricsPort {
     async fn serve(self, connection: Connection, stopping: CancellationToken) {
         let api = &*self.0;
         let service = service_fn(|request: Request<Incoming>| async move {
-            Ok::<_, Infallible>(rest::respond_to_probe(api, request.into_parts().0).await)
+            Ok::<_, Infallible>(rest::respond_at_metrics_port(api, request.into_parts().0).await)
         });
         let served = Builder::new()
             .half_close(true)

@@ -15,7 +15,7 @@ pub fn operation(method: &Method, path: &str) -> Operation {
     }
     let key = path.strip_prefix('/').unwrap_or(path);
     match (Route::of(key.as_bytes()), method) {
-        (Route::Service(_), _) => Operation::Status,
+        (Route::Ops(_), _) => Operation::Status,
         (Route::Key, &Method::GET | &Method::HEAD) => Operation::Get,
         (Route::Key, &Method::PUT) => Operation::Put,
         // As in raftexample, `POST /3` adds member 3, and `DELETE /3` removes it.

@@ -1,7 +1,7 @@
 //! The HTTP API.
 //!
 //! ```text
-//! raftexample.rs  PUT, GET /{key}          target.rs      the path: a key or a service
+//! raftexample.rs  PUT, GET /{key}          target.rs      the path: a key or an endpoint
 //! v1/             everything under /v1     parameters.rs  the query string
 //! ops.rs          /metrics, /readyz, …     headers.rs     preconditions and idempotency keys
 //!                                          labels.rs      operation, key and outcome, for metrics
@@ -32,7 +32,7 @@ use tokio::time::timeout;
 pub(super) use self::headers::Headers;
 use self::headers::is_read;
 pub(super) use self::labels::{operation, outcome, subject};
-pub(super) use self::ops::respond_to_probe;
+pub(super) use self::ops::respond_at_metrics_port;
 use self::target::Route;
 pub(super) use self::v1::{PREFIX as V1_PREFIX, SharedEvents};
 
@@ -127,7 +127,7 @@ pub(super) async fn respond(
     };
     match Route::of(&key) {
         Route::Key => raftexample::respond(request, kv, &key, builder).await,
-        Route::Service(service) => ops::respond(&request, kv, Some(service), builder).await,
+        Route::Ops(endpoint) => ops::respond(&request, kv, Some(endpoint), builder).await,
         Route::Reserved => ops::respond(&request, kv, None, builder).await,
     }
 }

@@ -20,20 +20,20 @@ use super::target::{OpsEndpoint, RESERVED, Route};
 const ALLOW: &str = "GET, HEAD, OPTIONS";
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Responds to a request for a reserved path. `service` is `None` if the path is unused.
+/// Responds to a request for a reserved path. `endpoint` is `None` if the path is unused.
 pub async fn respond(
     request: &HttpRequest<'_>,
     kv: Session<'_>,
-    service: Option<OpsEndpoint>,
+    endpoint: Option<OpsEndpoint>,
     builder: ResponseBuilder,
 ) -> HttpResponse {
-    let result = match (request.method, service) {
+    let result = match (request.method, endpoint) {
         (&Method::PUT, _) => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("not applied: these paths are reserved: {RESERVED}; choose another key"),
         )),
-        (&Method::GET | &Method::HEAD | &Method::OPTIONS, Some(service)) => {
-            content(request, kv, service).await.map_err(|error| error.explain_denial(kv))
+        (&Method::GET | &Method::HEAD | &Method::OPTIONS, Some(endpoint)) => {
+            content(request, kv, endpoint).await.map_err(|error| error.explain_denial(kv))
         }
         (&Method::GET | &Method::HEAD | &Method::OPTIONS, None) => {
             Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved; the keys are under /v1/kv/"))
@@ -43,14 +43,14 @@ pub async fn respond(
     to_response(result, builder)
 }
 
-/// Responds to a request at the metrics port, which has only the services that need no credentials.
-pub async fn respond_to_probe(api: &Api, request: Parts) -> HttpResponse {
+/// Responds to a request at the metrics port, which has only endpoints that need no credentials.
+pub async fn respond_at_metrics_port(api: &Api, request: Parts) -> HttpResponse {
     let route = Route::of(request.uri.path().trim_start_matches('/').as_bytes());
     let result = match (request.method, route) {
-        (Method::GET | Method::HEAD | Method::OPTIONS, Route::Service(service)) => {
-            public_content(api, &request.uri, service).await
+        (Method::GET | Method::HEAD | Method::OPTIONS, Route::Ops(endpoint)) => {
+            public_content(api, &request.uri, endpoint).await
         }
-        (_, Route::Service(_)) => Err(ApiError::method(ALLOW)),
+        (_, Route::Ops(_)) => Err(ApiError::method(ALLOW)),
         (_, Route::Key | Route::Reserved) => Err(not_public()),
     };
     to_response(result, ResponseBuilder::new(request.headers))
@@ -75,17 +75,17 @@ fn to_response(result: Result<OpsContent, ApiError>, builder: ResponseBuilder) -
     }
 }
 
-async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: OpsEndpoint) -> Result<OpsContent, ApiError> {
+async fn content(request: &HttpRequest<'_>, kv: Session<'_>, endpoint: OpsEndpoint) -> Result<OpsContent, ApiError> {
     request.headers.reject_unused()?;
-    if service == OpsEndpoint::Status {
+    if endpoint == OpsEndpoint::Status {
         let body = status(request.client, kv).await?;
         return Ok(OpsContent { status: StatusCode::OK, media_type: JSON, body });
     }
-    public_content(&request.client.api, request.uri, service).await
+    public_content(&request.client.api, request.uri, endpoint).await
 }
 
-async fn public_content(api: &Api, uri: &Uri, service: OpsEndpoint) -> Result<OpsContent, ApiError> {
-    let (media_type, body) = match service {
+async fn public_content(api: &Api, uri: &Uri, endpoint: OpsEndpoint) -> Result<OpsContent, ApiError> {
+    let (media_type, body) = match endpoint {
         OpsEndpoint::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api).await),
         OpsEndpoint::Health => {
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;

@@ -1,7 +1,7 @@
-//! Parses a request path into a key or a service.
+//! Parses a request path into a key or an endpoint.
 //!
 //! The key is the path without its first slash, percent-decoded once. It can contain any bytes,
-//! also `..` and empty segments. Some prefixes and names are reserved for services. A name is
+//! also `..` and empty segments. Some prefixes and names are reserved for endpoints. A name is
 //! reserved only as a whole: `metrics/x` is a key.
 
 use std::borrow::Cow;
@@ -20,12 +20,12 @@ pub const RESERVED: &str = "api/… v1/… v2/… v3/… v3beta/… raft/… ui/
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     Key,
-    Service(OpsEndpoint),
-    /// A reserved name without a service.
+    Ops(OpsEndpoint),
+    /// A reserved name without an endpoint.
     Reserved,
 }
 
-/// The services for operators.
+/// The endpoints for operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpsEndpoint {
     Metrics,
@@ -40,12 +40,12 @@ pub enum OpsEndpoint {
 impl Route {
     pub fn of(key: &[u8]) -> Self {
         match key {
-            b"metrics" => Route::Service(OpsEndpoint::Metrics),
-            b"health" => Route::Service(OpsEndpoint::Health),
-            b"livez" => Route::Service(OpsEndpoint::Livez),
-            b"readyz" => Route::Service(OpsEndpoint::Readyz),
-            b"version" => Route::Service(OpsEndpoint::Version),
-            b"status" => Route::Service(OpsEndpoint::Status),
+            b"metrics" => Route::Ops(OpsEndpoint::Metrics),
+            b"health" => Route::Ops(OpsEndpoint::Health),
+            b"livez" => Route::Ops(OpsEndpoint::Livez),
+            b"readyz" => Route::Ops(OpsEndpoint::Readyz),
+            b"version" => Route::Ops(OpsEndpoint::Version),
+            b"status" => Route::Ops(OpsEndpoint::Status),
             _ if RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => Route::Reserved,
             _ => Route::Key,
         }
@@ -115,8 +115,8 @@ mod tests {
     #[test]
     fn reserved_key_is_rejected_in_any_spelling() {
         let named = |path: &str| Route::of(&key(&path.parse().unwrap()).unwrap());
-        assert_eq!(named("/metrics"), Route::Service(OpsEndpoint::Metrics));
-        assert_eq!(named("/%6detrics"), Route::Service(OpsEndpoint::Metrics));
+        assert_eq!(named("/metrics"), Route::Ops(OpsEndpoint::Metrics));
+        assert_eq!(named("/%6detrics"), Route::Ops(OpsEndpoint::Metrics));
         assert_eq!(named("/%61pi/v1"), Route::Reserved);
         assert_eq!(named("/raft/stream"), Route::Reserved);
         for key in ["/metricsx", "/metrics/", "/api", "//api/", "/v4/", "/API/", "/x/api/"] {

@@ -3,11 +3,11 @@
 use memchr::memchr3;
 use mlua::{Lua, Table, Value};
 
-use super::{DEPTH_MAX, Stop};
+use super::{DEPTH_MAX, LibraryError};
 use crate::limits::check_deadline;
 
 /// Parses a JSON text. It keeps the open arrays and objects on a stack, instead of recursing.
-pub fn decode(lua: &Lua, text: &[u8]) -> Result<Value, Stop> {
+pub fn decode(lua: &Lua, text: &[u8]) -> Result<Value, LibraryError> {
     let mut decoder = JsonDecoder { lexer: Lexer { lua, text, start: 0, end: 0 }, open: Vec::new() };
     let mut step = DecodeStep::Begin(decoder.lexer.next()?);
     loop {
@@ -43,7 +43,7 @@ struct OpenTable {
 
 impl JsonDecoder<'_> {
     /// Reads a scalar or an empty table, or opens a table.
-    fn begin(&mut self, token: JsonToken) -> Result<DecodeStep, Stop> {
+    fn begin(&mut self, token: JsonToken) -> Result<DecodeStep, LibraryError> {
         let bracket = match token {
             JsonToken::Scalar(value) => return Ok(DecodeStep::Store(value)),
             JsonToken::Punctuation(bracket @ (b'[' | b'{')) => bracket,
@@ -54,7 +54,9 @@ impl JsonDecoder<'_> {
         if self.open.len() == DEPTH_MAX {
             let depth = DEPTH_MAX + 1;
             let at = self.lexer.end;
-            return Err(Stop::Invalid(format!("Found too many nested data structures ({depth}) at character {at}")));
+            return Err(LibraryError::Invalid(format!(
+                "Found too many nested data structures ({depth}) at character {at}"
+            )));
         }
 
         let first = self.lexer.next()?;
@@ -69,7 +71,7 @@ impl JsonDecoder<'_> {
     }
 
     /// Stores a value, and reads the comma, the closing bracket or the end of the text after it.
-    fn store(&mut self, value: Value) -> Result<DecodeStep, Stop> {
+    fn store(&mut self, value: Value) -> Result<DecodeStep, LibraryError> {
         let lexer = &mut self.lexer;
         let Some(OpenTable { table, key }) = self.open.last_mut() else {
             let token = lexer.next()?;
@@ -116,7 +118,7 @@ struct Lexer<'a> {
 }
 
 impl Lexer<'_> {
-    fn next(&mut self) -> Result<JsonToken, Stop> {
+    fn next(&mut self) -> Result<JsonToken, LibraryError> {
         let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r');
         self.start = self.end + self.text[self.end..].iter().take_while(is_space).count();
         match self.text.get(self.start) {
@@ -136,7 +138,7 @@ impl Lexer<'_> {
     }
 
     /// Reads the colon after a field's name. Returns the name, and the first token of the value.
-    fn field(&mut self, name: JsonToken) -> Result<(Value, JsonToken), Stop> {
+    fn field(&mut self, name: JsonToken) -> Result<(Value, JsonToken), LibraryError> {
         let JsonToken::Scalar(name @ Value::String(_)) = name else {
             return Err(self.unexpected("object key string", &name));
         };
@@ -146,7 +148,7 @@ impl Lexer<'_> {
     }
 
     /// Reads a quoted string. `start` advances meanwhile, so that it points to an invalid escape.
-    fn string(&mut self) -> Result<JsonToken, Stop> {
+    fn string(&mut self) -> Result<JsonToken, LibraryError> {
         let quote = self.start;
         let mut unescaped = Vec::new();
         self.start += 1;
@@ -202,7 +204,7 @@ impl Lexer<'_> {
         value.map_or(JsonToken::Invalid("invalid token"), JsonToken::Scalar)
     }
 
-    fn unexpected(&self, expected: &str, token: &JsonToken) -> Stop {
+    fn unexpected(&self, expected: &str, token: &JsonToken) -> LibraryError {
         let found = match token {
             JsonToken::Scalar(Value::String(_)) => "T_STRING",
             JsonToken::Scalar(Value::Number(_)) => "T_NUMBER",
@@ -217,7 +219,7 @@ impl Lexer<'_> {
             JsonToken::End => "T_END",
             JsonToken::Invalid(fault) => fault,
         };
-        Stop::Invalid(format!("Expected {expected} but found {found} at character {}", self.start + 1))
+        LibraryError::Invalid(format!("Expected {expected} but found {found} at character {}", self.start + 1))
     }
 }
 

@@ -8,11 +8,11 @@ use std::vec;
 
 use mlua::{Lua, LuaString, Table, Value};
 
-use super::{DEPTH_MAX, Stop};
+use super::{DEPTH_MAX, LibraryError};
 use crate::limits::{OutputLimit, check_deadline};
 use crate::number;
 
-pub fn encode(lua: &Lua, value: Value) -> Result<Vec<u8>, Stop> {
+pub fn encode(lua: &Lua, value: Value) -> Result<Vec<u8>, LibraryError> {
     let budget = *lua.app_data_ref::<OutputLimit>().expect("each run sets the limit");
     let mut encoder = JsonEncoder { lua, text: Vec::new(), budget, open: Vec::new() };
     let mut next = Some(value);
@@ -53,13 +53,13 @@ impl TableKey {
 
 impl JsonEncoder<'_> {
     /// Writes a value, or only the opening bracket of a table.
-    fn begin(&mut self, value: Value) -> Result<(), Stop> {
+    fn begin(&mut self, value: Value) -> Result<(), LibraryError> {
         match value {
             Value::Nil | Value::LightUserData(_) => self.write(b"null"),
             Value::Boolean(value) => self.write(if value { b"true" } else { b"false" }),
             Value::String(text) => self.write_string(&text.as_bytes()),
             Value::Table(_) if self.open.len() == DEPTH_MAX => {
-                Err(Stop::Invalid(format!("Cannot serialise, excessive nesting ({})", DEPTH_MAX + 1)))
+                Err(LibraryError::Invalid(format!("Cannot serialise, excessive nesting ({})", DEPTH_MAX + 1)))
             }
             Value::Table(table) => {
                 let (bracket, keys) = match array_length(self.lua, &table)? {
@@ -75,7 +75,7 @@ impl JsonEncoder<'_> {
     }
 
     /// Writes everything up to the next value, and returns that value.
-    fn advance(&mut self) -> Result<Option<Value>, Stop> {
+    fn advance(&mut self) -> Result<Option<Value>, LibraryError> {
         while let Some((table, keys)) = self.open.last_mut() {
             match keys {
                 RemainingKeys::Array(indexes) => {
@@ -107,12 +107,12 @@ impl JsonEncoder<'_> {
     }
 
     /// Writes a comma, unless the next value is the first of its table.
-    fn write_separator(&mut self) -> Result<(), Stop> {
+    fn write_separator(&mut self) -> Result<(), LibraryError> {
         if matches!(self.text.last(), Some(b'[' | b'{')) { Ok(()) } else { self.write(b",") }
     }
 
     /// Returns copies of a table's keys, sorted by name.
-    fn fields(&mut self, table: &Table) -> Result<Vec<TableKey>, Stop> {
+    fn fields(&mut self, table: &Table) -> Result<Vec<TableKey>, LibraryError> {
         let mut fields = Vec::new();
         for pair in table.pairs::<Value, Value>() {
             check_deadline(self.lua)?;
@@ -127,7 +127,7 @@ impl JsonEncoder<'_> {
         Ok(fields)
     }
 
-    fn write_string(&mut self, mut rest: &[u8]) -> Result<(), Stop> {
+    fn write_string(&mut self, mut rest: &[u8]) -> Result<(), LibraryError> {
         let hex = |digit: u8| b"0123456789abcdef"[usize::from(digit)];
         self.write(b"\"")?;
         while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f)) {
@@ -147,7 +147,7 @@ impl JsonEncoder<'_> {
         self.write(b"\"")
     }
 
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Stop> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), LibraryError> {
         self.budget.spend(bytes.len())?;
         self.text.extend_from_slice(bytes);
         Ok(())
@@ -155,7 +155,7 @@ impl JsonEncoder<'_> {
 }
 
 /// Returns the largest key if all keys are positive integers, and 0 otherwise.
-fn array_length(lua: &Lua, table: &Table) -> Result<i64, Stop> {
+fn array_length(lua: &Lua, table: &Table) -> Result<i64, LibraryError> {
     let mut largest = 0;
     let mut count = 0;
     for pair in table.pairs::<Value, Value>() {
@@ -168,13 +168,13 @@ fn array_length(lua: &Lua, table: &Table) -> Result<i64, Stop> {
     }
     // These are the defaults of `cjson`'s `encode_sparse_array`.
     if largest > 10 && largest > 2 * count {
-        return Err(Stop::Invalid("Cannot serialise table: excessively sparse array".to_owned()));
+        return Err(LibraryError::Invalid("Cannot serialise table: excessively sparse array".to_owned()));
     }
     Ok(largest)
 }
 
 /// Formats a number. Any other value fails with `reason`.
-fn number_text(value: &Value, reason: &str) -> Result<Vec<u8>, Stop> {
+fn number_text(value: &Value, reason: &str) -> Result<Vec<u8>, LibraryError> {
     let (kind, reason) = match value {
         Value::Integer(number) => return Ok(number::rounded(*number as f64).into()),
         Value::Number(number) if number.is_finite() => return Ok(number::rounded(*number).into()),
@@ -182,5 +182,5 @@ fn number_text(value: &Value, reason: &str) -> Result<Vec<u8>, Stop> {
         Value::LightUserData(_) => ("userdata", reason),
         other => (other.type_name(), reason),
     };
-    Err(Stop::Invalid(format!("Cannot serialise {kind}: {reason}")))
+    Err(LibraryError::Invalid(format!("Cannot serialise {kind}: {reason}")))
 }

@@ -23,12 +23,12 @@ pub fn decode(lua: &Lua, text: LuaString) -> Result<(Value, Option<String>)> {
     to_lua(decode::decode(lua, &text.as_bytes()))
 }
 
-type Stop = crate::limits::Stop<String>;
+type LibraryError = crate::limits::LibraryError<String>;
 
-fn to_lua(result: std::result::Result<Value, Stop>) -> Result<(Value, Option<String>)> {
+fn to_lua(result: std::result::Result<Value, LibraryError>) -> Result<(Value, Option<String>)> {
     match result {
         Ok(value) => Ok((value, None)),
-        Err(Stop::Invalid(message)) => Ok((Value::Nil, Some(message))),
-        Err(Stop::Limit(error)) => Err(error),
+        Err(LibraryError::Invalid(message)) => Ok((Value::Nil, Some(message))),
+        Err(LibraryError::Limit(error)) => Err(error),
     }
 }

@@ -6,14 +6,14 @@
 //! its lease is not 0.
 //!
 //! The last argument of `put` and `delete` says whether to return the previous value. A `put` of
-//! `None` keeps the value, and `names` reads keys without their values.
+//! `None` keeps the value, and `keys_only` reads keys without their values.
 
 use bytes::Bytes;
 use raftkv_store::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, StoreInstant, StoreTime, TxnResult};
 
 use crate::glob;
 use crate::resp::Frame;
-use crate::step::{Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, page, put, syntax_error};
+use crate::step::{Parsed, Step, TimeUnit, delete, found, is, keys_only, one_if_done, page, put, syntax_error};
 
 fn single_key(key: &Bytes) -> KeyRange<'_> {
     KeyRange::One((&key[..]).into())
@@ -31,13 +31,13 @@ pub fn deleted_count(result: &TxnResult) -> i64 {
 
 /// A key that is named twice counts twice.
 pub fn exists(arguments: &[Bytes]) -> Parsed<'_> {
-    let reads = arguments[1..].iter().map(|key| Op::Get(names(single_key(key)))).collect();
+    let reads = arguments[1..].iter().map(|key| Op::Get(keys_only(single_key(key)))).collect();
     Ok(Step::new(reads, |result| Frame::Integer(found(result).flatten().count() as i64)))
 }
 
 /// `TYPE key`
 pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
-    Ok(Step::new(vec![Op::Get(names(single_key(&arguments[1])))], |result| match found(result).next().flatten() {
+    Ok(Step::new(vec![Op::Get(keys_only(single_key(&arguments[1])))], |result| match found(result).next().flatten() {
         Some(_) => Frame::Simple("string"),
         None => Frame::Simple("none"),
     }))
@@ -80,7 +80,7 @@ pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
 
 /// Replies with the milliseconds that `convert` returns for a key's deadline, rounded to the unit.
 fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(StoreInstant, StoreTime) -> u64) -> Parsed<'_> {
-    Ok(Step::with_context(vec![Op::Get(names(single_key(&arguments[1])))], move |context, result| {
+    Ok(Step::with_context(vec![Op::Get(keys_only(single_key(&arguments[1])))], move |context, result| {
         let page = page(result);
         Frame::Integer(match page.expiry {
             Some(expiry) => {
@@ -107,14 +107,14 @@ pub fn time(_: &[Bytes]) -> Parsed<'_> {
 
 pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {
     let pattern = &arguments[1];
-    let query = names(KeyRange::Prefix(glob::prefix(pattern).into()));
+    let query = keys_only(KeyRange::Prefix(glob::prefix(pattern).into()));
     Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
         glob::filter(pattern, page(result).entries, context.kv.account()).unwrap_or_else(|error| error)
     }))
 }
 
 pub fn dbsize(_: &[Bytes]) -> Parsed<'_> {
-    let query = Query { count: true, limit: 0, ..names(KeyRange::ALL) };
+    let query = Query { count: true, limit: 0, ..keys_only(KeyRange::ALL) };
     Ok(Step::new(vec![Op::Get(query)], |result| Frame::Integer(page(result).count.unwrap_or(0) as i64)))
 }
 

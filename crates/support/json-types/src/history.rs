@@ -12,7 +12,7 @@ pub struct HistoryPage<B: FieldBytes = Vec<u8>> {
     pub revision: u64,
     /// Where the history begins.
     pub oldest: OldestMoment,
-    /// How much the history can grow before it drops a change after `since`.
+    /// How much the history can grow before it drops a change after the request's `since`.
     pub room_bytes: u64,
     /// The size of the largest value that the member accepts.
     pub value_bytes_max: usize,
@@ -53,10 +53,10 @@ pub struct Change<B: FieldBytes = Vec<u8>> {
     /// The key that has changed.
     #[serde(flatten, with = "KeyField")]
     pub key: B,
-    /// The key after a put.
+    /// The value that a put has written.
     #[serde(flatten)]
     pub after: Option<KeyVersion<B>>,
-    /// The key before the change. Absent if it did not exist, or was compacted.
+    /// The value before the change. Absent if the key did not exist, or the value was compacted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prev: Option<KeyVersion<B>>,
 }

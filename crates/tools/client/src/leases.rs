@@ -76,8 +76,9 @@ impl Client {
         self.fetch(ClientRequest::new(Method::GET, &format!("/v1/leases/{lease}"))).await
     }
 
-    /// Returns the time until a lease or the TTL of a key ends. It needs no permission for the
-    /// keys.
+    /// Returns the time until a lease expires. It needs no permission for the lease's keys.
+    ///
+    /// A key with a TTL has a lease of its own, so pass the key's lease ID to get its TTL.
     ///
     /// # Errors
     ///

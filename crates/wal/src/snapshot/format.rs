@@ -27,7 +27,7 @@ const VERSION: u32 = 6;
 /// The header before its CRC: magic at offset 0, version u32 at 8, salt u64 at 12, and the length
 /// of the metadata, a u32, at 20.
 const CHECKED_BYTES: usize = 24;
-/// The fields of [`CHECKED_BYTES`], and a CRC of them and of the metadata.
+/// The whole header: the fields above, followed by a CRC u32 of those fields and of the metadata.
 const HEADER_BYTES: usize = CHECKED_BYTES + 4;
 /// Length u32, CRC u32. The end block has the length 0.
 const BLOCK_HEADER_BYTES: usize = 8;

@@ -69,7 +69,7 @@ impl LogThread {
     pub fn iterate(&mut self, work: Work) -> bool {
         let (batch_bytes, next) = self.collect_batch(work);
         let is_open = !matches!(next, Some(Work::Close));
-        let written = self.write_batch(batch_bytes).and_then(|()| self.release_segments(next));
+        let written = self.write_batch(batch_bytes).and_then(|()| self.run_after_batch(next));
         if let Err(error) = written {
             tracing::error!(%error, "cannot write the WAL; stopping this member");
             (self.events)(WalEvent::Failed(error));
@@ -82,8 +82,8 @@ impl LogThread {
         is_open
     }
 
-    /// Collects queued appends into the batch, up to its maximum size or the first command that
-    /// must come after them. Returns the size of the batch and that command.
+    /// Collects queued appends into the batch, up to its maximum size or the first [`Work`] that
+    /// must come after them. Returns the size of the batch and that work.
     fn collect_batch(&mut self, first: Work) -> (u64, Option<Work>) {
         self.batch.clear();
         let mut bytes = 0;
@@ -126,8 +126,8 @@ impl LogThread {
         Ok(())
     }
 
-    /// Runs the command that has ended the batch, if that command releases segments.
-    fn release_segments(&mut self, next: Option<Work>) -> Result<(), Error> {
+    /// Does the work that had to wait for the batch. `iterate` handles `Close` itself.
+    fn run_after_batch(&mut self, next: Option<Work>) -> Result<(), Error> {
         match next {
             Some(Work::Compact(position)) => self.wal.compact(position),
             Some(Work::RetireSegments) => self.wal.retire_segments(),
@@ -169,7 +169,7 @@ pub enum WalEvent {
 /// A function that receives the events. It runs on the log thread and must not block.
 pub type EventHandler = Box<dyn Fn(WalEvent) + Send>;
 
-/// A command in the queue of the log thread.
+/// An item in the queue of the log thread.
 pub enum Work {
     Append(Append),
     Compact(LogPosition),

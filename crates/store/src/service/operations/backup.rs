@@ -18,16 +18,18 @@ use tokio::task::spawn_blocking;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Result, Revisioned, Service, Session};
 use crate::state::{JournalCopy, Requirement, SnapshotCopy};
 
-/// Chunks that are buffered for the client. The writer waits when the buffer is full.
-const CHUNKS_MAX: usize = 4;
-/// The size of a chunk. Many gRPC clients reject a message of 4 MiB.
-const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// Parts that are buffered for the client. The writer waits when the buffer is full.
+const PARTS_MAX: usize = 4;
+/// The size of a part. Many gRPC clients reject a message of 4 MiB.
+const PART_BYTES_MAX: usize = 1 << 20;
 
 /// Writes a copy of the store and the member list in the format of another program.
 pub type BackupEncoder = fn(&SnapshotCopy, &[MemberStatus], &mut dyn Write) -> io::Result<()>;
 
-/// A backup that is ready to be sent. It uses more memory with each concurrent write, and fails if
-/// the member needs that memory.
+/// A backup that is ready to be sent.
+///
+/// It holds a clone of the store, which keeps the old data that later writes replace. So its memory
+/// grows with each write. If the member needs that memory, the backup fails.
 pub struct Backup {
     write: WriteSnapshot,
     /// Approximate size of the file.
@@ -47,7 +49,7 @@ impl Session<'_> {
     /// Returns a copy of the store with every write that was acknowledged before. Waits until the
     /// earlier downloads from this member have ended.
     ///
-    /// The copy has the revision in the header, and no history.
+    /// The copy has no history. Its revision is in the `header` of the returned [`Revisioned`].
     pub async fn backup(&self) -> Result<Backup> {
         self.download(async { Ok(self.service.begin_backup().await?.0) }).await
     }
@@ -90,9 +92,9 @@ impl Service {
                 store.copies.add(content),
             ))
         })?;
-        let copy = self.log.backup().await.map_err(Error::NotApplied)?;
-        let copy = copy.with_state(header.index, Box::new(move |out| content.write(out)));
-        let write = Box::new(|out: &mut dyn Write| copy.write(out).map_err(io::Error::other));
+        let file = self.log.backup().await.map_err(Error::NotApplied)?;
+        let file = file.with_state(header.index, Box::new(move |out| content.write(out)));
+        let write = Box::new(|out: &mut dyn Write| file.write(out).map_err(io::Error::other));
         Ok((Revisioned { header, value: Backup { write, estimated_bytes, download: None } }, journal))
     }
 
@@ -113,17 +115,17 @@ impl Service {
 }
 
 impl Backup {
-    /// Returns the file in chunks. An error ends the stream. It wraps an [`Error`] if the client
+    /// Returns the file in parts. An error ends the stream. It wraps an [`Error`] if the client
     /// has lost its access.
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
-        let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
+        let (parts, receiver) = mpsc::channel(PARTS_MAX);
         let Backup { write, download, .. } = self;
         // The simulation has only one thread, so the writer cannot wait for the reader.
         #[cfg(any(debug_assertions, feature = "testing"))]
         if raftkv_base::blocking::is_in_place() {
             let mut file = Vec::new();
             let written = write(&mut file);
-            chunks.try_send(written.map(|()| Bytes::from(file))).expect("the channel is empty");
+            parts.try_send(written.map(|()| Bytes::from(file))).expect("the channel is empty");
             return receiver;
         }
         spawn_blocking(move || {
@@ -136,8 +138,8 @@ impl Backup {
                         return Err(io::Error::other(denied));
                     }
                 }
-                let bytes = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
-                chunks.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+                let bytes = &bytes[..bytes.len().min(PART_BYTES_MAX)];
+                parts.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
                 Ok(bytes.len())
             }));
             if let Err(error) = outcome {
@@ -146,7 +148,7 @@ impl Backup {
                     None => error,
                 };
                 // The client may have disconnected.
-                chunks.blocking_send(Err(error)).ok();
+                parts.blocking_send(Err(error)).ok();
             }
             drop(download);
         });

@@ -1,12 +1,13 @@
 //! Scripts: code that reads keys and then decides what to write, as one atomic step.
 //!
 //! A script runs as an optimistic transaction on a [`TxnContext`], and runs again if a key that it
-//! has read changes before the commit. Each user has two queues. A script starts in the fast one,
-//! where all waiting scripts form one batch. If it needs more time or memory, it moves to the slow
-//! one, and runs alone. See `docs/design/front-end/scripts.md`.
+//! has read changes before the commit. See `docs/design/front-end/scripts.md`.
 //!
-//! A *lane* is the kind of a queue, fast or slow. A *job* holds the scripts that one connection has
-//! submitted.
+//! - A *job* holds the scripts that one connection has submitted.
+//! - A *queue* holds the waiting jobs of one user in one lane.
+//! - A *lane* is fast or slow. A script starts in the fast lane. If it needs more time or memory, it
+//!   moves to the slow lane, and runs alone.
+//! - A *batch* is the scripts that a queue runs and commits together. It may span several jobs.
 
 mod batch;
 pub(crate) mod context;
@@ -28,15 +29,15 @@ use self::lane::Lane;
 use self::queue::{QueueId, ScriptQueue};
 use crate::service::{Error, Session};
 
-/// The threads of all fast queues, and of all slow ones. A queue uses at most one at a time, so one
-/// user cannot take all of them.
+/// How many threads run scripts in each lane. A user has one queue per lane, which uses one thread
+/// at a time. So one user cannot take all threads.
 const FAST_THREADS_MAX: usize = 4;
 const SLOW_THREADS_MAX: usize = 2;
 
 /// The scripts that wait on this member. A connection has at most one job, which bounds the queues.
 pub(crate) struct ScriptScheduler {
-    /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from
-    /// here once it is empty.
+    /// The newly submitted jobs, by queue. Each entry has a task that takes these jobs and runs
+    /// them. The task removes the entry when it has no work left.
     arrivals: Mutex<BTreeMap<QueueId, Vec<Job>>>,
     fast_threads: Arc<Semaphore>,
     slow_threads: Arc<Semaphore>,
