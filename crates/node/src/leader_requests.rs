@@ -164,7 +164,7 @@ impl LeaderRequests {
     }
 
     /// Queues all responses that the service has given.
-    pub fn forward_ready_responses(&mut self, own_id: MemberId) {
+    pub fn forward_finished_responses(&mut self, own_id: MemberId) {
         while let Some(request) = self.in_service.front_mut() {
             match request.response.try_recv() {
                 Err(TryRecvError::Empty) => return,

@@ -30,6 +30,7 @@
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `formats` | the node's own log entries and peer messages |
 //! | `replay` | reads the log at startup |
+//! | `start_and_stop` | assembles the node, runs it, and shuts it down |
 //!
 //! `ARCHITECTURE.md` follows a write through these files.
 
@@ -122,12 +123,14 @@ pub struct Node<A> {
 
 impl<A: Send + 'static> Node<A> {
     /// Handles events until the node has stopped, or `until` holds after an iteration.
+    /// [`Node::run_and_migrate`] uses `until` to move the node to another runtime.
     async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
         self.begin()?;
         let (mut ticks, mut fast_ticks) = timer::intervals(self.settings.tick).await;
-        let mut stopped = std::pin::pin!(stop.cancelled());
+        let mut stop_requested = std::pin::pin!(stop.cancelled());
 
         loop {
+            // An iteration asks for another if it has unblocked a request.
             while self.iterate()? {}
             self.check_invariants();
             self.core.trace_election_timer();
@@ -137,8 +140,9 @@ impl<A: Send + 'static> Node<A> {
             // Clients can keep the disk and the network ready, so the rare events come first.
             tokio::select! {
                 biased;
-                () = &mut stopped, if self.stop_by.is_none() => self.begin_stop(),
+                () = &mut stop_requested, if self.stop_by.is_none() => self.begin_stop(),
                 _ = ticks.tick() => self.tick()?,
+                // Fast ticks shorten the election timeout once the leader is known to be gone.
                 _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.disk.hung.is_late() => {
                     self.election.fast_tick(&mut self.core);
                 }
@@ -171,7 +175,7 @@ impl<A: Send + 'static> Node<A> {
             let Ok(request) = self.requests.channel.try_recv() else { break };
             self.on_request(request);
         }
-        self.requests.leader_requests.forward_ready_responses(self.settings.id);
+        self.requests.leader_requests.forward_finished_responses(self.settings.id);
         Ok(())
     }
 }

@@ -41,7 +41,7 @@ struct UnsentCommit {
 
 impl CommitNotifier {
     /// Records that a follower's client is waiting for `index` to commit.
-    pub fn await_commit(&mut self, index: u64) {
+    pub fn mark_awaited(&mut self, index: u64) {
         self.awaited.insert(index);
     }
 
@@ -102,8 +102,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_follower_is_notified_immediately() {
         let mut notifier = CommitNotifier::default();
-        notifier.await_commit(9);
-        notifier.await_commit(7);
+        notifier.mark_awaited(9);
+        notifier.mark_awaited(7);
         assert!(!notifier.is_due(5..7), "only clients of the leader wait for these");
         assert!(notifier.is_due(5..8));
         assert!(!notifier.is_due(8..9));

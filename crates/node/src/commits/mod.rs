@@ -1,8 +1,9 @@
 //! Publishes committed entries to the service, and the commit index to followers.
 //!
 //! The *service* applies the entries in a task of its own. An entry is *published* once the node
-//! has queued it for the commit channel, and *applied* once the service has executed it. Reads and
-//! snapshot requests take the same channel, so they see every entry that was published before them.
+//! has added it to the batch for the commit channel, and *applied* once the service has executed
+//! it. Each iteration ends with a *flush*, which sends the batch. Reads and snapshot requests take
+//! the same channel, so they see every entry that was published before them.
 
 mod commit_notifier;
 pub mod deadlines;
@@ -24,14 +25,14 @@ use crate::timer::Tick;
 /// The sending side of the commit channel.
 pub struct Commits<A> {
     channel: CommitSender<A>,
-    /// The commits of this iteration. They are published together.
+    /// The commits of this iteration. [`Commits::flush`] sends them together.
     batch: Vec<Commit<A>>,
     /// Index of the last entry published to the service.
     published: u64,
     /// Index of the last entry that the service had applied at the start.
-    recovered: u64,
+    applied_at_start: u64,
     /// Index of the last snapshot published to the service, or 0.
-    restored: u64,
+    last_snapshot_index: u64,
     pub notifier: CommitNotifier,
 }
 
@@ -39,30 +40,36 @@ impl<A> Commits<A> {
     /// `applied` is the index of the last entry that the service has applied.
     pub fn new(channel: CommitSender<A>, applied: u64) -> Self {
         let notifier = CommitNotifier::default();
-        Commits { channel, batch: Vec::new(), published: applied, recovered: applied, restored: 0, notifier }
+        Commits {
+            channel,
+            batch: Vec::new(),
+            published: applied,
+            applied_at_start: applied,
+            last_snapshot_index: 0,
+            notifier,
+        }
     }
 
-    /// Returns the index of the last entry for the service, including the batch that is not sent
-    /// yet.
+    /// Returns the index of the last published entry, which may still be in the batch.
     pub fn published(&self) -> u64 {
         self.published
     }
 
     /// Returns the index of the last entry that the service has applied.
     pub fn applied(&self) -> u64 {
-        self.channel.applied().max(self.recovered)
+        self.channel.applied().max(self.applied_at_start)
     }
 
     /// Whether the service has yet to finish loading a published snapshot.
     pub fn is_loading(&self) -> bool {
-        self.applied() < self.restored
+        self.applied() < self.last_snapshot_index
     }
 
     /// Sends the commit index to the followers if it cannot wait for the next batch.
     pub fn notify_followers(&mut self, core: &mut Core, peers: &PeerTable, now: Tick) {
         let unsent = core.unsent_commits();
         if !unsent.is_empty() && peers.any_has_watchers(now) {
-            self.notifier.await_commit(unsent.start);
+            self.notifier.mark_awaited(unsent.start);
         }
         if self.notifier.is_due(unsent) {
             core.send_commit();
@@ -84,11 +91,12 @@ impl<A> Commits<A> {
     /// Adds a received snapshot, which replaces the service's state.
     pub fn restore(&mut self, index: u64, cluster_id: Option<ClusterId>, data: Box<dyn std::io::Read + Send>) {
         self.published = index;
-        self.restored = index;
+        self.last_snapshot_index = index;
         self.batch.push(Commit::Restore { index, cluster_id, data });
     }
 
-    /// Tells the service that the entries so far list this member.
+    /// Tells the service that the entries so far include the change that added this member, and so
+    /// every write from before it joined.
     pub fn note_joined(&mut self) {
         self.batch.push(Commit::Joined);
     }
@@ -109,8 +117,8 @@ impl<A> Commits<A> {
         self.batch.push(Commit::Snapshot { reply });
     }
 
-    /// Publishes what was added in this iteration. Returns whether there was anything.
-    pub fn publish(&mut self) -> Result<bool, Stopped> {
+    /// Sends what was added in this iteration. Returns whether there was anything.
+    pub fn flush(&mut self) -> Result<bool, Stopped> {
         if self.batch.is_empty() {
             return Ok(false);
         }
@@ -256,13 +264,13 @@ mod tests {
         let (sender, mut receiver) = channel::commit_channel::<()>();
         let mut commits = Commits::new(sender, 1);
         let mut members = members();
-        assert!(!commits.publish().unwrap());
+        assert!(!commits.flush().unwrap());
         commits.add(writes(2, 50), &mut members, |_| None).unwrap();
         commits.release_reads(vec![]);
         commits.release_reads(vec![oneshot::channel().0]);
         commits.restore(9, None, Box::new(std::io::empty()));
         assert_eq!((commits.published(), commits.backlog_bytes()), (9, 0));
-        assert!(commits.publish().unwrap() && !commits.publish().unwrap());
+        assert!(commits.flush().unwrap() && !commits.flush().unwrap());
         assert_eq!(commits.backlog_bytes(), 100);
         let mut batch = Vec::new();
         assert!(receiver.receive(&mut batch).await);
@@ -276,7 +284,7 @@ mod tests {
     fn read_is_immediate(commits: &mut Commits<()>) -> bool {
         let (reply, mut response) = oneshot::channel();
         commits.release_reads(vec![reply]);
-        commits.publish().unwrap();
+        commits.flush().unwrap();
         response.try_recv().is_ok()
     }
 
@@ -286,7 +294,7 @@ mod tests {
         let mut commits = Commits::new(sender, 1);
         assert!(read_is_immediate(&mut commits));
         commits.restore(5, None, Box::new(std::io::empty()));
-        assert!(!read_is_immediate(&mut commits), "the snapshot is not published");
+        assert!(!read_is_immediate(&mut commits), "the snapshot is still in the batch");
         receiver.receive(&mut Vec::new()).await;
         assert!(!read_is_immediate(&mut commits), "the snapshot is being installed");
         receiver.receive(&mut Vec::new()).await;

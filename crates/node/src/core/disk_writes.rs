@@ -17,12 +17,15 @@
 pub(super) struct DiskWrites {
     /// The newest write.
     pub last: u64,
-    /// The newest write that raft knows to be durable. So are all earlier ones.
+    /// The newest write that was reported to raft as durable. All earlier writes are durable too,
+    /// because the disk completes them in order.
     pub durable: u64,
     /// The newest write that changes the term or the vote.
     pub vote: u64,
-    /// The newest write that replaces written entries, by other entries or by a snapshot. `durable`
-    /// does not advance until it can reach this number.
+    /// The newest write that replaces written entries, by other entries or by a snapshot.
+    ///
+    /// `durable` does not advance until it can reach this number. Otherwise raft could count an
+    /// entry as durable that a write in flight is about to remove. `Core::persisted` has an example.
     pub replacing: u64,
     /// The write whose commit index covers the last applied membership change.
     pub membership: u64,

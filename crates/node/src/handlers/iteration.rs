@@ -2,7 +2,7 @@
 //!
 //! The event loop in `lib.rs` runs an iteration after each batch of events. The *effects* are what
 //! raft asks for: disk writes, messages, and committed entries for the service, which applies them.
-//! To *publish* an entry is to pass it to the service.
+//! To *publish* an entry is to add it to the batch that the iteration sends to the service.
 
 use std::sync::atomic::Ordering;
 
@@ -36,7 +36,7 @@ impl<A: Send + 'static> Node<A> {
         let has_cluster_changed = self.add_commits(restored, committed, changes)?;
         let has_waiting_reads = self.release_reads(reads);
         self.maintain(snapshot_messages);
-        self.publish()?;
+        self.flush_commits()?;
         Ok(has_cluster_changed || has_waiting_reads)
     }
 
@@ -57,7 +57,7 @@ impl<A: Send + 'static> Node<A> {
         } else {
             let mut log = Log { core: &mut self.core, wal: &mut self.disk.wal, members: &self.members };
             if let Some(forwarded_index) = self.requests.proposals.propose(&mut log, &*self.network.peers, now) {
-                self.service.commits.notifier.await_commit(forwarded_index);
+                self.service.commits.notifier.mark_awaited(forwarded_index);
             }
             self.changes.propose(
                 &mut self.core,
@@ -256,9 +256,9 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Sends the batch of this iteration into the commit channel.
-    fn publish(&mut self) -> Result<(), Stopped> {
-        let has_published = self.service.commits.publish()?;
-        if has_published {
+    fn flush_commits(&mut self) -> Result<(), Stopped> {
+        let has_sent = self.service.commits.flush()?;
+        if has_sent {
             self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
         }
         Ok(())

@@ -272,7 +272,7 @@ impl<A: Send + 'static> Node<A> {
                 // notify it immediately.
                 let commit = self.core.status().commit;
                 if self.core.reached(from).is_some_and(|reached| reached < commit) {
-                    self.service.commits.notifier.await_commit(commit);
+                    self.service.commits.notifier.mark_awaited(commit);
                 }
                 self.core.step(message);
             }

@@ -40,11 +40,11 @@ impl Forwards {
     }
 
     /// Keeps an answered batch in the window until its `last` write has ended.
-    pub fn await_commit(&mut self, batch: u64, last: RequestId) {
+    pub fn hold_until_committed(&mut self, batch: u64, last: RequestId) {
         self.uncommitted.push_back((batch, last));
     }
 
-    /// Releases the batches whose commit was awaited.
+    /// Releases the held batches whose last write has ended.
     pub fn note_committed<A>(&mut self, pending: &Pending<A>, window: &mut Window) {
         while let Some((batch, _)) = self.uncommitted.pop_front_if(|(_, last)| pending.deadline(*last).is_none()) {
             window.on_finished(batch..=batch);

@@ -362,7 +362,7 @@ impl<A> Proposals<A> {
         let Some(writes) = self.forwards.take(batch) else { return };
         let (last, command) = writes.last().expect("a batch has a write");
         if admission == Admission::NoWindow && rejected.is_empty() && Class::of(command, self.rules).is_large() {
-            self.forwards.await_commit(batch, *last);
+            self.forwards.hold_until_committed(batch, *last);
         } else {
             self.window.on_finished(batch..=batch);
         }
