@@ -229,7 +229,7 @@ fn check_limits(world: &World) -> Result<(), String> {
     count_reached("probe: the limits in effect");
     for process in running.iter().filter_map(|id| world.hosts[id].process.as_ref()) {
         if process.service.quota_bytes() != quota
-            || process.view.state().loaded().ok().is_none_or(|state| state.lacks_history_limit(history))
+            || process.view.state().loaded().ok().is_none_or(|state| state.needs_history_limit(history))
         {
             return Err(format!("host {} lacks the quota {quota} or the history limit {history}", process.member));
         }

@@ -318,7 +318,7 @@ fn check(state: &State, model: &StoreModel) {
         let deadline = expected.unwrap_or(StoreInstant(u64::MAX));
         assert!(!state.is_overdue(key, deadline), "{key:?}");
         assert_eq!(state.is_overdue(key, deadline.after(1)), expected.is_some(), "{key:?}");
-        assert_eq!((state.knows(key), state.mod_revision(key)), (true, found.revisions.modify));
+        assert_eq!((state.exists_or_existed(key), state.mod_revision(key)), (true, found.revisions.modify));
     }
 }
 

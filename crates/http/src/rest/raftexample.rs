@@ -176,7 +176,7 @@ fn suggest_key_request(request: &HttpRequest<'_>, mut error: ApiError) -> ApiErr
 
 /// Rejects a membership change if the client may have meant a current or deleted key of that name.
 async fn reject_if_key(kv: Session<'_>, id: &[u8]) -> Result<(), ApiError> {
-    if !kv.knows(id).await.map_err(ApiError::write)?.value {
+    if !kv.exists_or_existed(id).await.map_err(ApiError::write)?.value {
         return Ok(());
     }
     let id = String::from_utf8_lossy(id);

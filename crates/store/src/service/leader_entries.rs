@@ -62,7 +62,7 @@ fn new_history_limit(log: &Handle<Store>) -> Option<u64> {
         Some(higher) if higher > current => Some(higher),
         _ => settings.agreed(HISTORY_BYTES),
     })?;
-    log.read_stale(|store| store.loaded().is_ok_and(|state| state.lacks_history_limit(limit))).then_some(limit)
+    log.read_stale(|store| store.loaded().is_ok_and(|state| state.needs_history_limit(limit))).then_some(limit)
 }
 
 async fn limit_history(log: &Handle<Store>) {

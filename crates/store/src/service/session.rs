@@ -238,7 +238,7 @@ impl<'a> Session<'a> {
         let turn = self.service.defragmentation.clone().read_owned().await;
         let copy = self.read_store(|store| Ok(store.loaded()?.clone()))?;
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
-        let work_limit = WorkLimit::new(Cost { keys: copy.value.full_read_keys(), bytes });
+        let work_limit = WorkLimit::new(Cost { keys: copy.value.full_read_keys_max(), bytes });
         let service = self.service.clone();
         let caller = self.caller.clone();
         blocking::run(move || {

@@ -83,8 +83,8 @@ async fn reads_report_present_and_deleted_keys() {
         assert_eq!(root.random_key(KeyRange::ALL, crate::Consistency::Linearizable).await.unwrap().value.unwrap(), "b");
         assert_eq!(root.count_stale(&KeyRange::ALL).unwrap().value.keys, 1);
         assert_eq!(root.get(b"a", Some(2), Stale).await.unwrap().value.unwrap().value, "1");
-        assert!(root.knows(b"a").await.unwrap().value);
-        assert!(!root.knows(b"c").await.unwrap().value);
+        assert!(root.exists_or_existed(b"a").await.unwrap().value);
+        assert!(!root.exists_or_existed(b"c").await.unwrap().value);
     })
     .await;
 }

@@ -44,7 +44,7 @@ impl State {
 
     fn defragment_trees(&mut self, pass: &mut Defragmentation) -> ControlFlow<()> {
         let mut trees: Vec<&mut dyn Defragment> =
-            vec![&mut self.keys, &mut self.deleted, self.history.tree(), self.deletions.tree()];
+            vec![&mut self.keys, &mut self.tombstones, self.history.tree(), self.deletions.tree()];
         trees.extend(self.leases.trees());
         trees.extend(self.stored_results.trees());
         while let Some(tree) = trees.get_mut(pass.trees) {

@@ -99,11 +99,11 @@ pub const KEY_OVERHEAD_BYTES: u64 = 88;
 const KEY_SLOT_BYTES: u64 = 48;
 
 /// Memory overhead of a deletion until the history drops it, not counting the key bytes.
-const DELETION_BYTES: u64 = 96;
+const DELETION_MEMORY_BYTES: u64 = 96;
 
 /// The maximum overhead that a deleted key counts toward the history size limit, in addition to its
 /// key and value bytes.
-const DELETED_KEY_BYTES: u64 = 60;
+const DELETION_HISTORY_BYTES_MAX: u64 = 60;
 
 /// Bytes per key in a snapshot, besides its name and its value.
 const KEY_SNAPSHOT_BYTES: u64 = 40;
@@ -116,7 +116,7 @@ pub struct State {
     /// The newest version of each key. The tree counts those with a lease.
     pub(crate) keys: Tree<Value, Count>,
     /// The revision of the deletion, for each deleted key in the history.
-    deleted: Tree<u64, Max>,
+    tombstones: Tree<u64, Max>,
     history: History,
     /// The Unix time of the store's first revision, or of the revision at which the history was
     /// last reset, as in a restore.
@@ -133,7 +133,8 @@ pub struct State {
     /// The lowest revision that a client may still compact to. Automatic compaction does not change
     /// it, so it may be below `compacted`.
     next_compaction: u64,
-    /// Above this size, the history drops its oldest changes.
+    /// The configured size limit of the history. The limit in effect is the larger of this and
+    /// [`State::history_bytes_min`].
     history_bytes_max: u64,
     /// The store's clock, to which all deadlines refer.
     clock: StoreInstant,
@@ -168,7 +169,7 @@ impl State {
     pub(crate) fn without_history(&self) -> Self {
         State {
             keys: self.keys.clone(),
-            deleted: Tree::default(),
+            tombstones: Tree::default(),
             history: History::default(),
             deletions: Deletions::default(),
             backup_record: self.backup_record.clone(),
@@ -213,7 +214,7 @@ impl State {
                 self.live_bytes += (key.len() + value.len()) as u64;
                 self.key_bytes += key.len() as u64;
                 let entry = Value::new(value, revisions);
-                let deleted = self.deleted.remove(key).unwrap_or(0);
+                let deleted = self.tombstones.remove(key).unwrap_or(0);
                 self.history.begin(revision, key, deleted, None);
                 self.history.end(Some(&entry));
                 self.keys.insert(key.into(), entry);
@@ -230,7 +231,7 @@ impl State {
 
     /// Updates the hash, the sizes, the history and the leases after the caller has changed a key
     /// in `keys` at the current revision.
-    fn record(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
+    fn record_change(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
         let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
         let mut old_lease = 0;
         let mut new_lease = 0;
@@ -249,11 +250,11 @@ impl State {
             new_lease = revisions.lease;
         }
 
-        let previous = previous.or_else(|| self.deleted.remove(key)).unwrap_or(0);
+        let previous = previous.or_else(|| self.tombstones.remove(key)).unwrap_or(0);
         self.history.begin(self.revision, key, previous, before);
         self.history.end(after);
         if after.is_none() {
-            self.deleted.insert(key.clone(), self.revision);
+            self.tombstones.insert(key.clone(), self.revision);
         }
 
         if old_lease != new_lease {
@@ -286,7 +287,7 @@ impl State {
             // The changes of the revision itself stay, because a watcher may start with them.
             dropped.extend(self.history.trim(revision));
             observer.on_dropped(&dropped, self.compacted);
-            self.forget_deletions(&dropped, revision);
+            self.remove_tombstones(&dropped, revision);
         }
         Ok(Output::Compacted)
     }
@@ -303,6 +304,7 @@ impl State {
 
     /// Returns whether the history would keep a deletion of these keys, so that it can be undone.
     pub fn history_holds_deletion(&self, keys: &KeyRange<'_>, work_limit: &WorkLimit) -> Result<bool, ApplyError> {
+        // Unlike `history_bytes_min`, this ignores the live data, which the deletion shrinks.
         let limit_bytes = self.history_bytes_max.max(HISTORY_BYTES_MIN.get());
         // Leave 1/16 free. Otherwise the next writes would immediately push the deletion out of the
         // history.
@@ -310,7 +312,7 @@ impl State {
         let mut bytes = 0;
         for found in self.range_at(keys, self.revision, work_limit) {
             let (key, version) = found?;
-            bytes += DELETED_KEY_BYTES + (key.len() + version.packed().map_or(0, <[u8]>::len)) as u64;
+            bytes += DELETION_HISTORY_BYTES_MAX + (key.len() + version.packed().map_or(0, <[u8]>::len)) as u64;
             if bytes > room_bytes {
                 return Ok(false);
             }
@@ -335,28 +337,27 @@ impl State {
             let first = self.history.first().expect("the newest chunk stays");
             self.compacted = self.compacted.max(first);
             observer.on_dropped(&dropped, self.compacted);
-            self.forget_deletions(&dropped, first);
+            self.remove_tombstones(&dropped, first);
         }
     }
 
-    /// Removes the deletions before `revision` from `self.deleted`, after the history has `dropped`
-    /// their chunks.
-    fn forget_deletions(&mut self, dropped: &[Arc<Chunk>], revision: u64) {
+    /// Removes the tombstones before `revision`, after the history has `dropped` their chunks.
+    fn remove_tombstones(&mut self, dropped: &[Arc<Chunk>], revision: u64) {
         let changes: usize = dropped.iter().map(|chunk| chunk.len()).sum();
         // Rebuilding the tree is faster than removing a large part of it.
-        if changes > self.deleted.len() / 4 {
-            let all = mem::take(&mut self.deleted);
+        if changes > self.tombstones.len() / 4 {
+            let all = mem::take(&mut self.tombstones);
             for (key, deleted_at) in all.iter() {
                 if *deleted_at >= revision {
-                    self.deleted.insert(key.clone(), *deleted_at);
+                    self.tombstones.insert(key.clone(), *deleted_at);
                 }
             }
             return;
         }
         let changes = dropped.iter().flat_map(|chunk| chunk.deletions());
         for change in changes.filter(|change| change.revision < revision) {
-            if self.deleted.get(change.key) == Some(&change.revision) {
-                self.deleted.remove(change.key);
+            if self.tombstones.get(change.key) == Some(&change.revision) {
+                self.tombstones.remove(change.key);
             }
         }
     }
@@ -401,7 +402,7 @@ impl State {
         self.history_start_millis = self.log_time.unix_millis;
         self.next_compaction = self.revision + 1;
         self.history = History::default();
-        self.deleted = Tree::default();
+        self.tombstones = Tree::default();
         self.deletions = Deletions::default();
     }
 
@@ -438,8 +439,8 @@ impl State {
     }
 
     /// Returns whether a key exists, or existed at any revision in the history.
-    pub fn knows(&self, key: &[u8]) -> bool {
-        self.keys.get(key).is_some() || self.deleted.get(key).is_some()
+    pub fn exists_or_existed(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some() || self.tombstones.get(key).is_some()
     }
 
     /// Returns the number of keys.
@@ -459,12 +460,12 @@ impl State {
 
     /// Returns the approximate memory usage of the history and its index of deleted keys.
     pub fn history_memory_bytes(&self) -> u64 {
-        self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES
+        self.history.bytes() + self.tombstones.len() as u64 * KEY_SLOT_BYTES
     }
 
     /// Returns the additional memory needed to delete an average key.
     pub fn deletion_bytes_per_key(&self) -> u64 {
-        DELETION_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0)
+        DELETION_MEMORY_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0)
     }
 
     /// Returns the approximate memory usage of the results that are stored for retries.
@@ -478,7 +479,7 @@ impl State {
     }
 
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
-    pub fn full_read_keys(&self) -> usize {
+    pub fn full_read_keys_max(&self) -> usize {
         // This allows at least 11 visits per key (88 bytes or more), and 4 per change in the
         // history (16 bytes or more).
         Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
@@ -489,14 +490,14 @@ impl State {
         HISTORY_BYTES_MIN.get().max(self.live_bytes / HISTORY_DIVISOR)
     }
 
-    /// Returns the limit of the history.
+    /// Returns the configured limit of the history. The limit in effect may be higher.
     pub fn history_bytes_max(&self) -> u64 {
         self.history_bytes_max
     }
 
-    /// Returns whether the history's limit should be set to `bytes_max`: it differs, and the
+    /// Returns whether the configured limit should be set to `bytes_max`: it differs, and the
     /// history is large enough that the limit will soon matter.
-    pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
+    pub fn needs_history_limit(&self, bytes_max: u64) -> bool {
         self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN.get() / 8
     }
 
@@ -531,7 +532,8 @@ impl State {
         &self.backup_record
     }
 
-    /// Returns the revision of the last compaction that a client has asked for, or 0.
+    /// Returns the revision of the last explicit compaction, or 0. A client requests one, and a
+    /// backup or a restore counts as one, because it discards the history.
     pub fn explicitly_compacted(&self) -> u64 {
         self.next_compaction.saturating_sub(1)
     }
@@ -556,7 +558,7 @@ impl State {
         self.revision == 1 && self.auth.version() == 0
     }
 
-    /// Returns all leases, including those of single keys.
+    /// Returns all leases, including the single-key lease of each key with a TTL.
     pub fn leases(&self) -> &Leases {
         &self.leases
     }

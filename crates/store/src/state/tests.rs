@@ -121,13 +121,13 @@ fn lease_id_depends_on_time_and_not_on_values() {
 #[test]
 fn limited_history_forgets_its_oldest_changes() {
     let mut state = State::bootstrapped(1);
-    assert!(!state.lacks_history_limit(40 << 20));
+    assert!(!state.needs_history_limit(40 << 20));
     apply(&mut state, Command::Settings { history_bytes_max: u64::MAX });
     for name in 0..100 {
         apply(&mut state, Command::Put { key: &[name], value: MEBIBYTE });
         apply(&mut state, txn(Op::Delete { keys: KeyRange::One((&[name][..]).into()), prev: false }));
     }
-    assert_eq!((state.compacted(), state.lacks_history_limit(40 << 20)), (1, true));
+    assert_eq!((state.compacted(), state.needs_history_limit(40 << 20)), (1, true));
     apply(&mut state, Command::Settings { history_bytes_max: 40 << 20 });
     apply(&mut state, Command::Put { key: b"a", value: b"1" });
     let oldest = state.compacted();
@@ -250,7 +250,7 @@ fn size_excludes_the_history() {
     (0..100).for_each(|name| drop(apply(&mut state, Command::Put { key: &[name], value: b"1" })));
     let history_bytes = state.history.bytes();
     assert_eq!((state.size_bytes(), state.snapshot_bytes()), (9000, 4200 + history_bytes));
-    assert_eq!(state.full_read_keys(), Cost::LONG.keys + 9000 / 8 + history_bytes as usize / 4);
+    assert_eq!(state.full_read_keys_max(), Cost::LONG.keys + 9000 / 8 + history_bytes as usize / 4);
 
     apply(&mut state, Command::Settings { history_bytes_max: u64::MAX });
     while state.history.bytes() < 2 * HISTORY_BYTES_MIN.get() {
@@ -318,13 +318,13 @@ fn history_drops_chunks_only_above_its_limit() {
     grow_history(&mut state, 3);
     state.history_bytes_max = state.history.bytes();
     assert!(!state.must_drop_changes());
-    assert!(!state.lacks_history_limit(state.history_bytes_max));
+    assert!(!state.needs_history_limit(state.history_bytes_max));
     state.history_bytes_max -= 1;
     for (changes_max, oldest) in [(32, 1), (33, 3)] {
         state.shorten_history(changes_max, &());
         assert_eq!(state.compacted(), oldest);
     }
-    assert!(!state.lacks_history_limit(0), "3 MiB need no limit yet");
+    assert!(!state.needs_history_limit(0), "3 MiB need no limit yet");
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn small_compaction_keeps_later_deletions() {
     grow_history(&mut state, 1);
     (3..40).chain([1]).for_each(|name| come_and_go(&mut state, name));
     apply(&mut state, Command::Compact { revision });
-    assert_eq!([0, 1, 2].map(|name| state.knows(&[name])), [false, true, true]);
+    assert_eq!([0, 1, 2].map(|name| state.exists_or_existed(&[name])), [false, true, true]);
     assert_eq!(state.explicitly_compacted(), revision);
 }
 

@@ -159,7 +159,7 @@ async fn leader_limits_long_history() {
     sleep(SECOND).await;
     let log = cluster.leader().await;
     assert_eq!(
-        [HISTORY_BYTES_MAX, 1].map(|max| log.read_stale(|store| store.expect_loaded().lacks_history_limit(max))),
+        [HISTORY_BYTES_MAX, 1].map(|max| log.read_stale(|store| store.expect_loaded().needs_history_limit(max))),
         [false, true]
     );
 }

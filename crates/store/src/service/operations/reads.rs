@@ -53,9 +53,11 @@ impl Session<'_> {
     }
 
     /// Returns whether `key` exists, or existed at a revision in the history.
-    pub async fn knows(&self, key: &[u8]) -> Result<bool> {
+    pub async fn exists_or_existed(&self, key: &[u8]) -> Result<bool> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read_local(|state| Ok(state.require(Requirement::Read(&KeyRange::One(key.into())))?.knows(key)))
+        self.read_local(|state| {
+            Ok(state.require(Requirement::Read(&KeyRange::One(key.into())))?.exists_or_existed(key))
+        })
     }
 
     /// Returns a hash of all keys at a revision. Members with the same history have the same hash.

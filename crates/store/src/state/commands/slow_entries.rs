@@ -161,7 +161,7 @@ mod tests {
         state.apply_one(put.clone());
         assert!(state.compacted() > deletion, "the slow write has dropped the deletion");
         assert!(!is_next_slow(&state, put));
-        assert!(!state.knows(&0_u64.to_be_bytes()));
+        assert!(!state.exists_or_existed(&0_u64.to_be_bytes()));
 
         let mut data = Vec::new();
         write_snapshot(&state, &mut data).unwrap();

@@ -410,7 +410,7 @@ impl<'s> Draft<'s> {
     fn record(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
         if before.is_some() || after.is_some() {
             self.state.revision = self.revision;
-            self.state.record(key, before, after);
+            self.state.record_change(key, before, after);
         }
     }
 

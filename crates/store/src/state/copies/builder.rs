@@ -61,7 +61,7 @@ impl StateBuilder {
             let (key, after) = &changes[positions[*rank]];
             let after = after.as_ref().map(|after| Value::new(&after.value, after.revisions));
             let before = state.keys.replace(key, after.clone());
-            state.record(&key[..].into(), before.as_ref(), after.as_ref());
+            state.record_change(&key[..].into(), before.as_ref(), after.as_ref());
         }
         if !order.is_empty() {
             state.history.set_key_order(&order);

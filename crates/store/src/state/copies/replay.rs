@@ -215,7 +215,7 @@ impl State {
                 self.revision = revision;
                 // A restore needs no history, so do not let it grow with the replayed changes.
                 self.history = History::default();
-                self.deleted = Default::default();
+                self.tombstones = Default::default();
             }
             JournalRecord::Key { key, packed } => self.replay_key(key, packed)?,
             JournalRecord::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
@@ -249,7 +249,7 @@ impl State {
             after = Some(Value::new(value, revisions));
         }
         let before = self.keys.replace(key, after.clone());
-        self.record(&key.into(), before.as_ref(), after.as_ref());
+        self.record_change(&key.into(), before.as_ref(), after.as_ref());
         Some(())
     }
 }

@@ -16,7 +16,7 @@ fn key(number: usize) -> Vec<u8> {
 fn delete(state: &mut State, key: &[u8]) {
     if let Some(value) = state.keys.remove(key) {
         state.revision += 1;
-        state.record(&key.into(), Some(&value), None);
+        state.record_change(&key.into(), Some(&value), None);
     }
 }
 
@@ -47,7 +47,7 @@ fn addresses(state: &State) -> Vec<*const u8> {
             addresses.push(value.packed().as_ptr());
         }
     }
-    addresses.extend(state.deleted.iter().map(|(key, _)| key.as_ptr()));
+    addresses.extend(state.tombstones.iter().map(|(key, _)| key.as_ptr()));
     addresses.extend(state.leases.keys(7).map(<[u8]>::as_ptr));
     addresses.extend(state.stored_results.iter_from(0).map(|(_, stored)| stored.result.as_ptr()));
     addresses

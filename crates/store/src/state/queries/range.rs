@@ -60,7 +60,7 @@ impl State {
         let newest = match self.keys.get(key) {
             Some(value) => Newest::Value(value),
             None if revision >= self.revision => Newest::DeletedAt(0),
-            None => Newest::DeletedAt(self.deleted.get(key).copied().unwrap_or(0)),
+            None => Newest::DeletedAt(self.tombstones.get(key).copied().unwrap_or(0)),
         };
         Ok(self.version_at(key, newest, revision, work_limit)?.read())
     }
@@ -140,7 +140,7 @@ impl State {
 
         // Merge the live keys with the keys that were deleted after the revision.
         let live = self.keys.seek(seek, |_| true).map(|(key, value)| (&key[..], Newest::Value(value)));
-        let deleted = self.deleted.seek(seek, move |Max(deleted)| deleted > revision);
+        let deleted = self.tombstones.seek(seek, move |Max(deleted)| deleted > revision);
         let deleted = deleted.map(|(key, deleted)| (&key[..], Newest::DeletedAt(*deleted)));
         let mut live = live.peekable();
         let mut deleted = deleted.peekable();

@@ -246,9 +246,9 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State, mode: Mo
 /// Records each key whose latest change in the history is a deletion.
 fn index_deleted_keys(state: &mut State) {
     for change in state.history.since(0, 0) {
-        state.deleted.remove(change.key);
+        state.tombstones.remove(change.key);
         if !change.after.exists() {
-            state.deleted.insert(change.key.into(), change.revision);
+            state.tombstones.insert(change.key.into(), change.revision);
         }
     }
 }
