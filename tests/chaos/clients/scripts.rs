@@ -20,8 +20,8 @@ const MEMBERS_PERIOD: Duration = Duration::from_millis(200);
 /// Whether these clients can run. Otherwise they are reported as skipped.
 pub static HAS_REDIS_PY: LazyLock<bool> = LazyLock::new(|| {
     // Importing the module would delay the start of the clients.
-    let probe = "python3 -c 'import importlib.util as u; exit(not u.find_spec(\"redis\"))'";
-    require("the Python module redis for locks and scripts", succeeds(probe))
+    let check = "python3 -c 'import importlib.util as u; exit(not u.find_spec(\"redis\"))'";
+    require("the Python module redis for locks and scripts", succeeds(check))
 });
 
 /// Runs the clients until `stop_clients`. Returns an error if their checks fail.

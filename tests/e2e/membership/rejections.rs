@@ -66,7 +66,7 @@ fn unusable_directory_is_named_in_error() {
     fs::create_dir(&locked).unwrap();
     fs::set_permissions(&locked, fs::Permissions::from_mode(0o500)).unwrap();
     // Root ignores permissions.
-    if fs::write(locked.join("probe"), "").is_err() {
+    if fs::write(locked.join("file"), "").is_err() {
         let inside = locked.join("data");
         let error = rejection(&run(&["--port", &port, "--cluster", &url, "--data-dir", inside.to_str().unwrap()]), 1);
         assert!(error.contains(inside.to_str().unwrap()), "{error}");

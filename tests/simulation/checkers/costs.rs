@@ -161,7 +161,7 @@ pub fn check_disks(world: &World) -> Result<(), String> {
     for id in faults::expected(world) {
         let host = &world.hosts[&id];
         let Some(process) = host.process.as_ref().filter(|_| !host.disk_fault) else { continue };
-        count_reached("probe: the files of a member");
+        count_reached("check: the files of a member");
         let list = |dir: &str| host.disk.list(Path::new(dir)).map_err(|error| error.to_string());
         let log = list("/data/wal")?;
         let snapshots = list("/data/snap")?;
@@ -216,7 +216,7 @@ pub fn check_compaction(world: &World, id: u64, snapshot: &SnapshotStatus) -> Re
         return Ok(());
     }
 
-    count_reached("probe: the log behind a follower's snapshot");
+    count_reached("check: the log behind a follower's snapshot");
     let log_bytes = world.oracle.bytes_after(snapshot.log_from - 1);
     let covered_bytes = log_bytes - world.oracle.bytes_after(snapshot.index);
     let mut bytes_max = host.settings.snapshot_log_bytes / 8;

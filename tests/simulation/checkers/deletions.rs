@@ -29,7 +29,7 @@ fn schedule_check(world: &mut World, mut checked: BTreeMap<u64, u64>) {
         let is_due = |host: &&Host| is_undamaged(host) && checked.get(&host.id) != Some(&host.disk.deletions());
         let due = Vec::from_iter(world.hosts.values().filter(is_due).map(|host| host.id));
         if let Some(id) = world.rng.choice(due) {
-            count_reached("probe: the files after a deletion");
+            count_reached("check: the files after a deletion");
             checked.insert(id, world.hosts[&id].disk.deletions());
             let acknowledged = world.oracle.acknowledged_index();
             let applied = world.process_mut(id).view.state().summary().applied.min(acknowledged);

@@ -21,8 +21,8 @@ const LEASE_MILLIS_MAX: Millis = 40_000;
 /// The least and the most that one unplanned election adds to a lease.
 const GRACE_MILLIS: [Millis; 2] = [5000, 11_000];
 /// No other client uses this lease and this key, which is `probe` in Redis database 2.
-const PROBE_LEASE: u64 = 5000;
-const PROBE_KEY: &[u8] = b"redis/db2/probe";
+const TIMED_LEASE: u64 = 5000;
+const TIMED_KEY: &[u8] = b"redis/db2/probe";
 
 /// Starts the clients that check the earliest moment. They stop at the time `until`.
 pub fn start(world: &Shared, until: Millis) {
@@ -119,13 +119,13 @@ pub async fn check_leases_end(world: &Shared) {
 /// Checks that the old leases expire, and that new ones expire on time.
 pub async fn check_latest(world: &Shared, parameters: &Parameters) {
     check_leases_end(world).await;
-    let checked = probe(world, parameters).await;
+    let checked = check_new_expiry(world, parameters).await;
     if let Err(why) = checked.and_then(|()| check_unix_time(&lock(world))) {
         lock(world).oracle.fail(why);
     }
 }
 
-/// What happens to the leader while the probes count down.
+/// What happens to the leader while the lease and the key count down.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Event {
     Nothing,
@@ -134,7 +134,7 @@ enum Event {
 }
 
 /// Lets a lease and a key expire in a cluster without faults, perhaps with a change of leader.
-async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
+async fn check_new_expiry(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     let Some(leader) = leader(&lock(world)) else { return Ok(()) };
     let (mut rng, term) = (lock(world).rng.fork(), leader.leadership().term);
     let voters = lock(world).oracle.voters().clone();
@@ -144,9 +144,9 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     let event = if survives { pick(&mut rng, &[Event::Nothing, Event::Transfer, Event::Kill]) } else { Event::Nothing };
     let (ttl_millis, sent_at, writer) = (rng.u64(2000..5000), lock(world).now(), leader.clone());
     let written = tokio::spawn(async move {
-        let (caller, put) = (caller(), put(&writer, PROBE_KEY, ttl_millis));
+        let (caller, put) = (caller(), put(&writer, TIMED_KEY, ttl_millis));
         let session = writer.session(&caller);
-        let (put, granted) = tokio::join!(biased; put, session.grant(PROBE_LEASE, ttl_millis, None));
+        let (put, granted) = tokio::join!(biased; put, session.grant(TIMED_LEASE, ttl_millis, None));
         put.and(granted.map(drop).map_err(Error::from))
     });
     run_until(world, sent_at + 1500).await;
@@ -177,8 +177,8 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
         }
         let model = world.oracle.model();
         resumed_at = resumed_at.or((world.oracle.last() > last_index).then_some(now));
-        key_at = key_at.or((!model.newest.contains_key(PROBE_KEY)).then_some(now));
-        lease_at = lease_at.or((!model.leases.contains_key(&PROBE_LEASE)).then_some(now));
+        key_at = key_at.or((!model.newest.contains_key(TIMED_KEY)).then_some(now));
+        lease_at = lease_at.or((!model.leases.contains_key(&TIMED_LEASE)).then_some(now));
     }
     let elections = self::leader(&lock(world)).map(|leader| leader.leadership().term - term);
     if elections != Some(u64::from(event != Event::Nothing)) {
@@ -186,11 +186,11 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     }
     // The leader may have handed over to a higher-priority voter just before it was killed.
     let event = if lock(world).oracle.began_with_transfer(term + 1) { Event::Transfer } else { event };
-    // A probe that has returned above could not judge, and counts as not run.
+    // A check that has returned above could not judge, and counts as not run.
     match event {
-        Event::Nothing => count_reached("probe: expiry under one leader"),
-        Event::Transfer => count_reached("probe: expiry after a leadership transfer"),
-        Event::Kill => count_reached("probe: expiry after the leader's death"),
+        Event::Nothing => count_reached("check: expiry under one leader"),
+        Event::Transfer => count_reached("check: expiry after a leadership transfer"),
+        Event::Kill => count_reached("check: expiry after the leader's death"),
     }
     // Each of the two writes may wait for the commit before it. A follower is one message behind.
     let commit_millis = 2 * (parameters.latency + parameters.jitter) + 2 * parameters.sync_millis;
@@ -210,7 +210,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
 /// The cluster's Unix time must be near the median of the system clocks, however they have jumped.
 fn check_unix_time(world: &World) -> Result<(), String> {
     let Some(leader) = leader(world) else { return Ok(()) };
-    count_reached("probe: the cluster's Unix time");
+    count_reached("check: the cluster's Unix time");
     let members = world.oracle.members().iter().filter(|id| world.hosts.contains_key(id));
     let mut clocks = Vec::from_iter(members.map(|id| world.wall_clock_micros(*id) / 1000));
     clocks.sort_unstable();

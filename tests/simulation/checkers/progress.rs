@@ -128,7 +128,7 @@ pub fn demand_write(world: &mut World, majority: Majority) {
         let is_healthy = world.majority.as_ref() == Some(&majority);
         let mut limit = ELECTION_MILLIS_MAX;
         if is_healthy && has_stable_leader && !needed_snapshot(world, &majority, id, began) {
-            count_reached("probe: a write under a stable leader");
+            count_reached("check: a write under a stable leader");
             limit = WRITE_MILLIS_MAX + store_lag + failed_transfer;
             if failed_transfer > 0 && took > WRITE_MILLIS_MAX + store_lag {
                 count_exempt(FAILED_TRANSFER);
@@ -201,7 +201,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     if is_outranked(&lock(world)) {
         return count_exempt("exempt: the transfer to a fitter voter is delayed");
     }
-    count_reached("probe: equally slow disks");
+    count_reached("check: equally slow disks");
     let before = newest(&lock(world));
     let voters_before = lock(world).oracle.voters().clone();
     let end = lock(world).now() + SLOW_WRITES_MILLIS_MAX;
@@ -253,7 +253,7 @@ fn keep_link_faulty(world: &mut World, parameters: &Parameters) {
     world.rng.shuffle(&mut members);
     let link_fault = parameters.faults.iter().find(|fault| matches!(fault, Fault::Link(_)));
     if let (Some(Fault::Link(fault)), [one, other, ..]) = (link_fault, &members[..]) {
-        count_reached("probe: leadership with a faulty link");
+        count_reached("check: leadership with a faulty link");
         world.note(format_args!("the link between {one} and {other} stays faulty: {fault:?}"));
         world.net.break_link(*one, *other, *fault);
     }
@@ -397,6 +397,6 @@ pub mod tests {
             run_until(world, LOAD_MILLIS + ELECTION_MILLIS_MAX).await;
         });
         assert_eq!(outcome.failure, None);
-        assert!(outcome.counts.contains_key("probe: a write under a stable leader"));
+        assert!(outcome.counts.contains_key("check: a write under a stable leader"));
     }
 }

@@ -226,7 +226,7 @@ fn check_limits(world: &World) -> Result<(), String> {
         Some(settings.filter_map(|setting| setting.cap).fold(largest, u64::min))
     };
     let (Some(quota), Some(history)) = (limit(QUOTA_BYTES), limit(HISTORY_BYTES)) else { return Ok(()) };
-    count_reached("probe: the limits in effect");
+    count_reached("check: the limits in effect");
     for process in running.iter().filter_map(|id| world.hosts[id].process.as_ref()) {
         if process.service.quota_bytes() != quota
             || process.view.state().loaded().ok().is_none_or(|state| state.needs_history_limit(history))

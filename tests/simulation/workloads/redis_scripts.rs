@@ -199,7 +199,7 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     if service.leadership() != before {
         return;
     }
-    count_reached("probe: a script gets its turn");
+    count_reached("check: a script gets its turn");
     if !is_done {
         lock(world).oracle.fail(format!("plain writers have starved a script for {} ms", 8 * commit_millis));
     }

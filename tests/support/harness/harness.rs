@@ -67,7 +67,7 @@ const PROCFILE_BLOCKS: [u16; 2] = [12_300, 22_300];
 /// Concurrent test processes lock separate blocks of ports, and no port is returned twice.
 pub fn free_port() -> u16 {
     static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
-    // A listener is no safe probe: a child process that is being spawned could keep it open.
+    // Listening is no safe check: a child process that is being spawned could keep it open.
     let is_free = |port: &u16| ["127.0.0.1", "::1"].iter().all(|host| TcpStream::connect((*host, *port)).is_err());
     let mut unused = UNUSED.lock().unwrap();
     loop {

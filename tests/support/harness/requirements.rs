@@ -80,12 +80,12 @@ pub fn require_mount_namespace() -> Option<Command> {
 
 /// Returns a command that runs its arguments with their own network, mounts and process tree.
 pub fn require_network_namespace() -> Option<Command> {
-    let probe = "sh -c 'mount -t tmpfs tmpfs /run && ip link add type bridge && ip link add type veth'";
-    require_namespaces("iproute2 and a network namespace", "--mount-proc --net --pid --kill-child", probe)
+    let check = "sh -c 'mount -t tmpfs tmpfs /run && ip link add type bridge && ip link add type veth'";
+    require_namespaces("iproute2 and a network namespace", "--mount-proc --net --pid --kill-child", check)
 }
 
-fn require_namespaces(what: &str, kinds: &str, probe: &str) -> Option<Command> {
-    let is_permitted = |flags: &String| succeeds(&format!("unshare {flags} {probe}"));
+fn require_namespaces(what: &str, kinds: &str, check: &str) -> Option<Command> {
+    let is_permitted = |flags: &String| succeeds(&format!("unshare {flags} {check}"));
     let flags = [format!("{kinds} --user --map-root-user"), kinds.to_owned()].into_iter().find(is_permitted);
     if !require(what, flags.is_some()) {
         return None;

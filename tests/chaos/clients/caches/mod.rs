@@ -34,11 +34,12 @@ const MESSAGES_MAX: usize = 100;
 /// How many bursts all copies must follow to their end without reconnecting.
 const BURSTS: u64 = 20;
 /// After this much silence, a cache compares its copy with the member's keys.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// A watch fails if its member has newer keys at this many probes in a row. Counting responses
-/// instead of seconds allows for a paused or slow member. They take about 3 s, so a lease tick
-/// (every 5 s) or an HTTP progress event (every 10 s) usually comes too late to hide the failure.
-const PROBES_MAX: usize = 30;
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(100);
+/// A watch fails if its member has newer keys at this many comparisons in a row. Counting
+/// responses instead of seconds allows for a paused or slow member. They take about 3 s, so a lease
+/// tick (every 5 s) or an HTTP progress event (every 10 s) usually comes too late to hide the
+/// failure.
+const COMPARISONS_MAX: usize = 30;
 
 /// Returns the names of the counters of each protocol's comparisons with the store.
 pub fn counters() -> [String; 2] {
@@ -190,10 +191,10 @@ impl<'a> Cache<'a> {
 
     /// Applies the next message to the copy. Fails if the member has newer keys, but sends nothing.
     async fn receive(&mut self, watch: &mut Watch) -> anyhow::Result<Received> {
-        let mut probes = 0;
+        let mut comparisons = 0;
         loop {
             let views = self.copy.views.len();
-            if let Ok(is_open) = timeout(PROBE_INTERVAL, watch.stream.apply_next(&mut self.copy)).await {
+            if let Ok(is_open) = timeout(COMPARISON_INTERVAL, watch.stream.apply_next(&mut self.copy)).await {
                 self.run.count(&counter(self.protocol), (self.copy.views.len() - views) as u64);
                 return Ok(if is_open.with_context(|| self.describe(watch))? {
                     Received::Message
@@ -206,9 +207,9 @@ impl<'a> Cache<'a> {
             if revision <= self.copy.revision || keys == self.copy.keys {
                 return Ok(Received::Nothing);
             }
-            probes += 1;
+            comparisons += 1;
             ensure!(
-                probes < PROBES_MAX,
+                comparisons < COMPARISONS_MAX,
                 "{} is silent, although the member has {keys:?} at revision {revision}",
                 self.describe(watch)
             );

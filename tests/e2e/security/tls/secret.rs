@@ -13,7 +13,7 @@ use super::{TlsCluster, give_secret, peer_urls, root, secret_file};
 use crate::harness::{Cluster, Node, command, raftkv, request, run, stdout_of, wait_for};
 use crate::requirements::require_program;
 
-/// Covers every exchange between members: discovery, streams, forwarding, probes, a join through
+/// Covers every exchange between members: discovery, streams, forwarding, pings, a join through
 /// the client port, and a snapshot.
 #[test]
 fn secured_cluster_replicates_and_grows() {
