@@ -142,7 +142,7 @@ impl<A: Send + 'static> Node<A> {
                 biased;
                 () = &mut stop_requested, if self.stop_by.is_none() => self.begin_stop(),
                 _ = ticks.tick() => self.tick()?,
-                // Fast ticks shorten the election timeout once the leader is known to be gone.
+                // Fast ticks shorten the election timeout once the leader seems to be gone.
                 _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.disk.hung.is_late() => {
                     self.election.fast_tick(&mut self.core);
                 }

@@ -10,8 +10,8 @@
 //! and then uses the local store.
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
-//! tests them. Front ends use the names at the crate root. The backup crate uses [`backup`],
-//! [`settings`] and [`moment`], which parses a point in the store's past. Both also use
+//! tests them. Front ends use the names at the crate root. The backup crate mainly uses
+//! [`backup`], [`settings`] and [`moment`], which parses a point in the store's past. Both also use
 //! [`verdict`], which judges the health of the cluster.
 
 #![warn(missing_docs, clippy::disallowed_types)]

@@ -25,7 +25,7 @@ pub(super) struct DiskWrites {
     /// The newest write that replaces written entries, by other entries or by a snapshot.
     ///
     /// `durable` does not advance until it can reach this number. Otherwise raft could count an
-    /// entry as durable that a write in flight is about to remove. `Core::persisted` has an example.
+    /// entry as durable that a write in flight is about to remove. See `Core::persisted`.
     pub replacing: u64,
     /// The write whose commit index covers the last applied membership change.
     pub membership: u64,

@@ -7,8 +7,8 @@
 //! - A `call` is a rare request with a response, in JSON. One carries an `integrity_report`.
 //!
 //! A new peer message is a variant of one of these. `Node::send` sends a `forward` message, and
-//! `handlers/messages.rs` receives both kinds. A member of the previous version drops a variant that
-//! it does not know, so the sender must tolerate that.
+//! `handlers/messages.rs` receives both kinds. A member of the previous version drops a variant
+//! that it does not know, so the sender must tolerate that.
 //!
 //! State that must accompany every raft message belongs in the transport's header instead, as in
 //! `ReportedHealth`. A new field there changes the versioned encoding of the peer protocol.

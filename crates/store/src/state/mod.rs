@@ -532,8 +532,8 @@ impl State {
         &self.backup_record
     }
 
-    /// Returns the revision of the last explicit compaction, or 0. A client requests one, and a
-    /// backup or a restore counts as one, because it discards the history.
+    /// Returns the revision of the last explicit compaction, or 0. Besides a client's request, this
+    /// includes a restore and the copy for a backup, which both discard the history.
     pub fn explicitly_compacted(&self) -> u64 {
         self.next_compaction.saturating_sub(1)
     }

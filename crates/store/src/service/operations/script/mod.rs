@@ -5,8 +5,8 @@
 //!
 //! - A *job* holds the scripts that one connection has submitted.
 //! - A *queue* holds the waiting jobs of one user in one lane.
-//! - A *lane* is fast or slow. A script starts in the fast lane. If it needs more time or memory, it
-//!   moves to the slow lane, and runs alone.
+//! - A *lane* is fast or slow. A script starts in the fast lane. If it needs more time or memory,
+//!   it moves to the slow lane, and runs alone.
 //! - A *batch* is the scripts that a queue runs and commits together. It may span several jobs.
 
 mod batch;
