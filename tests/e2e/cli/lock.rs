@@ -7,7 +7,7 @@ use raftkv_client::{Compare, Op, Txn};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, raftkv, request, stdout_of, wait_for};
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, raftkv, request, run, stdout_of, wait_for};
 use crate::machines::{shell_on, three_machines};
 use crate::requirements::require_program;
 use crate::shell::Shell;
@@ -84,6 +84,15 @@ fn job_keeps_its_lock_through_a_failover() {
     assert!(second.acquired().1 > token);
     assert_eq!(second.finish(0), Some(0));
     wait_queue(&cluster.nodes[follower], 0);
+}
+
+/// The outcome of the lease request is unknown, but that of the command is not.
+#[test]
+fn lock_without_response_says_command_did_not_run() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = silent.local_addr().unwrap().to_string();
+    let (code, _, stderr) = run(&["lock", "job", "--timeout=1s", "--endpoints", &endpoint, "--", "true"]);
+    assert!(code == Some(3) && stderr.contains("the command did not run"), "{code:?} {stderr}");
 }
 
 #[test]

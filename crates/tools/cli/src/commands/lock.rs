@@ -81,9 +81,9 @@ pub struct Lock {
 
 impl ClientCommand for Lock {
     async fn send(self, client: &Client, _: &mut Printer) -> Result<()> {
-        let lease = client.grant(self.ttl).await?;
+        let lease = client.grant(self.ttl).await.map_err(not_run)?;
         // Start renewing at once: the grant may have spent most of the TTL waiting for an election.
-        let mut lost = pin!(client.keep_alive(lease).await?);
+        let mut lost = pin!(client.keep_alive(lease).await.map_err(not_run)?);
         let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
         // Ctrl-Z would stop the renewals, but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
@@ -164,7 +164,7 @@ impl Lock {
                 Err(Error::Unknown(_) | Error::NotApplied(_)) if !left.is_zero() => sleep(RETRY_DELAY).await,
                 Err(error) => {
                     let advice = format!("; the lock needs readwrite on the prefix \"{}/\"", self.name);
-                    return Err(CommandError::advise_if_forbidden(error, &advice));
+                    return Err(CommandError::advise_if_forbidden(not_run(error), &advice));
                 }
             }
         }
@@ -237,6 +237,13 @@ impl Lock {
         }
         if code == 0 { Ok(()) } else { Err(CommandError::Reported(code)) }
     }
+}
+
+/// Replaces an unknown outcome before the command has started. The user needs the outcome of the
+/// command, and a lease that may be left behind expires together with its key.
+fn not_run(error: Error) -> Error {
+    let Error::Unknown(why) = error else { return error };
+    Error::NotApplied(format!("the command did not run; check `raftkv status`. The lock request failed: {why}").into())
 }
 
 /// Listens for the signals that this process passes on to the command.
