@@ -4,11 +4,15 @@ use std::borrow::Cow;
 
 use hyper::StatusCode;
 use hyper::header::HeaderName;
+use raftkv_json_types::Problem;
 use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection, Session};
 
 /// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
 const FIND_DOWN_MEMBERS: &str = "; try again, or run `raftkv status` to see whether a majority of the members is down";
+
+/// The media type of [`ApiError::problem`].
+pub const PROBLEM: &str = "application/problem+json";
 
 /// The header with [`ApiError::code`], for responses whose body is plain text.
 pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
@@ -216,20 +220,44 @@ impl ApiError {
         format!("{}\n", self.reason)
     }
 
+    /// Returns the body as an RFC 9457 problem. `writes` says whether the request could change
+    /// anything, and `is_idempotent` whether it has an `Idempotency-Key`.
+    pub fn problem(&self, writes: bool, is_idempotent: bool) -> String {
+        let status = self.status;
+        let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
+        let is_temporary = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
+        let is_safe_to_repeat = is_idempotent || !writes;
+        let outcome = if is_unknown { "unknown" } else { "not_applied" };
+        let problem = Problem {
+            code: self.code().to_owned(),
+            detail: self.reason.to_string(),
+            outcome: writes.then(|| outcome.to_owned()),
+            retryable: is_temporary || (is_unknown && is_safe_to_repeat),
+            status: status.as_u16(),
+            title: status.canonical_reason().unwrap_or_default().to_owned(),
+            r#type: "about:blank".to_owned(),
+        };
+        serde_json::to_string(&problem).expect("responses serialize to JSON") + "\n"
+    }
+
     /// Returns a complete HTTP/1 response, for a connection whose request is never parsed.
     pub fn raw(&self) -> String {
-        let line = self.line();
+        self.raw_with("text/plain; charset=utf-8", &self.line())
+    }
+
+    /// Like [`ApiError::raw`], with another body.
+    pub fn raw_with(&self, media_type: &str, body: &str) -> String {
         let mut raw = format!(
-            "HTTP/1.1 {}\r\nContent-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\n\
+            "HTTP/1.1 {}\r\nContent-Type: {media_type}\r\nX-Content-Type-Options: nosniff\r\n\
              Cache-Control: no-store\r\nConnection: close\r\nContent-Length: {}\r\nX-Error-Code: {}\r\n",
             self.status,
-            line.len(),
+            body.len(),
             self.code()
         );
         if self.retries {
             raw += "Retry-After: 1\r\n";
         }
-        raw + "\r\n" + &line
+        raw + "\r\n" + body
     }
 }
 

@@ -9,12 +9,11 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
-use raftkv_json_types::Problem;
 use raftkv_log::MemberId;
 use raftkv_memory_budget::Account;
 use raftkv_store::Header;
 
-use super::error::{ApiError, X_ERROR_CODE};
+use super::error::{ApiError, PROBLEM, X_ERROR_CODE};
 
 /// Memory for a chunk that waits for the client, besides its bytes.
 const CHUNK_OVERHEAD_BYTES: usize = 512;
@@ -84,7 +83,6 @@ pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
 pub const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub const BEARER_CHALLENGE: HeaderValue = HeaderValue::from_static(r#"Bearer realm="raftkv""#);
-const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// Ends a stream of server-sent events, and tells the client to reconnect in a second. A browser's
 /// `EventSource` gets this instead of 503, after which it would never try again.
@@ -193,25 +191,9 @@ impl ResponseBuilder {
         builder.content(rejection.status, kind, content)
     }
 
-    /// Returns an RFC 9457 problem. `writes` says whether the request could change anything, and
-    /// `is_idempotent` whether it has an `Idempotency-Key`.
+    /// Returns an error as JSON, see [`ApiError::problem`].
     pub fn problem(self, rejection: &ApiError, writes: bool, is_idempotent: bool) -> HttpResponse {
-        let status = rejection.status;
-        let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
-        let is_temporary = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
-        let is_safe_to_repeat = is_idempotent || !writes;
-        let outcome = if is_unknown { "unknown" } else { "not_applied" };
-        let problem = Problem {
-            code: rejection.code().to_owned(),
-            detail: rejection.reason.to_string(),
-            outcome: writes.then(|| outcome.to_owned()),
-            retryable: is_temporary || (is_unknown && is_safe_to_repeat),
-            status: status.as_u16(),
-            title: status.canonical_reason().unwrap_or_default().to_owned(),
-            r#type: "about:blank".to_owned(),
-        };
-        let json = serde_json::to_string(&problem).expect("responses serialize to JSON");
-        self.reject(rejection, PROBLEM, json + "\n")
+        self.reject(rejection, HeaderValue::from_static(PROBLEM), rejection.problem(writes, is_idempotent))
     }
 
     /// Adds a stream's estimated size, for progress bars.

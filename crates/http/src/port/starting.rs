@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::error::{ApiError, PROBLEM};
 use raftkv_front_end::http::response::RECONNECT;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::WireProtocol;
+use crate::rest::V1_PREFIX;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A gRPC client gives up on a connection attempt after this time.
@@ -49,9 +50,9 @@ impl Protocol for Starting {
                     "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: text/event-stream; charset=utf-8\r\n\r\n";
                 connection.finish([head, RECONNECT].concat().as_bytes()).await;
             }
-            _ => {
-                let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, WAITING).retry();
-                connection.finish(error.raw().as_bytes()).await;
+            request => {
+                let response = unavailable(request.ok().and_then(Result::ok).unwrap_or_default());
+                connection.finish(response.as_bytes()).await;
             }
         }
     }
@@ -63,5 +64,17 @@ impl Protocol for Starting {
     /// Only HTTP/1 gets a response here, so a TLS client that offers both versions gets HTTP/1.
     fn prefers_http1(&self) -> bool {
         true
+    }
+}
+
+/// Returns the 503 for the first bytes of a request, in the error format of its path.
+fn unavailable(request: &[u8]) -> String {
+    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, WAITING).retry();
+    match String::from_utf8_lossy(request).split_once(' ') {
+        Some((method, target)) if target.starts_with(V1_PREFIX) => {
+            let writes = !matches!(method, "GET" | "HEAD");
+            error.raw_with(PROBLEM, &error.problem(writes, false))
+        }
+        _ => error.raw(),
     }
 }

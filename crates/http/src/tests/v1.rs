@@ -458,6 +458,18 @@ async fn watch_on_starting_member_is_told_to_reconnect() {
     watcher.read_until("retry: 1000\n\n").await;
 }
 
+#[tokio::test]
+async fn write_on_starting_member_gets_a_json_error() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut client = Client { stream, read: Vec::new() };
+    client.send(request_with("PUT", "kv/a", "", "1")).await;
+    tokio::spawn(port::serve_while_starting(vec![listener], Default::default(), CancellationToken::new()));
+    let response = client.receive().await;
+    assert_eq!((response.status, response.header("content-type")), (503, Some("application/problem+json")));
+    assert!(response.text().contains(r#""outcome":"not_applied","retryable":true"#), "{}", response.text());
+}
+
 /// Progress must not include the revision that a watcher is waiting for. A later start revision is
 /// rejected, because it can only come from before the cluster was re-created.
 #[tokio::test]
