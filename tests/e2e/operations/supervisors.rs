@@ -49,6 +49,17 @@ fn health_passes_while_a_quorum_remains() {
     assert!(code == Some(1) && stdout.contains("not ready"), "{code:?} {stdout}");
 }
 
+/// The kernel accepts the connections for a frozen process.
+#[test]
+fn health_reports_frozen_members_within_seconds() {
+    let frozen = [(); 4].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let endpoints = Vec::from_iter(frozen.iter().map(|member| member.local_addr().unwrap().to_string())).join(",");
+    let began = std::time::Instant::now();
+    let (code, stdout, _) = run(&["health", "--endpoints", &endpoints]);
+    assert_eq!((code, stdout.matches("timed out").count()), (Some(1), 4), "{stdout}");
+    assert!(began.elapsed().as_secs() < 10, "{:?}", began.elapsed());
+}
+
 #[test]
 fn man_writes_a_page_for_each_command() {
     let directory = TempDir::new().unwrap();

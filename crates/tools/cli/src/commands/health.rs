@@ -1,23 +1,39 @@
 //! `raftkv health`.
 
+use std::time::Duration;
+
 use clap::Args;
+use futures_util::future::join_all;
 use raftkv_client::Client;
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 
+/// A running member responds within 1 s, even if it is not ready.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+
 /// Check that each endpoint is ready to serve requests
 ///
 /// Exits with 1 unless /readyz succeeds on all endpoints. Unlike `status`, it ignores other
-/// members while a quorum remains, so it suits the health check of a container.
+/// members while a quorum remains, so it suits the health check of a container. Without --timeout, it
+/// waits only 3s.
 #[derive(Debug, Args)]
-pub struct Health {}
+pub struct Health {
+    #[arg(skip)]
+    has_set_timeout: bool,
+}
 
 impl ClientCommand for Health {
+    fn honor_timeout(&mut self) {
+        self.has_set_timeout = true;
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let client = if self.has_set_timeout { client.clone() } else { client.clone().timeout(TIMEOUT_DEFAULT) };
+        let outcomes = join_all((0..client.endpoints().len()).map(|index| client.ready(index))).await;
         let mut problems = Vec::new();
-        for (index, endpoint) in client.endpoints().iter().enumerate() {
-            let error = client.ready(index).await.err().map(|error| CommandError::from(error).to_string());
+        for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
+            let error = outcome.err().map(|error| CommandError::from(error).to_string());
             let row = json!({ "endpoint": endpoint, "ready": error.is_none(), "error": error });
             let plain = format!("{endpoint}\t{}", error.as_deref().unwrap_or("ready"));
             out.row(&row, &["endpoint", "ready", "error"], &plain)?;
