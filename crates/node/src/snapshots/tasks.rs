@@ -36,7 +36,7 @@ pub enum Finished {
     Purged(Result<(), wal::Error>),
     /// Snapshots that never came into use were deleted, such as one that raft ignored.
     Removed(Result<(), wal::Error>),
-    /// A rewrite has deleted the older snapshots. The flag tells whether the old segments are gone.
+    /// A rewrite has deleted the older snapshots. The flag tells whether the other old files are gone.
     Rewritten(Result<bool, wal::Error>),
 }
 
@@ -146,9 +146,15 @@ impl SnapshotTasks {
     pub fn finish_rewrite(&mut self, index: u64, has_retired_files: oneshot::Receiver<bool>) {
         let files = self.files.clone();
         self.running.spawn(async move {
-            let purged = blocking::run(move || files.purge(1, index)).await;
+            let purge = move || {
+                // A stalled transfer may hold an old state. If it ends before this check, the purge
+                // deletes its snapshot.
+                let has_incoming = files.has_incoming()?;
+                files.purge(1, index).map(|()| has_incoming)
+            };
+            let purged = blocking::run(purge).await;
             let is_wal_new = has_retired_files.await == Ok(false);
-            Finished::Rewritten(purged.map(|()| is_wal_new))
+            Finished::Rewritten(purged.map(|has_incoming| is_wal_new && !has_incoming))
         });
     }
 

@@ -223,6 +223,22 @@ async fn rewrite_keeps_entries_for_a_reachable_follower() {
     }
 }
 
+/// A deposed leader began to send its state before the deletion.
+#[tokio::test]
+async fn rewrite_is_incomplete_during_a_transfer() {
+    let Snapshotter { mut tasks, .. } = new_snapshotter(1, 30, 0);
+    let mut transfer = Some(tasks.files.receive().unwrap());
+    for expected in [false, true] {
+        let (wal, has_retired_files) = tokio::sync::oneshot::channel();
+        wal.send(false).unwrap();
+        tasks.finish_rewrite(30, has_retired_files);
+        assert!(
+            matches!(tasks.next().await, Some(Ok(Finished::Rewritten(Ok(is_complete)))) if is_complete == expected)
+        );
+        drop(transfer.take());
+    }
+}
+
 #[test]
 fn received_snapshot_must_match_its_message() {
     let received = Received { meta: Box::new(meta_at(5)), size_bytes: 0, data: Box::new(io::empty()) };

@@ -34,6 +34,8 @@ use crate::identity::SNAPSHOT_DIR;
 const SUFFIX: &str = ".snap";
 /// The suffix of a file that is being written or received.
 const UNFINISHED: &str = ".new";
+/// The whole suffix of a file that is being received.
+const INCOMING: &str = ".incoming.new";
 
 /// The snapshot directory. Clones share it.
 #[derive(Clone)]
@@ -83,7 +85,7 @@ impl Snapshots {
         write_data: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
     ) -> Result<u64, Error> {
         meta.check().map_err(|why| Error::SnapshotData(io::Error::other(why)))?;
-        let mut unfinished = Unfinished::create(self)?;
+        let mut unfinished = Unfinished::create(self, UNFINISHED)?;
         let salt = self.disk.random().map_err(Error::Random)?;
         let mut writer = SnapshotWriter::begin(&mut unfinished.file, meta, salt)?;
         let result = write_data(&mut writer);
@@ -126,7 +128,12 @@ impl Snapshots {
 
     /// Starts to receive a snapshot from another member.
     pub fn receive(&self) -> Result<Incoming, Error> {
-        Ok(Incoming { unfinished: Unfinished::create(self)?, failed: false })
+        Ok(Incoming { unfinished: Unfinished::create(self, INCOMING)?, failed: false })
+    }
+
+    /// Returns whether the directory has a part of a snapshot from another member.
+    pub fn has_incoming(&self) -> Result<bool, Error> {
+        Ok(self.disk.list(&self.dir)?.iter().any(|name| name.ends_with(INCOMING)))
     }
 
     /// Opens a snapshot for restoring. Truncation is detected only when the reader reaches the end.
@@ -281,9 +288,9 @@ struct Unfinished {
 }
 
 impl Unfinished {
-    fn create(snapshots: &Snapshots) -> Result<Self, Error> {
+    fn create(snapshots: &Snapshots, suffix: &str) -> Result<Self, Error> {
         let number = snapshots.next_number.fetch_add(1, Ordering::Relaxed);
-        let path = snapshots.dir.join(format!("{number}{UNFINISHED}"));
+        let path = snapshots.dir.join(format!("{number}{suffix}"));
         let file = SyncedAppender::new(snapshots.disk.create(&path)?);
         Ok(Unfinished { snapshots: snapshots.clone(), path, file, published: false })
     }

@@ -15,8 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const STATE_REMAINS: &str =
     "it still has older stored results, or changes that wait for the backup archive; check `raftkv status`, and retry";
-const FILES_REMAIN: &str =
-    "it lacks the disk space to replace its files, or a follower still needs them; check `raftkv status`, and retry";
+const FILES_REMAIN: &str = "it lacks the disk space to replace its files, a follower still needs them, or it is receiving a snapshot; check \
+     `raftkv status`, and retry";
 
 impl Session<'_> {
     /// Replaces this member's files as far as it can, if the caller has the role `root`. Returns
