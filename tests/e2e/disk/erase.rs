@@ -89,10 +89,14 @@ fn erase_command_fails_while_anything_remains() {
     cluster.nodes[2].kill();
 
     let endpoint = cluster.nodes[0].endpoint();
+    wait_for("the verdict", || {
+        run(&["status", "--endpoints", &endpoint]).1.contains("MemberUnreachable").then_some(())
+    });
     let erase = || run(&["compact", "0s", "--erase", "--endpoints", &endpoint]);
     let (code, _, stderr) = erase();
     assert_eq!(code, Some(1), "{stderr}");
     assert!(!stderr.contains("member 1 is not erased") && stderr.contains("member 3 is not erased"), "{stderr}");
+    assert!(stderr.lines().next().unwrap().contains("may make the erasure fail: member 3"), "{stderr}");
     assert!(stderr.contains(&format!("delete {}", set_aside.display())), "{stderr}");
     assert!(holders(&cluster.nodes[0]).is_empty() && holders(&cluster.nodes[1]).is_empty());
 

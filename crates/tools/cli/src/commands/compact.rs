@@ -48,12 +48,16 @@ impl ClientCommand for Compact {
 
 /// Erases the files of one member after the other, including any member that joins meanwhile.
 async fn erase_all(client: &Client) -> Result<()> {
+    // A member reports a failure only after a minute, and cannot see its cause at another member.
+    for problem in client.verdict().await?.problems {
+        warn(format_args!("the cluster has a problem, which may make the erasure fail: {}", problem.cause));
+    }
     let mut visited = Vec::new();
     let mut failures = Vec::new();
     while let Some(member) = client.members().await?.into_iter().find(|member| !visited.contains(&member.id)) {
         let id = member.id;
         visited.push(id);
-        warn(format_args!("erasing the files of member {id}"));
+        warn(format_args!("erasing the files of member {id}, which can take a minute"));
         let remaining = erase(client, &member).await.unwrap_or_else(|error| vec![error.to_string()]);
         failures.extend(remaining.iter().map(|why| format!("member {id} is not erased: {why}")));
     }
