@@ -77,6 +77,11 @@ impl<A> Requests<A> {
         }
     }
 
+    /// Whether a write was rejected as busy within the last request timeout.
+    pub fn sheds_writes(&self, now: Tick) -> bool {
+        self.proposals.shed_at.is_some_and(|tick| now - tick <= self.timeout_ticks)
+    }
+
     /// Whether a write has timed out recently, and none has succeeded since.
     pub fn are_writes_timing_out(&self, now: Tick) -> bool {
         self.proposals.timed_out_at.is_some_and(|tick| now - tick <= FAILURE_WINDOW_TIMEOUTS * self.timeout_ticks)

@@ -55,8 +55,10 @@ pub async fn run(api: Arc<Api>) {
     }
 }
 
-/// Describes the slowest parts of the members that have sent these reports, if any part is slow.
+/// Describes the overload and the slowest parts of the members that have sent these reports, if any.
 pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> {
+    let shedding = reports.iter().filter(|(_, report)| report.sheds_writes);
+    let mut notes = Vec::from_iter(shedding.map(|(id, _)| format!("member {id} is rejecting excess writes")));
     let evidence = DelayEvidence {
         id: api.service.id(),
         leader: api.service.leadership().leader,
@@ -66,7 +68,8 @@ pub fn describe_slow_parts(api: &Api, reports: HealthReports) -> Option<String> 
         threshold: api.metrics.requests.slow.threshold,
     };
     let causes = evidence.slowest_parts();
-    (!causes.parts().is_empty()).then(|| causes.to_string())
+    notes.extend((!causes.parts().is_empty()).then(|| causes.to_string()));
+    (!notes.is_empty()).then(|| notes.join("; "))
 }
 
 /// Decides when to log a line.

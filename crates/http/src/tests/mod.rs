@@ -290,7 +290,7 @@ impl Node {
 fn health_report() -> raftkv_log::health::HealthReport {
     let report = serde_json::json!({
         "version": "0.3.0", "role": "follower", "term": 1, "leader": 0, "applied": 1, "health": "full_disk",
-        "writes_fail": false, "connection_errors": {}, "problems": [],
+        "writes_fail": false, "sheds_writes": true, "connection_errors": {}, "problems": [],
     });
     serde_json::from_value(report).unwrap()
 }

@@ -470,6 +470,14 @@ async fn write_on_starting_member_gets_a_json_error() {
     assert!(response.text().contains(r#""outcome":"not_applied","retryable":true"#), "{}", response.text());
 }
 
+#[tokio::test]
+async fn verdict_names_a_member_that_rejects_writes() {
+    let server = Server::start().await;
+    let response = server.client().await.v1("GET", "verdict", "", "").await;
+    let verdict = response.text();
+    assert!(verdict.contains(r#""slow_parts":"member 1 is rejecting excess writes""#), "{verdict}");
+}
+
 /// Progress must not include the revision that a watcher is waiting for. A later start revision is
 /// rejected, because it can only come from before the cluster was re-created.
 #[tokio::test]

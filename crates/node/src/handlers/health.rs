@@ -49,6 +49,7 @@ impl<A: Send + 'static> Node<A> {
                 || self.service.hung.hangs()
                 || self.requests.are_writes_timing_out(self.now)
                 || self.requests.backlog.is_overdue(&self.core),
+            sheds_writes: self.requests.sheds_writes(self.now),
             lags: self.network.lags(&self.core, &self.members, self.now),
             connection_errors: self.network.connection_errors(),
             problems: self.service.advisor.problems(self.symptoms()),

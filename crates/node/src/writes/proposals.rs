@@ -76,6 +76,8 @@ pub struct Proposals<A> {
     pub timed_out_at: Option<Tick>,
     /// The tick at which a write was first rejected as busy, unless one has succeeded since.
     shedding_since: Option<Tick>,
+    /// The last tick at which a write was rejected as busy.
+    pub shed_at: Option<Tick>,
     /// After a failed attempt, no write of this member is proposed before this tick.
     not_before: Tick,
     clock: Arc<Clock>,
@@ -112,6 +114,7 @@ impl<A> Proposals<A> {
             leader_hangs: false,
             timed_out_at: None,
             shedding_since: None,
+            shed_at: None,
             not_before: Tick::START,
             clock,
             metrics,
@@ -488,6 +491,7 @@ impl<A> Proposals<A> {
 
     /// Rejecting the excess is normal. It counts as a timeout once no write has succeeded for that long.
     fn note_shed(&mut self, now: Tick) {
+        self.shed_at = Some(now);
         if now - *self.shedding_since.get_or_insert(now) >= ticks(self.limits.request_timeout, self.limits.tick) {
             self.timed_out_at = Some(now);
         }

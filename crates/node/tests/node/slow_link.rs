@@ -97,6 +97,7 @@ async fn overloaded_leader_accepts_a_transfer() {
     node.others.state().slow.extend([(2, 0), (3, 0)]);
     assert_eq!(write().await, Err(Failure::Unknown));
     assert_eq!(write().await, Err(Failure::Rejected(Rejection::Busy)));
+    assert!(internal::health_reports(&node.handle).await.unwrap()[&MemberId(1)].sheds_writes);
 
     // The transfer begins, but a fake peer never campaigns.
     assert_eq!(node.handle.reconfigure(ClusterChange::Lead(MemberId(2))).await, Err(ChangeFailure::Unknown));

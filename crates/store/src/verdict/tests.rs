@@ -31,6 +31,7 @@ fn follower(leader: u64) -> HealthReport {
         applied: 9,
         health: Healthy,
         writes_fail: false,
+        sheds_writes: false,
         lags: None,
         connection_errors: Default::default(),
         problems: Vec::new(),

@@ -34,6 +34,10 @@ pub struct HealthReport {
     pub health: MemberHealth,
     /// Whether its clients' writes fail for another reason, which `problems` names.
     pub writes_fail: bool,
+    /// Whether it has rejected a write as busy within the last request timeout. Version 0.5 does not
+    /// report this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sheds_writes: bool,
     /// The health of all members, if this one leads.
     pub lags: Option<Lags>,
     /// Why it receives no messages from a peer, by the peer's ID.

@@ -80,7 +80,7 @@ pub struct Verdict {
     pub problems: Vec<ClusterProblem>,
     /// All members, by ID.
     pub members: Vec<MemberVerdict>,
-    /// The disks, links and processes that were slow in the last 12 seconds. Absent if none was.
+    /// The recently slow disks, links and processes, and the members that reject excess writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slow_parts: Option<String>,
 }
