@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use raft::eraftpb::HardState;
+use raftkv_channels::{Payload, RequestId};
+use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{BOOTSTRAP, MemberId};
 use raftkv_wal as wal;
 use raftkv_wal::testing::{ManualWriter, MemoryDisk};
@@ -25,6 +28,29 @@ pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
     })
 }
 
+/// Returns member 1 as the leader of a new cluster, whose members all have its log.
+pub fn new_leader(voters: &[u64]) -> Core {
+    let mut core = new_core(voters, &[]);
+    core.campaign();
+    settle(&mut core, voters);
+    assert!(core.is_leader());
+    core
+}
+
+/// Appends a write to the leader's log, without storing or sending it. Returns its index.
+pub fn append_write(core: &mut Core) -> u64 {
+    let request = RequestId { node: MemberId(1), boot: 1, counter: core.last_index() };
+    core.propose(Payload::pack(Default::default(), &[(request, Bytes::from_static(b"x"))])).unwrap();
+    core.last_index()
+}
+
+/// Appends a write that the leader and these followers store. Returns its index.
+pub fn replicate_write(core: &mut Core, followers: &[u64]) -> u64 {
+    let index = append_write(core);
+    settle(core, followers);
+    index
+}
+
 /// Runs iterations until nothing is left to do. These members agree to everything.
 pub fn settle(core: &mut Core, others: &[u64]) {
     loop {
@@ -45,4 +71,23 @@ pub fn new_log(segment_bytes: u64, reserve_bytes: u64) -> (DurableLog, ManualWri
     let (sender, events) = mpsc::unbounded_channel();
     let (writer, disk) = ManualWriter::new(wal, move |event| sender.send(event).unwrap());
     (DurableLog::new(writer, events, reserve_bytes), disk)
+}
+
+/// Returns the status of an open connection, about which nothing is measured yet.
+pub fn peer_status(id: u64) -> PeerStatus {
+    PeerStatus {
+        id: MemberId(id),
+        urls: Vec::new(),
+        stream_in: true,
+        stream_out: true,
+        round_trip_seconds: None,
+        round_trip_count: 0,
+        clock_drift_seconds: None,
+        queued_messages: 0,
+        queued_bytes: 0,
+        snapshot: None,
+        last_error: None,
+        is_rejected: false,
+        secrets: Vec::new(),
+    }
 }

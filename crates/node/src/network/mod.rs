@@ -153,6 +153,7 @@ pub fn clock_skew(peers: &[PeerStatus]) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::peer_status;
 
     #[test]
     fn clock_is_skewed_if_most_peers_disagree() {
@@ -164,19 +165,9 @@ mod tests {
             (&[2.0, 2.0], 4.0, None),
         ] {
             let peer = |drift: &f64| PeerStatus {
-                id: MemberId(2),
-                urls: Vec::new(),
-                stream_in: true,
-                stream_out: true,
                 round_trip_seconds: Some(round_trip),
-                round_trip_count: 1,
                 clock_drift_seconds: Some(*drift),
-                queued_messages: 0,
-                queued_bytes: 0,
-                snapshot: None,
-                last_error: None,
-                is_rejected: false,
-                secrets: Vec::new(),
+                ..peer_status(2)
             };
             assert_eq!(clock_skew(&Vec::from_iter(drifts.iter().map(peer))), expected, "{drifts:?}");
         }

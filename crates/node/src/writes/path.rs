@@ -112,14 +112,101 @@ fn last_of_quorum(core: &Core) -> Option<(MemberId, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use raft::eraftpb::{Message, MessageType};
+
     use super::*;
+    use crate::fixtures::{append_write, new_core, new_leader, peer_status, replicate_write};
+
+    const DISK: LateDisk = LateDisk { fixed_millis: 100, bytes_per_second: 1_000_000 };
+
+    /// Returns the paths to members 2 and later, which have these round trips.
+    fn paths(round_trip_seconds: &[f64]) -> Paths {
+        let connection =
+            |(id, seconds): (u64, &f64)| PeerStatus { round_trip_seconds: Some(*seconds), ..peer_status(id) };
+        let mut paths = Paths::default();
+        paths.tick(&Vec::from_iter((2..).zip(round_trip_seconds).map(connection)), Duration::from_secs(1));
+        paths
+    }
+
+    #[test]
+    fn round_trip_is_at_most_the_election_timeout() {
+        let paths = paths(&[0.25, 7.0]);
+        assert_eq!([2, 3, 4].map(|id| paths.to_peer(MemberId(id)).round_trip.as_millis()), [250, 1000, 0]);
+    }
+
+    #[test]
+    fn path_ends_at_the_follower_that_completes_a_quorum() {
+        let mut core = new_leader(&[1, 2, 3, 4, 5]);
+        replicate_write(&mut core, &[2, 4, 5]);
+        let committed = replicate_write(&mut core, &[4, 5]);
+        replicate_write(&mut core, &[5]);
+        let (path, arrived) = paths(&[0.125, 0.25, 0.5, 0.75]).to_quorum(&core, None);
+        assert_eq!((path.round_trip.as_millis(), arrived), (500, committed));
+    }
+
+    #[test]
+    fn write_arrives_at_a_late_disk_before_its_fsync() {
+        let mut core = new_leader(&[1]);
+        let last = append_write(&mut core);
+        for (disk, expected) in [(None, last - 1), (Some(DISK), last)] {
+            let (path, arrived) = Paths::default().to_quorum(&core, disk);
+            assert_eq!((path.late_disks, arrived), ([disk, None], expected));
+        }
+    }
+
+    #[test]
+    fn receipt_counts_until_the_follower_has_more() {
+        let mut core = new_leader(&[1, 2]);
+        let mut paths = Paths::default();
+        let measure = |paths: &Paths, core: &Core| {
+            let (path, arrived) = paths.to_quorum(core, None);
+            (path.late_disks[1], arrived)
+        };
+        let index = replicate_write(&mut core, &[]);
+        assert_eq!(measure(&paths, &core), (None, index - 1));
+        paths.on_receipt(MemberId(2), Receipt { index, disk: DISK });
+        assert_eq!(measure(&paths, &core), (Some(DISK), index));
+        replicate_write(&mut core, &[2]);
+        assert_eq!(measure(&paths, &core), (None, index + 1), "its disk has recovered");
+    }
+
+    #[test]
+    fn each_leader_gets_a_receipt_once() {
+        let core = new_core(&[1, 2, 3], &[]);
+        let mut paths = Paths::default();
+        let receipt = Receipt { index: core.last_index(), disk: DISK };
+        assert_eq!(paths.next_receipt(&core, None), None, "a fast disk needs none");
+        for _ in 0..2 {
+            assert_eq!([(); 2].map(|()| paths.next_receipt(&core, Some(DISK))), [Some(receipt), None]);
+            paths.leader_changed();
+        }
+    }
+
+    #[test]
+    fn path_reports_a_follower_that_is_catching_up() {
+        let mut core = new_leader(&[1, 2, 3]);
+        let mut paths = Paths::default();
+        let mut is_catching_up = |core: &Core| {
+            paths.sample_followers(core);
+            paths.to_quorum(core, None).0.is_follower_catching_up
+        };
+        let missed = [(); 3].map(|()| replicate_write(&mut core, &[2]));
+        assert!(!is_catching_up(&core));
+
+        let mut acknowledgement =
+            Message { from: 3, to: 1, term: core.status().term, index: missed[0], ..Message::default() };
+        acknowledgement.set_msg_type(MessageType::MsgAppendResponse);
+        core.step(acknowledgement);
+        assert!(is_catching_up(&core));
+        assert!(!is_catching_up(&core), "it has stalled");
+    }
 
     #[test]
     fn only_a_lagging_follower_with_progress_catches_up() {
         let sample = |commit, matched| Sample { commit, matched: [(MemberId(2), matched)].into() };
         let catches_up = |before, now| sample(200, now).has_follower_catching_up(&sample(100, before));
-        assert!(catches_up(10, 90));
-        assert!(!catches_up(90, 190), "it is less than a sample behind");
-        assert!(!catches_up(10, 30), "its own link or disk is much slower");
+        assert!(catches_up(48, 99));
+        assert!(!catches_up(10, 100), "it is no more than a sample behind");
+        assert!(!catches_up(49, 99), "its own link or disk is much slower");
     }
 }

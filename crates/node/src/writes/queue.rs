@@ -166,3 +166,75 @@ impl<A> Queue<A> {
         self.forwarded.remove(position).inspect(|batch| self.forwarded_bytes -= batch.bytes())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Returns a batch of writes with these sizes. The counter of each request ID is its size.
+    fn batch(from: u64, sizes: &[usize]) -> ForwardedBatch {
+        let request = |bytes: usize| RequestId { node: MemberId(from), boot: 1, counter: bytes as u64 };
+        let writes = sizes.iter().map(|&bytes| (request(bytes), vec![0; bytes].into())).collect();
+        ForwardedBatch::new(MemberId(from), 1, writes, Tick(5))
+    }
+
+    fn own_write(bytes: usize, deadline: Tick) -> OwnWrite<()> {
+        OwnWrite { command: vec![0; bytes].into(), reply: oneshot::channel().0, deadline }
+    }
+
+    #[test]
+    fn last_write_that_is_taken_may_exceed_the_room() {
+        for (room, taken_bytes) in [(0, 0), (1, 10), (10, 10), (11, 30), (1000, 70)] {
+            assert_eq!(size_of_writes(&batch(2, &[10, 20, 40]).take(room)), taken_bytes, "room for {room} bytes");
+        }
+    }
+
+    #[test]
+    fn rest_of_a_batch_stays_ahead_of_later_ones() {
+        let mut queue = Queue::<()>::default();
+        queue.push_forwarded(batch(2, &[10, 20]));
+        queue.push_forwarded(batch(2, &[40]));
+        let mut first = queue.pop_forwarded(|_| true).unwrap();
+        assert_eq!(queue.forwarded_bytes(), 40);
+        first.take(10);
+        queue.return_forwarded(first);
+        assert_eq!(queue.forwarded_bytes(), 60);
+        assert_eq!(queue.pop_forwarded(|_| true).unwrap().bytes(), 20);
+        assert!(!queue.is_empty() && queue.pop_forwarded(|_| true).is_some() && queue.is_empty());
+    }
+
+    #[test]
+    fn response_lists_only_the_rejected_writes() {
+        let mut batch = batch(2, &[10, 20, 30, 40]);
+        let taken = batch.take(30);
+        batch.reject_if(Rejection::Busy, |command| command.len() == 40);
+        batch.reject_taken(taken[1].0, Rejection::NoLeader);
+        let rejected = Vec::from_iter(batch.rejected().into_iter().map(|(request, why)| (request.counter, why)));
+        assert_eq!((rejected, batch.bytes()), (vec![(20, Rejection::NoLeader), (40, Rejection::Busy)], 30));
+    }
+
+    /// Member 2 leads. Member 3 has forwarded more than the others, and earlier.
+    #[test]
+    fn members_with_waiting_writes_take_turns() {
+        let mut queue = Queue::default();
+        let turns = |queue: &mut Queue<()>, own_id| [(); 4].map(|()| MemberId::or_zero(queue.next_turn(own_id)));
+        assert_eq!(turns(&mut queue, Some(MemberId(2))), [0; 4]);
+        for from in [3, 3, 3, 1] {
+            queue.push_forwarded(batch(from, &[10]));
+        }
+        queue.push_own(own_write(10, Tick(5)));
+        assert_eq!(turns(&mut queue, Some(MemberId(2))), [1, 2, 3, 1]);
+        assert_eq!(turns(&mut queue, None), [3, 1, 3, 1], "the leader's own writes must wait");
+    }
+
+    #[test]
+    fn own_writes_leave_at_their_deadlines() {
+        let mut queue = Queue::default();
+        queue.push_own(own_write(10, Tick(5)));
+        queue.push_own(own_write(20, Tick(6)));
+        while queue.pop_own(Tick(5)).is_some() {}
+        assert_eq!((queue.own_len(), queue.own_bytes()), (1, 20));
+    }
+}

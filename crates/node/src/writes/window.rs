@@ -247,3 +247,6 @@ impl Window {
         });
     }
 }
+
+#[cfg(test)]
+mod tests;
