@@ -194,3 +194,116 @@ impl DiskLog {
         self.batches.back().map_or(0, |last| last.end_bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn entries(first: u64, last: u64) -> Vec<Entry> {
+        (first..=last)
+            .map(|index| Entry { index, term: if index <= 130 { 1 } else { 2 }, ..Entry::default() })
+            .collect()
+    }
+
+    fn hash_through(index: u64) -> u64 {
+        entries(101, index).iter().fold(0, extend_hash)
+    }
+
+    /// Returns the entries from 101 to 140, in batches of 10 entries and 1 MiB. The last batch has
+    /// a new term.
+    fn disk_log() -> DiskLog {
+        let mut log = DiskLog::new(LogPosition { term: 1, index: 100 });
+        for batch in entries(101, 140).chunks(10) {
+            let Entry { term, index, .. } = batch[9];
+            log.push(LogPosition { term, index }, MIB, hash_through(index - 10), hash_through(index));
+        }
+        log
+    }
+
+    fn fetch(log: &mut DiskLog, index: u64) {
+        let batch = log.batch_to_fetch(index).unwrap();
+        log.insert(batch, Fetched::new(batch, entries(batch.first, batch.last.index)));
+    }
+
+    #[test]
+    fn fetch_joins_2_mib_of_one_term() {
+        let log = disk_log();
+        let range = |index| log.batch_to_fetch(index).map(|batch| (batch.first, batch.last.index));
+        assert_eq!(
+            [100, 105, 115, 125, 135, 141].map(range),
+            [None, Some((101, 120)), Some((111, 130)), Some((121, 130)), Some((131, 140)), None]
+        );
+    }
+
+    #[test]
+    fn entries_are_available_while_a_follower_needs_them() {
+        let mut log = disk_log();
+        assert_eq!(log.entries(115), Err(StorageError::LogTemporarilyUnavailable));
+        assert_eq!([110, 111, 114].map(|index| log.hash(index)), [Some(hash_through(110)), None, None]);
+
+        fetch(&mut log, 115);
+        log.retain(&[105, 130]);
+        assert_eq!(log.entries(115).unwrap(), entries(115, 130));
+        for index in 110..=130 {
+            assert_eq!(log.hash(index), Some(hash_through(index)), "entry {index}");
+        }
+
+        log.retain(&[105, 131]);
+        assert_eq!(log.entries(115), Err(StorageError::LogTemporarilyUnavailable));
+    }
+
+    /// A hung read may still succeed after the leader has given up on it.
+    #[test]
+    fn other_entries_in_the_wal_count_as_compacted() {
+        let mut log = disk_log();
+        let batch = log.batch_to_fetch(135).unwrap();
+        let mut other = entries(131, 140);
+        other[4].data = vec![7].into();
+        log.insert(batch, Fetched::new(batch, other));
+        assert_eq!(log.entries(135), Err(StorageError::Compacted));
+        fetch(&mut log, 135);
+        assert_eq!(log.entries(135).unwrap(), entries(135, 140));
+    }
+
+    /// At startup, the hashes are known only once the snapshot is loaded.
+    #[test]
+    fn fetch_succeeds_after_a_shift_of_the_hashes() {
+        let mut log = disk_log();
+        let unshifted = log.batch_to_fetch(115).unwrap();
+        log.shift_hashes(7);
+        fetch(&mut log, 115);
+        assert_eq!(log.hash(114), Some(hash_through(114).wrapping_add(7)));
+        assert!(!log.has(unshifted));
+    }
+
+    #[test]
+    fn trim_keeps_what_fits_and_what_a_follower_needs() {
+        for (index, bytes_max, start) in [(140, 2 * MIB, 120), (140, 2 * MIB - 1, 130), (119, 0, 110), (120, 0, 120)] {
+            let mut log = disk_log();
+            log.trim(index, bytes_max);
+            assert_eq!(log.start().index, start, "up to entry {index}, {bytes_max} bytes");
+        }
+    }
+
+    #[test]
+    fn fetch_is_obsolete_once_its_first_entry_is_gone() {
+        let mut log = DiskLog::new(LogPosition { term: 1, index: 100 });
+        for index in [101, 102] {
+            log.push(LogPosition { term: 1, index }, 100, hash_through(index - 1), hash_through(index));
+        }
+        let batch = log.batch_to_fetch(101).unwrap();
+        assert!(log.has(batch));
+        log.compact(101);
+        assert!(!log.has(batch));
+    }
+
+    /// Flow control limits the bytes in flight with this estimate.
+    #[test]
+    fn bytes_after_an_entry_count_a_part_of_its_batch() {
+        let log = disk_log();
+        let halves = |index| log.bytes_after(index) as f64 / (MIB / 2) as f64;
+        assert_eq!([50, 100, 105, 110, 125, 140].map(halves), [8.0, 8.0, 7.0, 6.0, 3.0, 0.0]);
+    }
+}

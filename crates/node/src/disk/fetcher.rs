@@ -99,3 +99,81 @@ fn give_up(batch: Batch, error: &str, core: &mut Core) {
     );
     core.on_fetched(batch, None);
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raftkv_cluster::MemberId;
+    use raftkv_wal::testing::MemoryDisk;
+    use raftkv_wal::{Options, Wal};
+
+    use super::*;
+    use crate::fixtures::{new_leader, replicate_write, settle};
+
+    /// Returns a fetcher whose WAL is empty, so that each read fails.
+    fn new_fetcher() -> Fetcher {
+        blocking::in_place();
+        let options = Options { dir: "/data/wal".into(), segment_bytes: 8 << 10 };
+        let (wal, _) = Wal::create(Arc::new(MemoryDisk::new()), &options, &[], 1, Arc::default()).unwrap();
+        Fetcher::new(wal.reader())
+    }
+
+    /// Returns a leader without entries in memory, and the entries that members 4 and 5 need next.
+    fn leader_with_lagging_followers() -> (Core, [u64; 2]) {
+        let mut core = new_leader(&[1, 2, 3, 4, 5]);
+        let needed = [replicate_write(&mut core, &[2, 3, 5]), replicate_write(&mut core, &[2, 3])];
+        core.report_unreachable(MemberId(4));
+        core.report_unreachable(MemberId(5));
+        core.shrink(core.last_index(), 0);
+        (core, needed)
+    }
+
+    #[tokio::test]
+    async fn lagging_followers_take_turns() {
+        let (mut core, needed) = leader_with_lagging_followers();
+        let mut fetcher = new_fetcher();
+        let mut read = Vec::new();
+        for _ in 0..4 {
+            fetcher.fetch_missing(&mut core, Tick(0));
+            read.push(fetcher.done().await.unwrap().batch.first);
+        }
+        assert_eq!(read[..2], read[2..]);
+        read[..2].sort();
+        assert_eq!(read[..2], needed);
+    }
+
+    #[tokio::test]
+    async fn leader_reads_once_for_a_follower_that_is_up() {
+        let mut core = new_leader(&[1, 2, 3]);
+        let mut fetcher = new_fetcher();
+        core.report_unreachable(MemberId(3));
+        let needed = replicate_write(&mut core, &[2]);
+        core.shrink(needed, 0);
+        fetcher.fetch_missing(&mut core, Tick(0));
+        assert!(fetcher.done().await.is_none(), "member 3 has not responded to its probe");
+
+        core.send_heartbeats();
+        settle(&mut core, &[2, 3]);
+        fetcher.fetch_missing(&mut core, Tick(0));
+        let outcome = fetcher.done().await.unwrap();
+        assert_eq!(outcome.batch.first, needed);
+        outcome.deliver(&mut core);
+        fetcher.fetch_missing(&mut core, Tick(0));
+        assert!(fetcher.done().await.is_none(), "the batch is fetched");
+    }
+
+    #[tokio::test]
+    async fn failed_read_of_compacted_entries_is_no_damage() {
+        for is_compacted in [false, true] {
+            let (mut core, _) = leader_with_lagging_followers();
+            let mut fetcher = new_fetcher();
+            fetcher.fetch_missing(&mut core, Tick(0));
+            if is_compacted {
+                core.compact(core.last_index());
+            }
+            let is_intact = fetcher.done().await.unwrap().deliver(&mut core);
+            assert_eq!(is_intact, is_compacted);
+        }
+    }
+}

@@ -331,4 +331,18 @@ mod tests {
             assert_eq!(policy.tail_bytes(), memory_mib * MIB);
         }
     }
+
+    /// With a state of 100 MiB, the disk has two snapshots, 200 MiB of log and a tail of 8 MiB.
+    #[test]
+    fn disk_holds_two_snapshots_and_the_log_between() {
+        let peak_mib = |state_mib| SnapshotPolicy::default().disk_bytes_max(state_mib * MIB, 16 * MIB) / MIB;
+        assert_eq!([0, 10, 100].map(peak_mib), [64 + 8 + 48, 20 + 64 + 8 + 48, 200 + 200 + 8 + 48]);
+    }
+
+    #[test]
+    fn snapshot_has_the_size_of_state_and_history() {
+        let usage = Usage { state_bytes: 300.into(), history_bytes: 20.into(), ..Usage::default() };
+        assert_eq!((retention(MIB).file_bytes(), retention(MIB).snapshot_bytes(&usage)), (MIB, 320));
+        assert_eq!(retention(MIB).snapshot_bytes(&Usage::default()), MIB, "the state machine reports no size");
+    }
 }
