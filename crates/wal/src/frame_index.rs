@@ -57,3 +57,45 @@ impl FrameIndex {
         first_needed(to).saturating_sub(first_needed(from))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the index of three segments, each with five frames of 100 bytes and two entries. The
+    /// segments begin with the entries 10, 20 and 30.
+    fn frame_index() -> FrameIndex {
+        let mut frames = FrameIndex::default();
+        for first_index in (10..40).step_by(2) {
+            frames.push(IndexedFrame {
+                first_index,
+                segment: first_index / 10,
+                position: 1000 + first_index % 10 * 50,
+            });
+        }
+        frames
+    }
+
+    #[test]
+    fn search_begins_less_than_300_bytes_before_an_entry() {
+        let frames = frame_index();
+        let start = |index| frames.find(index).map(|frame| (frame.segment, frame.position));
+        assert_eq!(
+            [9, 10, 15, 16, 19, 20].map(start),
+            [None, Some((1, 1000)), Some((1, 1000)), Some((1, 1300)), Some((1, 1300)), Some((2, 1000))]
+        );
+    }
+
+    #[test]
+    fn segment_is_obsolete_once_its_last_entry_is() {
+        let frames = frame_index();
+        assert_eq!([18, 19, 28, 29].map(|to| frames.segments_between(9, to)), [0, 1, 1, 2]);
+    }
+
+    #[test]
+    fn removed_segments_leave_the_index() {
+        let mut frames = frame_index();
+        frames.remove_through(2);
+        assert_eq!([29, 30].map(|index| frames.find(index).is_some()), [false, true]);
+    }
+}
