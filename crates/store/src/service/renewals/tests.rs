@@ -192,13 +192,7 @@ fn stall_of_the_leader_counts_for_6_seconds() {
 
 #[test]
 fn long_ttl_is_not_renewed_while_it_closes() {
-    let mut state = State::bootstrapped(1);
-    let mut open = OpenLeases::default();
-    for (lease, pause_millis) in [(6, 0), (LEASE, 500), (8, 1000)] {
-        state.apply_after(pause_millis, Command::Grant { lease, ttl_millis: 100_000 });
-        state.apply_one(Command::OpenLeases { leases: vec![lease] });
-        open.update(&state, state.log_time());
-    }
+    let (state, mut open) = opened_in_turn(100_000, &[(6, 0), (LEASE, 500), (8, 1000)]);
     for millis in (0..=28_600).step_by(100) {
         open.update(&state, state.log_time().after(millis));
         open.note_request();
@@ -214,6 +208,81 @@ fn long_ttl_is_not_renewed_while_it_closes() {
     }
     let Due::Closings(retried) = open.next_due(&state) else { panic!("the store has not closed them") };
     assert_eq!(retried[0].deadline, closings[0].deadline.after(44_000));
+}
+
+/// Opens leases with one TTL, each after a pause. Returns the state and the leader's memory.
+fn opened_in_turn(ttl_millis: u64, leases_and_pauses: &[(u64, u64)]) -> (State, OpenLeases) {
+    let mut state = State::bootstrapped(1);
+    let mut open = OpenLeases::default();
+    for &(lease, pause_millis) in leases_and_pauses {
+        state.apply_after(pause_millis, Command::Grant { lease, ttl_millis });
+        state.apply_one(Command::OpenLeases { leases: vec![lease] });
+        open.update(&state, state.log_time());
+    }
+    (state, open)
+}
+
+/// Lets the leader serve other clients until this long after the last entry. Returns its next step.
+fn due_after(millis: u64, state: &State, open: &mut OpenLeases) -> Due {
+    for millis in (0..millis).step_by(1000).chain([millis]) {
+        open.update(state, state.log_time().after(millis));
+        open.note_request();
+    }
+    open.next_due(state)
+}
+
+fn closed_leases(due: Due) -> Vec<u64> {
+    let Due::Closings(closings) = due else { panic!("{due:?}") };
+    closings.iter().map(|closing| closing.lease).collect()
+}
+
+#[test]
+fn leader_wakes_up_just_after_a_deadline() {
+    let (state, mut open) = opened();
+    assert_eq!(due_after(9000, &state, &mut open), Due::Later(Duration::from_millis(1001)));
+}
+
+#[test]
+fn lease_can_be_renewed_while_an_older_one_closes() {
+    let (state, mut open) = opened_in_turn(10_000, &[(6, 0), (LEASE, 1)]);
+    assert_eq!(closed_leases(due_after(10_000, &state, &mut open)), [6]);
+    assert_eq!(open.renew(&state, LEASE), Some(10_000), "it is in its last millisecond");
+}
+
+/// Lease 7 would be idle for 30 s in less than a second, and lease 8 in exactly one.
+#[test]
+fn only_nearly_idle_leases_are_closed_early() {
+    let (state, mut open) = opened_in_turn(29_500, &[(6, 0), (7, 500), (8, 1)]);
+    assert_eq!(closed_leases(due_after(29_000, &state, &mut open)), [6, 7]);
+}
+
+#[test]
+fn revoked_lease_is_not_closed() {
+    let (mut state, mut open) = opened_in_turn(10_000, &[(6, 0), (7, 0), (8, 0)]);
+    state.apply_one(Command::Revoke { lease: 7 });
+    assert_eq!(closed_leases(due_after(10_001, &state, &mut open)), [6, 8]);
+}
+
+/// The node passes each committed entry only once, with the next renewal.
+#[test]
+fn unapplied_revocation_forbids_all_later_renewals() {
+    let (state, _) = opened();
+    let revocation = payload(1, Timestamp::default(), &Command::Revoke { lease: LEASE }.into());
+    let mut unapplied = Unapplied::default();
+    unapplied.extend(&[(state.applied() + 1, revocation)], state.applied());
+    unapplied.extend(&[], state.applied());
+    assert!(unapplied.may_forbid_renewal(&state, Identity::ANONYMOUS, LEASE));
+}
+
+/// The store applies the entry just after the leader has looked at it. The store then decides.
+#[test]
+fn revocation_counts_only_until_it_is_applied() {
+    let (mut state, _) = opened();
+    let revocation = payload(1, Timestamp::default(), &Command::Revoke { lease: LEASE }.into());
+    let mut unapplied = Unapplied::default();
+    unapplied.extend(&[(state.applied() + 1, revocation)], state.applied());
+    state.apply_one(Command::Revoke { lease: LEASE });
+    assert!(!unapplied.may_forbid_renewal(&state, Identity::ANONYMOUS, LEASE));
 }
 
 #[test]
