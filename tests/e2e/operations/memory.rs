@@ -33,7 +33,7 @@ fn full_store_stays_within_256_mib() {
     cluster.must_agree();
 
     // The follower misses a whole new store, for which the deletion makes room without a
-    // compaction.
+    // compaction. The leader keeps at most 56 MiB of log for a store and a history of 80 MiB.
     assert_eq!(cluster.nodes[follower].stop(), Some(0));
     assert_eq!(send("DELETE", "/v1/kv?all=true", "").status, 200);
     assert_eq!(fill(&cluster), keys);

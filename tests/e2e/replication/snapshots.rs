@@ -201,10 +201,10 @@ fn returning_member_needs_no_snapshot() {
     assert!(!log.contains("snapshot installed"), "{log}");
 }
 
-/// The leader's snapshots are corrupt when a follower needs one. The leader takes a new snapshot
-/// and sends it.
+/// The leader's snapshot files are corrupt when a follower needs a snapshot. The leader sends the
+/// state from its memory.
 #[test]
-fn leader_replaces_corrupt_snapshot() {
+fn follower_catches_up_despite_corrupt_snapshots() {
     let mut cluster = Cluster::with_flags(2, SMALL);
     cluster.nodes[0].start();
     cluster.nodes[1].start();
@@ -224,7 +224,9 @@ fn leader_replaces_corrupt_snapshot() {
         flip_bit(&mut bytes);
         fs::write(&file, bytes).unwrap();
     }
+    let installed = cluster.nodes[lagging].log().matches("snapshot installed").count();
     cluster.nodes[lagging].start();
+    cluster.nodes[lagging].wait_logged("snapshot installed", installed + 1);
     cluster.nodes[lagging].wait_ready();
     cluster.must_agree();
     cluster.must_hold(&acknowledged);
@@ -236,8 +238,9 @@ fn new_member_joins_after_compaction() {
     let mut cluster = Cluster::with_flags(1, SMALL);
     cluster.start_all();
     let mut acknowledged = BTreeMap::new();
-    fill(&cluster, 0, "before", 300, &mut acknowledged);
+    fill_until_compacted(&mut cluster, 0, "before", &mut acknowledged);
     let second = cluster.add_member(0, 2);
+    cluster.nodes[second].wait_logged("snapshot installed", 1);
     fill(&cluster, second, "after", 100, &mut acknowledged);
     cluster.must_agree();
     cluster.must_hold(&acknowledged);

@@ -33,6 +33,7 @@ fn secured_cluster_replicates_and_grows() {
     give_secret(&mut cluster.nodes[new], &secret, &[&join, &advertise]);
     cluster.nodes[new].start();
     root.wait_ready(&cluster.nodes[new]);
+    cluster.nodes[new].wait_logged("snapshot installed", 1);
     assert!(root.get(&cluster.nodes[new], "key-2") == large);
 
     let first = &cluster.nodes[0];
