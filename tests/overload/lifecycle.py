@@ -102,11 +102,9 @@ class Lifecycle:
             received_bytes = 0
             follower.shut_down(step.outage.value)
 
-        # This exceeds the log's share of the leader's memory.
-        missed_bytes = (self.memory_bytes + 256 * MIB) // 16 + 12 * MIB
         if step.outage == Outage.SUSPENSION:
-            missed_bytes += IN_FLIGHT_BYTES
-        self.dataset.grow_log(missed_bytes)
+            self.dataset.grow_log(IN_FLIGHT_BYTES)
+        self.compact_log()
         with self.dataset.overwriting(keys) as writer:
             index = self.leader.metric(APPLIED)
             if step.outage == Outage.SUSPENSION:
@@ -118,6 +116,21 @@ class Lifecycle:
         self.wait_until_caught_up(follower)
         if follower.metric(RECEIVED) - received_bytes < len(keys) * keys.value_bytes:
             raise Failed("the follower caught up without a snapshot")
+
+    def compact_log(self):
+        """Writes until the leader has dropped all entries so far, from its memory and its WAL."""
+        self.dataset.grow_log(LOG_STEP_BYTES)
+        index = self.leader.metric(APPLIED)
+
+        def is_done():
+            return self.status()["snapshot"]["log_from"] > index
+
+        # That needs a snapshot, which is due after a log of up to twice the memory.
+        for _ in range(4 * self.memory_bytes // LOG_STEP_BYTES):
+            self.dataset.grow_log(LOG_STEP_BYTES)
+            if is_done():
+                return
+        wait_for(is_done, "a compaction of the log")
 
     def wait_until_caught_up(self, follower):
         index = self.leader.metric(APPLIED)
