@@ -33,7 +33,7 @@ impl Unapplied {
     /// Adds the changes of committed entries, and forgets those up to the index `applied`.
     pub fn extend(&mut self, entries: &[(u64, Payload)], applied: u64) {
         while self.0.pop_front_if(|(index, _)| *index <= applied).is_some() {}
-        for (index, payload) in entries.iter().filter(|(index, _)| *index > applied) {
+        for (index, payload) in entries {
             for (_, encoded) in payload.iter() {
                 match Envelope::decode(encoded) {
                     Ok(envelope) => envelope.commands.iter().for_each(|command| self.add(*index, command)),
