@@ -1,4 +1,5 @@
-//! Checks the admission of writes on narrow links, distant quorums, and narrow or late disks.
+//! Checks the admission of writes on narrow links, distant quorums, and narrow or high-latency
+//! disks.
 //!
 //! Unlike the other simulations, these have the sizes of production. For the table of the grid, run
 //! `long_overload_grid_works_at_capacity` with `--ignored --nocapture`.

@@ -1,9 +1,9 @@
 //! Measures the disk: how long appends take, and how much of that depends on their size.
 //!
 //! An fsync of 100 kB takes 600 ms both on a *narrow* disk, which has little bandwidth, and on a
-//! *late* one, such as a distant volume. Only the late disk could take more at no cost. Two fsyncs
-//! of different sizes tell them apart. If 300 kB take 610 ms, then 595 ms are *fixed latency*. If
-//! they take 1,800 ms, there is none.
+//! *high-latency* one, such as a distant volume. Only the latter could write more in the same time.
+//! Two fsyncs of different sizes tell them apart. If 300 kB take 610 ms, then 595 ms are *fixed
+//! latency*. If they take 1,800 ms, there is none.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftkv_transport::DiskLatency;
 use tokio::time::Instant;
 
-use crate::formats::forward::LateDisk;
+use crate::formats::forward::HighLatencyDisk;
 
 /// Times that differ by less count as equal.
 pub const JITTER: Duration = Duration::from_millis(25);
@@ -40,7 +40,7 @@ pub struct DiskMeter {
     /// enough samples.
     pub latency: Option<DiskLatency>,
     /// Set while the fixed latency is at least [`JITTER`].
-    pub late: Option<LateDisk>,
+    pub high_latency: Option<HighLatencyDisk>,
 }
 
 struct QueuedAppend {
@@ -104,10 +104,11 @@ impl DiskMeter {
         let mut bytes_per_second = rate(if fsync.bytes <= PAGE_BYTES { fsync.duration } else { transfer });
         if transfer < JITTER {
             // The disk could have written more in this time.
-            bytes_per_second = bytes_per_second.max(self.late.map_or(0, |disk| disk.bytes_per_second));
+            bytes_per_second = bytes_per_second.max(self.high_latency.map_or(0, |disk| disk.bytes_per_second));
         }
         let fixed_millis = self.fixed_latency.as_millis() as u64;
-        self.late = (self.fixed_latency >= JITTER).then_some(LateDisk { fixed_millis, bytes_per_second });
+        self.high_latency =
+            (self.fixed_latency >= JITTER).then_some(HighLatencyDisk { fixed_millis, bytes_per_second });
     }
 
     fn add_sample(&mut self, latency: Duration) {
@@ -192,11 +193,11 @@ mod tests {
             advance(Duration::from_millis(*millis)).await;
             meter.on_persisted(number);
         }
-        meter.late.map(|disk| (disk.fixed_millis, disk.bytes_per_second))
+        meter.high_latency.map(|disk| (disk.fixed_millis, disk.bytes_per_second))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn two_sizes_tell_a_late_disk_from_a_narrow_one() {
+    async fn two_sizes_tell_latency_from_bandwidth() {
         assert_eq!(measure(&[(100_000, 600), (300_000, 610)]).await, Some((595, 12_000_000)));
         assert_eq!(measure(&[(100_000, 600), (300_000, 1800)]).await, None);
         assert_eq!(measure(&[(300_000, 900), (100_000, 700)]).await, Some((600, 1_000_000)), "it is both");

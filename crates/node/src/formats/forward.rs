@@ -50,7 +50,7 @@ pub enum Forward {
     LeaderResponse { number: u64, term: u64, body: Option<Bytes> },
     /// Says that the sender's current write has exceeded an election timeout. Each tick repeats it.
     LateDisk,
-    /// Says how much of the log has arrived, before a late disk has stored it.
+    /// Says how much of the log has arrived, before a high-latency disk has stored it.
     Receipt(Receipt),
 }
 
@@ -58,12 +58,12 @@ pub enum Forward {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receipt {
     pub index: u64,
-    pub disk: LateDisk,
+    pub disk: HighLatencyDisk,
 }
 
 /// The speed of a disk whose fsync is slow at any size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LateDisk {
+pub struct HighLatencyDisk {
     pub fixed_millis: u64,
     /// A lower bound on the bandwidth.
     pub bytes_per_second: u64,
@@ -128,7 +128,7 @@ impl Forward {
             }
             LATE_DISK => Some(Forward::LateDisk),
             RECEIPT => {
-                let disk = LateDisk { fixed_millis: message.commit, bytes_per_second: message.reject_hint };
+                let disk = HighLatencyDisk { fixed_millis: message.commit, bytes_per_second: message.reject_hint };
                 Some(Forward::Receipt(Receipt { index: number, disk }))
             }
             _ => None,
@@ -214,7 +214,10 @@ mod tests {
             ),
             (Forward::LateDisk, Message { log_term: 3, index: 0, ..base.clone() }),
             (
-                Forward::Receipt(Receipt { index: 7, disk: LateDisk { fixed_millis: 600, bytes_per_second: 9000 } }),
+                Forward::Receipt(Receipt {
+                    index: 7,
+                    disk: HighLatencyDisk { fixed_millis: 600, bytes_per_second: 9000 },
+                }),
                 Message { log_term: 4, commit: 600, reject_hint: 9000, ..base.clone() },
             ),
         ] {

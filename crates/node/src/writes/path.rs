@@ -1,8 +1,9 @@
 //! Finds the latency of the path on which a write travels, and how far the log has come on it.
 //!
 //! A follower acknowledges entries after its fsync. If that is slow, the acknowledgement says
-//! little about the link. So a follower with a late disk also sends a *receipt* as soon as entries
-//! arrive, with the measurements of that disk. Members with fast disks send no extra message.
+//! little about the link. So a follower with a high-latency disk also sends a *receipt* as soon as
+//! entries arrive, with the measurements of that disk. Members with fast disks send no extra
+//! message.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use raftkv_cluster::{MemberId, quorum};
 
 use super::window::Path;
 use crate::core::Core;
-use crate::formats::forward::{LateDisk, Receipt};
+use crate::formats::forward::{HighLatencyDisk, Receipt};
 
 /// What this member knows about the links to its peers, and about their disks.
 #[derive(Default)]
@@ -68,7 +69,7 @@ impl Paths {
     }
 
     /// Returns the receipt that this follower must send, if the leader does not have it yet.
-    pub fn next_receipt(&mut self, core: &Core, disk: Option<LateDisk>) -> Option<Receipt> {
+    pub fn next_receipt(&mut self, core: &Core, disk: Option<HighLatencyDisk>) -> Option<Receipt> {
         let receipt = Receipt { index: core.last_index(), disk: disk? };
         (self.sent_receipt.replace(receipt) != Some(receipt)).then_some(receipt)
     }
@@ -86,15 +87,16 @@ impl Paths {
     ///
     /// Only the follower that completes the quorum is measured. A slower one shrinks the window only
     /// while it is catching up.
-    pub fn to_quorum(&self, core: &Core, own_disk: Option<LateDisk>) -> (Path, u64) {
+    pub fn to_quorum(&self, core: &Core, own_disk: Option<HighLatencyDisk>) -> (Path, u64) {
         let own_index = if own_disk.is_some() { core.last_index() } else { core.durable_index() };
         let Some((id, matched)) = last_of_quorum(core) else {
-            return (Path { late_disks: [own_disk, None], ..Path::default() }, own_index);
+            return (Path { high_latency_disks: [own_disk, None], ..Path::default() }, own_index);
         };
         // A follower whose disk has recovered acknowledges entries beyond its last receipt.
         let receipt = self.receipts.get(&id).filter(|receipt| receipt.index >= matched);
-        let late_disks = [own_disk, receipt.map(|receipt| receipt.disk)];
-        let path = Path { late_disks, is_follower_catching_up: self.is_follower_catching_up, ..self.to_peer(id) };
+        let high_latency_disks = [own_disk, receipt.map(|receipt| receipt.disk)];
+        let path =
+            Path { high_latency_disks, is_follower_catching_up: self.is_follower_catching_up, ..self.to_peer(id) };
         (path, own_index.min(receipt.map_or(matched, |receipt| receipt.index)))
     }
 }
@@ -117,7 +119,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{append_write, new_core, new_leader, peer_status, replicate_write};
 
-    const DISK: LateDisk = LateDisk { fixed_millis: 100, bytes_per_second: 1_000_000 };
+    const DISK: HighLatencyDisk = HighLatencyDisk { fixed_millis: 100, bytes_per_second: 1_000_000 };
 
     /// Returns the paths to members 2 and later, which have these round trips.
     fn paths(round_trip_seconds: &[f64]) -> Paths {
@@ -145,12 +147,12 @@ mod tests {
     }
 
     #[test]
-    fn write_arrives_at_a_late_disk_before_its_fsync() {
+    fn receipt_reports_a_write_before_its_fsync() {
         let mut core = new_leader(&[1]);
         let last = append_write(&mut core);
         for (disk, expected) in [(None, last - 1), (Some(DISK), last)] {
             let (path, arrived) = Paths::default().to_quorum(&core, disk);
-            assert_eq!((path.late_disks, arrived), ([disk, None], expected));
+            assert_eq!((path.high_latency_disks, arrived), ([disk, None], expected));
         }
     }
 
@@ -160,7 +162,7 @@ mod tests {
         let mut paths = Paths::default();
         let measure = |paths: &Paths, core: &Core| {
             let (path, arrived) = paths.to_quorum(core, None);
-            (path.late_disks[1], arrived)
+            (path.high_latency_disks[1], arrived)
         };
         let index = replicate_write(&mut core, &[]);
         assert_eq!(measure(&paths, &core), (None, index - 1));

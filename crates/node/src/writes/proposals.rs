@@ -215,7 +215,7 @@ impl<A> Proposals<A> {
 
     /// Tells the window how far its batches have come, or the leader how far its log has.
     fn measure(&mut self, log: &Log<'_>, leader: MemberId) {
-        let own_disk = log.wal.meter.late;
+        let own_disk = log.wal.meter.high_latency;
         if leader != self.id {
             self.window.set_path(self.paths.to_peer(leader));
             if let Some(receipt) = self.paths.next_receipt(log.core, own_disk) {

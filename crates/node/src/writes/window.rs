@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::Rules;
 use crate::disk::latency::JITTER;
-use crate::formats::forward::LateDisk;
+use crate::formats::forward::HighLatencyDisk;
 
 /// How long a full window delays a write, unless the request timeout is below ten times that.
 const QUEUE_DELAY: Duration = Duration::from_millis(500);
@@ -72,9 +72,9 @@ impl Class {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Path {
     pub round_trip: Duration,
-    /// The late disks that must store the write: the leader's, and a follower's. Acknowledgements
-    /// come too late to measure these, so they measure themselves.
-    pub late_disks: [Option<LateDisk>; 2],
+    /// The high-latency disks that must store the write: the leader's, and a follower's.
+    /// Acknowledgements come too late to measure these, so they measure themselves.
+    pub high_latency_disks: [Option<HighLatencyDisk>; 2],
     /// A follower that shares a full link with the quorum cannot catch up. So the queue shrinks to a
     /// quarter, and the link is sometimes free for that follower.
     pub is_follower_catching_up: bool,
@@ -143,8 +143,9 @@ impl Window {
     }
 
     pub fn set_path(&mut self, path: Path) {
-        // The arrivals at a late disk have measured only the link.
-        if self.path.late_disks.iter().zip(path.late_disks).any(|(old, new)| old.is_some() && new.is_none()) {
+        // The arrivals at a high-latency disk have measured only the link.
+        let mut disks = self.path.high_latency_disks.iter().zip(path.high_latency_disks);
+        if disks.any(|(old, new)| old.is_some() && new.is_none()) {
             self.bytes_per_second = self.bandwidth();
         }
         self.path = path;
@@ -160,13 +161,13 @@ impl Window {
 
     /// Returns the bytes per second of the narrowest part of the path.
     fn bandwidth(&self) -> f64 {
-        let disks = self.path.late_disks.iter().flatten().map(|disk| disk.bytes_per_second as f64);
+        let disks = self.path.high_latency_disks.iter().flatten().map(|disk| disk.bytes_per_second as f64);
         disks.fold(self.bytes_per_second, f64::min)
     }
 
     /// Returns the time that a write should take while the window is full.
     pub fn target_latency(&self) -> Duration {
-        let fsync_millis = self.path.late_disks.iter().flatten().map(|disk| disk.fixed_millis).max();
+        let fsync_millis = self.path.high_latency_disks.iter().flatten().map(|disk| disk.fixed_millis).max();
         self.path.round_trip + 2 * Duration::from_millis(fsync_millis.unwrap_or(0)) + self.queue_delay
     }
 

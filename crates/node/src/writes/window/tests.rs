@@ -129,11 +129,11 @@ async fn only_an_idle_window_forgets_the_bandwidth() {
 
 /// The link carries 4 MB/s. An fsync takes 100 ms on the leader, and 300 ms on the follower.
 #[tokio::test(start_paused = true)]
-async fn late_disks_lengthen_and_narrow_the_path() {
+async fn high_latency_disks_lengthen_and_narrow_the_path() {
     let path = |bytes_per_second| {
-        let leader = LateDisk { fixed_millis: 100, bytes_per_second };
-        let follower = LateDisk { fixed_millis: 300, bytes_per_second: 2_000_000 };
-        Path { late_disks: [Some(leader), Some(follower)], ..Path::default() }
+        let leader = HighLatencyDisk { fixed_millis: 100, bytes_per_second };
+        let follower = HighLatencyDisk { fixed_millis: 300, bytes_per_second: 2_000_000 };
+        Path { high_latency_disks: [Some(leader), Some(follower)], ..Path::default() }
     };
     let mut window = new_window();
     window.set_path(path(1_000_000));
