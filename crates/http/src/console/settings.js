@@ -18,7 +18,7 @@ export function settings({ status, members }) {
         {},
         capped_by && h('div', {}, `Capped by the memory of ${nameOf(capped_by)}`),
         disagreement && h('div', {}, h('span.badge.warning', {}, 'voters disagree'), ' ', values.join(', ')),
-        waits_for && !outdated && h('div', {}, `Unknown for ${list(waits_for.map(nameOf))}`),
+        waits_for && h('div', {}, `Unknown for ${list(waits_for.map(nameOf))}`),
       ),
     );
   };
@@ -26,7 +26,7 @@ export function settings({ status, members }) {
     'section.card.settings',
     {},
     h('h2', {}, 'Shared settings'),
-    outdated && notice('warning', `The upgrade is waiting for ${list(outdated)}. Until then, these are this member's values.`),
+    outdated && notice('warning', `The upgrade is waiting for ${list(outdated)}.`),
     table('table.wraps', ['Flag', 'In effect', 'Notes'], (status.settings ?? []).map(row)),
   );
 }

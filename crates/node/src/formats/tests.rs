@@ -1,4 +1,4 @@
-//! Checks that members still understand and send the JSON of version 0.3, which 0.4 sends too.
+//! Checks that members still understand and send the JSON of version 0.3, which 0.5 sends too.
 
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, LeaderPriority, Rejection};
 use raftkv_cluster::discovery::Report;

@@ -63,7 +63,6 @@ pub struct ClusterView {
     /// Index of the last committed entry.
     pub commit: u64,
     /// The last entry of its log, committed or not.
-    #[serde(default)]
     pub last: LogPosition,
     /// The newest command format in use.
     pub command_format: u32,

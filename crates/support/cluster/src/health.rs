@@ -44,7 +44,7 @@ pub struct HealthReport {
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
     /// The problems that it has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
-    /// Its recent delays. `None` if it does not measure them, as in version 0.4.
+    /// Its recent delays. A member of 0.5 reports none until it has measured them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delays: Option<Delays>,
 }

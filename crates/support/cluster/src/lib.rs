@@ -385,11 +385,9 @@ pub struct Process {
 
 impl Process {
     /// Whether this announcement should replace `other` in the log: it is from a later start with
-    /// the same data directory, or it adds the settings that the log omits during an upgrade.
+    /// the same data directory.
     pub fn supersedes(&self, other: &Process) -> bool {
-        let has_more_settings = self.profile.settings.len() > other.profile.settings.len();
-        let is_newer = self.boot > other.boot || (self.boot == other.boot && has_more_settings);
-        self.directory_id == other.directory_id && is_newer
+        self.directory_id == other.directory_id && self.boot > other.boot
     }
 }
 

@@ -140,7 +140,6 @@ pub struct Requirements {
     /// The size of the state that the member must be able to hold.
     pub state_bytes: u64,
     /// The size of the history.
-    #[serde(default)]
     pub history_bytes: u64,
     /// The settings in effect, which a lower cap would reduce.
     pub values: BTreeMap<String, u64>,

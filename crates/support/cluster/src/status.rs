@@ -218,7 +218,7 @@ pub struct Lag {
     /// Whether the leader is sending it a snapshot.
     pub is_receiving_snapshot: bool,
     /// Whether a [stuck](MemberHealth::Stuck) member is catching up. It is `None` for the first
-    /// three election timeouts, and under a leader of version 0.4.
+    /// three election timeouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trend: Option<Trend>,
 }

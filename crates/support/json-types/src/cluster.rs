@@ -108,8 +108,6 @@ pub struct MemberVerdict {
     pub is_impaired: bool,
     /// The healthy followers to which this healthy follower has no connection.
     #[serde(default)]
-    // Version 0.3 lacks this field, so generated clients must not require it until 0.6.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "Vec::is_empty"))]
     pub unreachable_followers: Vec<MemberId>,
     /// Its role.
     pub role: Option<RaftRole>,

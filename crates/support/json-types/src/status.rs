@@ -23,7 +23,7 @@ pub struct Status {
     /// The oldest revision that can be read.
     pub compacted: u64,
     /// The age of that revision in milliseconds, which is how far back the history goes. It is
-    /// absent before 0.5, and while the member loads a snapshot.
+    /// absent while the member loads a snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub history_ms: Option<u64>,
     /// The number of keys.
