@@ -100,6 +100,9 @@ pub struct Settings {
     /// durable before the transport starts: peers use it to drop delayed messages from an earlier
     /// process, and to tell two processes on copies of one directory apart.
     pub process: Process,
+    /// A peer with a lower command format is rejected. Versions 0.3 to 0.5 all speak version 7 of
+    /// the protocol, so only this number tells them apart.
+    pub peer_format_min: u32,
     /// The cluster ID, if already known.
     pub cluster_id: Option<ClusterId>,
     /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.

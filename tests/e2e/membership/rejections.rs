@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use raftkv_test_support::segments::flip_in_text;
 
-use crate::harness::{Cluster, Node, free_port, raftkv, request, wait_for};
+use crate::harness::{Cluster, Node, agent, free_port, raftkv, request, wait_for};
 
 fn run(args: &[&str]) -> Output {
     raftkv(args).env("RUST_LOG", "off").output().unwrap()
@@ -40,6 +40,28 @@ fn port_in_use_is_named_in_error() {
     let error = rejection(&start(free_port(), peer), 1);
     assert!(error.contains(&format!("127.0.0.1:{peer}")), "{error}");
     assert!(!dir.join("identity").exists(), "a failed start leaves no identity behind");
+}
+
+#[test]
+fn peer_of_0_4_is_rejected_with_advice() {
+    let cluster = Cluster::start(2);
+    let node = &cluster.nodes[0];
+    let status = node.status().unwrap();
+    let response = agent()
+        .get(format!("{}/raft/stream/message", node.url()))
+        .header("host", "raft")
+        .header("x-raft-version", "7")
+        .header("x-raft-from", "2")
+        .header("x-raft-to", "1")
+        .header("x-raft-bootstrap-hash", status["bootstrap_hash"].as_str().unwrap())
+        .header("x-raft-directory-id", "0000000000000002")
+        .header("x-raft-boot", "1")
+        .header("x-raft-peer-urls", cluster.nodes[1].url())
+        .header("x-raft-profile", r#"{"name":"kv2","client_urls":[],"command_format":13}"#)
+        .call()
+        .unwrap();
+    assert_eq!(response.headers()["x-raft-rejection"], "version");
+    node.wait_logged("upgrade all members to 0.5 first", 1);
 }
 
 #[test]

@@ -20,9 +20,7 @@
 //!                     milliseconds, and `reject_hint` its bandwidth in bytes per second
 //! ```
 //!
-//! Version 0.4 does not know leader requests. The store sends them only about open leases, which
-//! exist only after the last member of that version is gone. Versions before 0.6 ignore kinds 3 and
-//! 4.
+//! Version 0.5 ignores kinds 3 and 4.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};

@@ -40,8 +40,8 @@ pub enum PeerRejection {
     /// The request is addressed to a different member ID.
     #[error("another member is listening at this address; check the peer URL and its DNS record")]
     WrongReceiver,
-    /// The receiver does not support the sender's protocol version.
-    #[error("the members speak different versions of the peer protocol; install the same version of raftkv on both")]
+    /// The receiver does not support the sender's version.
+    #[error("the versions of the members are too far apart; upgrade all members one minor version at a time")]
     Version,
     /// The receiver has a different directory ID on record for the sender.
     #[error("the rejected member's ID was used with a different data directory before")]

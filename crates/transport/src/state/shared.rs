@@ -76,7 +76,7 @@ impl Shared {
                 .map(|url| url.for_client(settings.tls.secures(Port::Client))),
             metrics: settings.metrics,
             events: EventSender::new(events),
-            known_peers: KnownPeers::default(),
+            known_peers: KnownPeers::new(settings.peer_format_min),
             tasks: Tasks::new(stop),
             snapshot_files: settings.snapshots,
             connections: Gauge::default(),

@@ -34,6 +34,7 @@ use crate::protocol::version_7::encode;
 use crate::requests::call::CALL_BYTES_MAX;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
+const PEER_FORMAT_MIN: u32 = 14;
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The files of a member that cannot receive snapshots.
@@ -314,6 +315,7 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         id: MemberId(id),
         bootstrap_hash: BOOTSTRAP_HASH,
         process: process(id, boot),
+        peer_format_min: PEER_FORMAT_MIN,
         cluster_id: None,
         replaces: Vec::new(),
         inbound_peers: Default::default(),

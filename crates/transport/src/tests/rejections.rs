@@ -27,6 +27,7 @@ async fn rejected_request_gets_status_and_token() {
         (with("x-raft-bootstrap-hash", "00000000000000ff"), 412, "bootstrap-mismatch"),
         (get(2, 9), 412, "wrong-receiver"),
         (with("x-raft-version", "1"), 412, "version"),
+        (with("x-raft-profile", r#"{"command_format":13}"#), 412, "version"),
         (get(3, 1), 412, "other-directory"),
         (get(4, 1), 403, "not-a-member"),
         (get(5, 1), 410, "removed"),
@@ -89,6 +90,23 @@ async fn other_member_at_peer_address_is_not_used() {
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &three.url)]);
     assert_eq!(one.rejected().await, (2, PeerRejection::WrongReceiver));
+}
+
+/// A member of 0.4 accepts the request, so the requester must reject the response.
+#[tokio::test]
+async fn stream_of_0_4_is_rejected_and_of_0_5_accepted() {
+    let (old_url, old) = fake_peer(2, "200 OK\r\nX-Raft-Profile: {\"command_format\":13}", Bytes::new());
+    let (previous_url, previous) = fake_peer(3, "200 OK\r\nX-Raft-Profile: {\"command_format\":14}", Bytes::new());
+    let (listener, url) = listen();
+    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &old_url), member(3, &previous_url)]);
+
+    let why = Some(PeerRejection::Version.to_string());
+    one.until("the reason", |one| one.transport.status()[0].last_error == why).await;
+    let accepted = |event| if let PeerEvent::Accepted { peer, .. } = event { Some(peer) } else { None };
+    assert_eq!(one.event("an open stream", accepted).await, MemberId(3));
+    assert!(one.checked_peers.lock().unwrap().iter().all(|(id, _)| *id == 3), "the node never hears of member 2");
+    old.abort();
+    previous.abort();
 }
 
 #[tokio::test]

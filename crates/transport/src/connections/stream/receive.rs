@@ -31,7 +31,7 @@ use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::FrameError;
 use crate::protocol::handshake::{set_host, version};
-use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
+use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, RequestError, needs_tls};
 use crate::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
 use crate::protocol::version_7;
 use crate::state::peer::{HostHeader, Peer, PeerRoute, StreamState};
@@ -287,6 +287,7 @@ async fn check_stream_response<T>(
     }
     match verify_response(shared, peer, response).await {
         Ok(responder) => Ok(responder.leader),
+        Err(RequestError::Rejected(why @ PeerRejection::Version)) => Err(Ended::NotOpened(why.to_string())),
         Err(error) => Err(Ended::NotOpened(format!(
             "cannot open the raft stream: the response is not from the expected peer: {error}"
         ))),
