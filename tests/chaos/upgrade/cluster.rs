@@ -1,6 +1,6 @@
 //! Three secured members, each of which runs the old or the new binary.
 //!
-//! They connect to each other directly, because the proxies in `network` cannot read TLS.
+//! They connect through their uplinks, because the proxies in `network` cannot read TLS.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -154,19 +154,26 @@ impl Cluster {
     }
 
     fn serve_arguments(&self, id: u64) -> Vec<String> {
-        let cluster = IDS.map(|id| self.member(id).peer_url.as_str()).join(",");
-        vec![format!("--id={id}"), format!("--cluster={cluster}"), format!("--port={}", self.member(id).node.port)]
+        let cluster = IDS.map(|id| self.member(id).peer_url()).join(",");
+        let member = self.member(id);
+        vec![
+            format!("--id={id}"),
+            format!("--cluster={cluster}"),
+            format!("--listen-peer=127.0.0.1:{}", member.uplink.member_port),
+            format!("--port={}", member.node.port),
+        ]
     }
 
     fn etcd_arguments(&self, id: u64) -> Vec<String> {
         let member = self.member(id);
-        let cluster = IDS.map(|id| format!("kv{id}={}", self.member(id).peer_url)).join(",");
+        let cluster = IDS.map(|id| format!("kv{id}={}", self.member(id).peer_url())).join(",");
         vec![
             "etcd".to_owned(),
             format!("--name=kv{id}"),
             format!("--initial-cluster={cluster}"),
             "--initial-cluster-state=new".to_owned(),
-            format!("--listen-peer-urls={}", member.peer_url),
+            format!("--initial-advertise-peer-urls={}", member.peer_url()),
+            format!("--listen-peer-urls=https://127.0.0.1:{}", member.uplink.member_port),
             format!("--listen-client-urls={}", member.node.endpoint()),
             // The default cost would take too long in a debug build.
             "--bcrypt-cost=4".to_owned(),
@@ -231,7 +238,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks the upgraded cluster. Each command fails if it finds a problem.
+    /// Checks the cluster after the last step. Each command fails if it finds a problem.
     pub fn verify(&self) -> anyhow::Result<()> {
         self.cli(Version::New, "status")?;
         print!("chaos: {}", self.cli(Version::New, "verify")?);

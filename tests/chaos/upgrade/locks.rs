@@ -15,8 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::clients::grpc::{self, unless_unavailable};
 use crate::cluster::TIMEOUT;
-use crate::harness::request_with;
-use crate::run::{Endpoint, Run, agent};
+use crate::run::{Endpoint, Run};
 
 /// The counter of completed turns.
 pub const COUNTER: &str = "locked increments";
@@ -67,18 +66,6 @@ impl HeldLocks {
             ensure!(rival.is_none(), "another client got the lock {name}: {rival:?}");
         }
         Ok(client.revoke(lease).await?)
-    }
-
-    /// Returns whether the leader renews both leases in its memory. The store then has no deadline
-    /// for them, so a list shows their full TTL.
-    pub fn are_open(&self, run: &Run) -> bool {
-        let agent = agent(RENEWAL_TIMEOUT, run.login.as_ref());
-        let left_millis = |lock: &Lock| {
-            let path = format!("/v1/browse?preview=true&prefix={}", String::from_utf8_lossy(&lock.key));
-            let response = request_with(&agent, "GET", run.members()[0].port, &path, b"").ok()?;
-            response.json()["kvs"][0]["left_ms"].as_u64()
-        };
-        [&self.http, &self.etcd].into_iter().all(|lock| left_millis(lock).map(Duration::from_millis) == Some(HELD_TTL))
     }
 }
 

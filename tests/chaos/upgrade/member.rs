@@ -9,6 +9,7 @@ use raftkv_client::Condition;
 use raftkv_cluster::MemberId;
 use serde_json::Value;
 
+use super::uplink::Uplink;
 use crate::cluster::TIMEOUT;
 use crate::harness::{Node, block_on, free_port};
 use crate::run::{Endpoint, poll, poll_every};
@@ -41,15 +42,18 @@ pub struct Member {
     pub node: Node,
     pub version: Version,
     pub redis_port: u16,
-    pub peer_url: String,
+    pub uplink: Uplink,
 }
 
 impl Member {
     pub fn new(id: u64, home: &Path) -> Self {
-        let peer_url = format!("https://127.0.0.1:{}", free_port());
         let mut node = Node::at(id, "", &home.join(format!("member-{id}")), &[]);
         node.secret = Some(home.join("secret"));
-        Member { node, version: Version::Old, redis_port: free_port(), peer_url }
+        Member { node, version: Version::Old, redis_port: free_port(), uplink: Uplink::open() }
+    }
+
+    pub fn peer_url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.uplink.port)
     }
 
     pub fn endpoint(&self) -> Endpoint {
@@ -95,7 +99,7 @@ impl Member {
         poll_every(STATUS_PERIOD, &what, TIMEOUT, || (self.try_number(pointer)? > limit).then_some(()))
     }
 
-    fn try_number(&self, pointer: &str) -> Option<u64> {
+    pub fn try_number(&self, pointer: &str) -> Option<u64> {
         self.node.status()?.pointer(pointer)?.as_u64()
     }
 

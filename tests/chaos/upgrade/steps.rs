@@ -1,13 +1,13 @@
 //! The operator's steps, and the checks that follow each of them.
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 
 use super::cluster::Cluster;
-use super::locks::{self, HELD_TTL, HeldLocks};
-use super::member::{Startup, Version};
+use super::locks::{self, HeldLocks};
+use super::member::{Member, Startup, Version};
 use super::restore::Backups;
 use super::users::Users;
-use super::watchers;
+use super::{overload, watchers};
 use crate::clients::caches;
 use crate::cluster::TIMEOUT;
 use crate::harness::block_on;
@@ -22,6 +22,12 @@ const RENEWALS_MIN: u64 = 2;
 const ATTEMPTS_MAX: usize = 5;
 /// The least number of entries that a member misses in a short outage.
 const MISSED_ENTRIES: u64 = 50;
+/// The values that it misses instead, if the leader's memory must not hold them all.
+const MISSED_VALUES: u64 = 4;
+const VALUE_BYTES: u64 = 1 << 20;
+/// A leader keeps as much of its WAL for a returning member as its state exceeds 32 MiB.
+const HISTORY_VALUES: u64 = 40;
+const LARGE_KEY: &str = "large";
 
 /// One action of the operator. The numbers are member IDs.
 #[derive(Debug, Clone, Copy)]
@@ -34,10 +40,17 @@ pub enum Step {
     RollBackTooLate(u64),
     /// Makes a member the leader, until it has served all clients and written backups.
     Lead(u64),
-    /// Waits until the renewals have left the log, and then until their last deadline in it is over.
-    RenewInMemory,
+    /// Makes a member the leader, and sends more writes than it can replicate.
+    Overload(u64),
+    /// Makes a snapshot larger than the entries that a member misses in `SendFromWal`.
+    GrowHistory,
     /// Keeps a member down so briefly that it catches up without a snapshot.
     SendEntries {
+        from: u64,
+        to: u64,
+    },
+    /// Keeps a member down until the leader must read its entries from the WAL.
+    SendFromWal {
         from: u64,
         to: u64,
     },
@@ -57,8 +70,10 @@ impl Step {
             Step::RollBack(id) => format!("roll member {id} back"),
             Step::RollBackTooLate(id) => format!("roll member {id} back too late"),
             Step::Lead(id) => format!("{} leads, with {} of 3 upgraded", member(id), cluster.ids(Version::New).len()),
-            Step::RenewInMemory => "the renewals leave the log".to_owned(),
+            Step::GrowHistory => "grow the history".to_owned(),
+            Step::Overload(id) => format!("{} leads through an overload", member(id)),
             Step::SendEntries { from, to } => format!("{} sends entries to {}", member(from), member(to)),
+            Step::SendFromWal { from, to } => format!("{} sends entries from its WAL to {}", member(from), member(to)),
             Step::SendSnapshot { from, to } => format!("{} sends a snapshot to {}", member(from), member(to)),
         }
     }
@@ -70,19 +85,40 @@ pub struct Operator<'a> {
     pub users: Users,
     pub locks: &'a HeldLocks,
     pub backups: Backups,
+    /// The name of each step so far, and when it began.
+    pub starts: Vec<(String, u64)>,
 }
 
 impl Operator<'_> {
+    pub fn take_all(&mut self, steps: &[Step]) -> anyhow::Result<()> {
+        for &step in steps {
+            let name = step.describe(self.cluster);
+            println!("chaos: {name}");
+            self.run.note(&name);
+            self.starts.push((name.clone(), self.run.micros()));
+            self.take(step).context(name)?;
+        }
+        Ok(())
+    }
+
     /// Takes a step, and checks the cluster.
-    pub fn take(&mut self, step: Step) -> anyhow::Result<()> {
+    fn take(&mut self, step: Step) -> anyhow::Result<()> {
         match step {
             Step::BackUp => self.backups.take_manual(self.cluster)?,
             Step::Upgrade(id) => self.cluster.restart(id, Version::New)?,
             Step::RollBack(id) => self.cluster.restart(id, Version::Old)?,
             Step::RollBackTooLate(id) => self.roll_back_too_late(id)?,
             Step::Lead(id) => self.with_leader(id, |operator| operator.serve_and_back_up(id))?,
-            Step::RenewInMemory => self.renew_in_memory()?,
-            Step::SendEntries { from, to } => self.with_leader(from, |operator| operator.send_entries(from, to))?,
+            Step::GrowHistory => write_values(self.cluster.member(1), HISTORY_VALUES)?,
+            Step::Overload(id) => {
+                self.with_leader(id, |operator| overload::run(operator.run, operator.cluster.member(id)))?
+            }
+            Step::SendEntries { from, to } => {
+                self.with_leader(from, |operator| operator.send_entries(from, to, miss_few_entries))?
+            }
+            Step::SendFromWal { from, to } => {
+                self.with_leader(from, |operator| operator.send_entries(from, to, miss_more_than_memory_holds))?
+            }
             Step::SendSnapshot { from, to } => self.with_leader(from, |operator| operator.send_snapshot(from, to))?,
         }
         self.wait_for_progress()?;
@@ -119,21 +155,15 @@ impl Operator<'_> {
         leader.wait_above("/backup/last/revision", revision)
     }
 
-    fn renew_in_memory(&self) -> anyhow::Result<()> {
-        poll("the leader renews in its memory", TIMEOUT, || self.locks.are_open(self.run).then_some(()))?;
-        // The holders report a lost lock meanwhile.
-        self.run.stop_clients.wait(HELD_TTL);
-        Ok(())
-    }
-
-    fn send_entries(&mut self, from: u64, to: u64) -> anyhow::Result<()> {
+    /// Keeps a member down while `miss` runs on the leader. It must catch up without a snapshot.
+    fn send_entries(&mut self, from: u64, to: u64, miss: fn(&Member) -> anyhow::Result<()>) -> anyhow::Result<()> {
         // The leader may happen to compact its log while the member is down.
         for _ in 0..ATTEMPTS_MAX {
             self.cluster.stop(to)?;
             let before = self.cluster.member(to).installed_snapshots();
             let leader = self.cluster.member(from);
-            let last_missed = leader.number("/commit")? + MISSED_ENTRIES;
-            leader.wait_above("/commit", last_missed)?;
+            miss(leader)?;
+            let last_missed = leader.number("/commit")?;
 
             self.cluster.start_member(to, self.cluster.member(to).version)?;
             self.cluster.member(to).wait_above("/applied", last_missed)?;
@@ -142,7 +172,7 @@ impl Operator<'_> {
             }
             self.run.count("unplanned snapshots", 1);
         }
-        bail!("member {to} has received a snapshot after each of {ATTEMPTS_MAX} short outages")
+        bail!("member {to} has received a snapshot after each of {ATTEMPTS_MAX} outages")
     }
 
     fn send_snapshot(&mut self, from: u64, to: u64) -> anyhow::Result<()> {
@@ -154,22 +184,15 @@ impl Operator<'_> {
         poll("the snapshot is installed", TIMEOUT, || (installed(self.cluster) > before).then_some(()))
     }
 
-    /// If the cluster uses a new format, the old version must refuse to start, and must leave the
-    /// data directory usable.
+    /// The old version must refuse to start, and must leave the data directory usable.
     fn roll_back_too_late(&mut self, id: u64) -> anyhow::Result<()> {
-        let has_new_format = self.cluster.has_new_format(id)?;
         self.cluster.stop(id)?;
-        match self.cluster.try_start(id, Version::Old)? {
-            Startup::Ready => {
-                ensure!(!has_new_format, "the old version runs in a cluster with a newer format");
-                self.cluster.stop(id)?;
-            }
-            Startup::Exited { code, last_line } => {
-                let is_clear = last_line.contains("this version") || last_line.contains("newer version");
-                ensure!(has_new_format && code == Some(1) && is_clear, "the member exited with {code:?}: {last_line}");
-                self.run.note(&last_line);
-            }
-        }
+        let Startup::Exited { code, last_line } = self.cluster.try_start(id, Version::Old)? else {
+            bail!("the old version runs in a cluster with a newer format");
+        };
+        let is_clear = last_line.contains("this version") || last_line.contains("newer version");
+        ensure!(code == Some(1) && is_clear, "the member exited with {code:?}: {last_line}");
+        self.run.note(&last_line);
         self.cluster.start_member(id, Version::New)
     }
 
@@ -192,4 +215,26 @@ impl Operator<'_> {
         ensure!(!run.stop_clients.is_sent(), "a client has failed");
         Ok(())
     }
+}
+
+fn miss_few_entries(leader: &Member) -> anyhow::Result<()> {
+    leader.wait_above("/commit", leader.number("/commit")? + MISSED_ENTRIES)
+}
+
+/// Afterwards, only the leader's WAL has the first of these values.
+fn miss_more_than_memory_holds(leader: &Member) -> anyhow::Result<()> {
+    write_values(leader, MISSED_VALUES)?;
+    poll("the leader drops the entries from its memory", TIMEOUT, || {
+        (leader.try_number("/memory/log_bytes")? < MISSED_VALUES * VALUE_BYTES / 2).then_some(())
+    })
+}
+
+/// Writes large values, which stay only in the log and the history.
+fn write_values(member: &Member, count: u64) -> anyhow::Result<()> {
+    let root = member.node.client().timeout(TIMEOUT);
+    for _ in 0..count {
+        block_on(root.put(LARGE_KEY, vec![0; VALUE_BYTES as usize]))?;
+    }
+    block_on(root.delete(LARGE_KEY, None))?;
+    Ok(())
 }

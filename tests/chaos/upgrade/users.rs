@@ -9,13 +9,14 @@ use raftkv_client::{Client, ClientSettings, Credentials, Error, KeyFiles};
 
 use super::cluster::Cluster;
 use super::member::Version;
+use super::overload;
 use crate::harness::block_on;
 use crate::run::Login;
 
 /// The name of the clients' user, and of the role of all users.
 const APP: &str = "app";
 /// The role permits the keys of the clients, and no others.
-const PREFIXES: [&str; 4] = ["k", "all/", "scripts/", "locks/"];
+const PREFIXES: [&str; 5] = ["k", "all/", "scripts/", "locks/", overload::PREFIX];
 const PERMITTED_KEY: &str = "k";
 const FORBIDDEN_KEY: &str = "private";
 
