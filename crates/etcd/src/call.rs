@@ -22,18 +22,22 @@ use tonic::Status;
 
 use crate::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use crate::kv::RangeResult;
-use crate::methods::Method;
 use crate::subject::subject;
 use crate::{EtcdServices, Messages, Queued, convert, error};
 
 /// A call before its requests are decoded.
 pub struct GrpcCall<'a> {
-    pub method: &'static Method,
     pub etcd: EtcdServices,
     pub encoding: Encoding,
     pub input: CallInput<'a>,
+    /// The limit for a request after its decompression.
+    pub request_bytes_max: usize,
+    /// Whether the request is a `TxnRequest`, whose nested operations need memory too.
+    pub is_txn: bool,
     /// Whether the client wants to fail fast without a leader, to try another member.
     pub needs_leader: bool,
+    /// Whether the call renews leases, which a member can do even if it lags behind its leader.
+    pub is_keep_alive: bool,
 }
 
 pub enum CallInput<'a> {
@@ -140,8 +144,8 @@ impl GrpcCall<'_> {
         self.check_leader().await?;
         let CallInput::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let request = std::mem::take(&mut body.bytes);
-        let request = self.encoding.decompress(&mut body.charge, request, self.method.request_bytes_max()).await?;
-        self.encoding.reserve(&mut body.charge, &request, self.method.is_txn()).await?;
+        let request = self.encoding.decompress(&mut body.charge, request, self.request_bytes_max).await?;
+        self.encoding.reserve(&mut body.charge, &request, self.is_txn).await?;
         let request: Req = self.encoding.decode(request)?;
         label.subject = subject(&request);
         Ok(request)
@@ -158,14 +162,14 @@ impl GrpcCall<'_> {
 
     /// Encodes responses until they end, the server stops, or a required leader is missing.
     fn stream<Resp: Message>(self, mut responses: Messages<Resp>, request_charge: Charge) -> CallResponse {
-        let GrpcCall { method, etcd, encoding, needs_leader, .. } = self;
+        let GrpcCall { etcd, encoding, needs_leader, is_keep_alive, .. } = self;
         let period = etcd.api.availability.period();
         CallResponse::Stream(Box::pin(stream! {
             // The request's memory stays charged until the stream ends.
             let _request_charge = request_charge;
             let mut closing = pin!(etcd.client.closing.cancelled());
             let mut leaderless = pin!(async {
-                match (needs_leader, method.is_keep_alive()) {
+                match (needs_leader, is_keep_alive) {
                     (true, true) => until_leaderless(&etcd.api.service).await,
                     (true, false) => period.until_unavailable().await,
                     (false, _) => pending().await,

@@ -88,12 +88,13 @@ pub async fn respond(
         Err(error) => return failure(&counter.reject(error), method.is_server_streaming, builder, measurement),
     };
 
+    let request_bytes_max = method.request_bytes_max();
     // Declared here, so that its memory stays charged during the call.
     let mut whole_body;
     let input = if method.is_client_streaming {
         CallInput::Stream(Encoding::Json.split(client, mem::take(body)))
     } else {
-        whole_body = match body::read(client, body, method.request_bytes_max(), error::body_too_large).await {
+        whole_body = match body::read(client, body, request_bytes_max, error::body_too_large).await {
             Ok(whole_body) => whole_body,
             Err(rejection) => {
                 let response = builder.rejection(&rejection);
@@ -105,7 +106,15 @@ pub async fn respond(
     };
     let input = counter.receive(input);
 
-    let call = GrpcCall { method, etcd, encoding: Encoding::Json, input, needs_leader };
+    let call = GrpcCall {
+        etcd,
+        encoding: Encoding::Json,
+        input,
+        request_bytes_max,
+        is_txn: method.is_txn(),
+        is_keep_alive: method.is_keep_alive(),
+        needs_leader,
+    };
     let reply = match counter.reply(method.start(call, measurement).await) {
         Ok(CallResponse::Stream(lines)) if method.is_client_streaming => wait_for_first_line(lines).await,
         reply => reply,

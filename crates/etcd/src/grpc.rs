@@ -51,14 +51,14 @@ pub async fn respond(
         Err(status) => return reject(client, body, counter.reject(status), measurement).await,
     };
 
+    let request_bytes_max = method.request_bytes_max();
     // Owns the body that `input` borrows, so its memory stays charged during the call.
     let mut buffered = None;
     let input = if method.is_client_streaming {
         CallInput::Stream(Encoding::Grpc.split(client, body))
     } else {
         let upload = Upload { body: &mut body, measurement };
-        let bytes_max = method.request_bytes_max();
-        let read = body::read_framed(client, upload.body, bytes_max, error::body_too_large, grpc_length).await;
+        let read = body::read_framed(client, upload.body, request_bytes_max, error::body_too_large, grpc_length).await;
         drop(upload);
         match read {
             Ok(whole) => CallInput::Request(buffered.insert(whole)),
@@ -74,7 +74,15 @@ pub async fn respond(
     };
     let input = counter.receive(input);
 
-    let call = GrpcCall { method, etcd, encoding: Encoding::Grpc, input, needs_leader };
+    let call = GrpcCall {
+        etcd,
+        encoding: Encoding::Grpc,
+        input,
+        request_bytes_max,
+        is_txn: method.is_txn(),
+        is_keep_alive: method.is_keep_alive(),
+        needs_leader,
+    };
     let body = match counter.reply(method.start(call, measurement).await) {
         Ok(CallResponse::Response(first)) => {
             ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) }

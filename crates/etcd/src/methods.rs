@@ -174,12 +174,10 @@ impl Method {
         if self.rule == Rule::Anyone { UNAUTHENTICATED_BYTES_MAX } else { REQUEST_BYTES_MAX }
     }
 
-    /// Returns whether the request is a `TxnRequest`, whose nested operations need memory too.
     pub(crate) fn is_txn(&self) -> bool {
         self.grpc_path == "/etcdserverpb.KV/Txn"
     }
 
-    /// Returns whether the call renews leases, which a member can do even if it lags behind.
     pub(crate) fn is_keep_alive(&self) -> bool {
         self.grpc_path == "/etcdserverpb.Lease/LeaseKeepAlive"
     }

@@ -54,8 +54,16 @@ impl Connection {
     pub async fn send(&self, path: &str, requests: Vec<Bytes>) -> Vec<Bytes> {
         let method = Method::of_gateway(path).expect("the path exists");
         let run = async |input: CallInput<'_>, count: usize| {
-            let (etcd, encoding) = (self.0.clone(), Encoding::Json);
-            let call = GrpcCall { method, etcd, encoding, input, needs_leader: true };
+            let (etcd, encoding, request_bytes_max) = (self.0.clone(), Encoding::Json, method.request_bytes_max());
+            let call = GrpcCall {
+                etcd,
+                encoding,
+                input,
+                request_bytes_max,
+                is_txn: method.is_txn(),
+                is_keep_alive: method.is_keep_alive(),
+                needs_leader: true,
+            };
             match (method.run)(call, &mut method.operation.into()).await.expect(path) {
                 CallResponse::Response(response) => vec![response],
                 CallResponse::Stream(responses) | CallResponse::Long { parts: responses, .. } => {
@@ -103,7 +111,16 @@ pub fn call(bytes: &[u8]) {
         member.apply(4, Command::Grant { lease: 1, ttl_millis: 60_000 });
         let Connection(etcd) = Connection::new(member.service.clone(), caller);
         let served = async {
-            let call = GrpcCall { method, etcd, encoding, input, needs_leader: false };
+            let request_bytes_max = method.request_bytes_max();
+            let call = GrpcCall {
+                etcd,
+                encoding,
+                input,
+                request_bytes_max,
+                is_txn: method.is_txn(),
+                is_keep_alive: method.is_keep_alive(),
+                needs_leader: false,
+            };
             if let Ok(CallResponse::Stream(responses) | CallResponse::Long { parts: responses, .. }) =
                 (method.run)(call, &mut method.operation.into()).await
             {
