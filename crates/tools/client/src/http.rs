@@ -196,17 +196,15 @@ impl Client {
         let time_per_endpoint = self.time_per_endpoint();
         let mut last = LastErrors { unknown: None, rejection: None, other: request.not_sent("request timed out") };
         let mut attempts = self.attempts();
-        let mut rejection_time = Duration::ZERO;
         loop {
             let endpoint = (first + attempts.failed) % self.endpoints.len();
-            let began = Instant::now();
-            let time = time_per_endpoint.min(deadline - began);
+            let time = time_per_endpoint.min(deadline - Instant::now());
             if request.needs_leader {
-                // The member must report a missing leader early enough for another attempt, so it
-                // waits for an election for only a third of the time.
-                request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 3));
+                // The member must report a missing leader before the attempt times out, so it waits
+                // for an election for only half of the time.
+                request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 2));
             }
-            let outcome = self.attempt(endpoint, &request, attempts.connect_timeout, began + time).await;
+            let outcome = self.attempt(endpoint, &request, attempts.connect_timeout, Instant::now() + time).await;
             let failure = match outcome {
                 Ok(response) => {
                     self.current.store(endpoint, Ordering::Relaxed);
@@ -226,17 +224,13 @@ impl Client {
             if Instant::now() < deadline {
                 self.report_outage(&attempts, error);
             }
-            if request.writes && matches!(failure, AttemptFailure::Rejection(Error::NotApplied(_))) {
-                rejection_time = began.elapsed();
-            }
             last.record(failure);
 
             if attempts.is_round_complete() {
                 sleep(ROUND_PAUSE).await;
             }
-            // An attempt without time for a response would make the outcome unknown. An overloaded
-            // member holds a write for seconds before it rejects it, and would do so again.
-            if Instant::now() + rejection_time + ATTEMPT_TIME_MIN.min(time_per_endpoint / 8) >= deadline {
+            // An attempt without time for a response would make the outcome unknown.
+            if Instant::now() + ATTEMPT_TIME_MIN.min(time_per_endpoint / 8) >= deadline {
                 break;
             }
         }

@@ -23,7 +23,7 @@ pub(crate) struct ClientRequest {
     pub body: Bytes,
     /// Whether the request may change the store, so that a lost response leaves its outcome
     /// unknown.
-    pub writes: bool,
+    writes: bool,
     /// Whether the server recognizes a retry by its `Idempotency-Key`.
     pub has_idempotency_key: bool,
     /// Whether a member without a leader may reject the request early.

@@ -182,24 +182,6 @@ async fn write_without_response_has_unknown_outcome() {
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
 }
 
-/// An overloaded member takes 6 s of the 10 s to reject a write. The timeout would cut off a retry.
-#[tokio::test]
-async fn slowly_rejected_write_is_not_unknown() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap();
-    let write = tokio::spawn(async move { client.add("n", 5).await });
-    let (mut waiting, _) = listener.accept().await.unwrap();
-    waiting.read_u8().await.unwrap();
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(6)).await;
-    tokio::time::resume();
-
-    let busy = empty_response("503 Service Unavailable\r\nx-error-code: unavailable");
-    waiting.write_all(busy.as_bytes()).await.unwrap();
-    let outcome = write.await.unwrap();
-    assert!(matches!(outcome, Err(Error::NotApplied(_))), "{outcome:?}");
-}
-
 const LOCKED: &str = "409 Conflict\r\nx-error-code: locked";
 
 #[tokio::test]
