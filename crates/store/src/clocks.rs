@@ -13,7 +13,15 @@
 use raftkv_log::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::state::GAP_MILLIS_MAX;
+/// While a deadline or a lease exists, the leader writes an entry at least this often.
+pub(crate) const ENTRY_INTERVAL_MILLIS_MAX: u64 = 5000;
+
+/// A clock entry follows the previous one by at least this much, so close deadlines share an fsync.
+pub(crate) const ENTRY_INTERVAL_MILLIS_MIN: u64 = 3;
+
+/// While leases exist, the store's clock advances by at most this much between two entries. A
+/// longer gap means that the log could not commit an entry, so clients could not renew either.
+pub(crate) const GAP_MILLIS_MAX: u64 = ENTRY_INTERVAL_MILLIS_MAX + 1000;
 
 /// Defines the type of a clock's readings, in milliseconds. All its arithmetic saturates.
 macro_rules! instant {

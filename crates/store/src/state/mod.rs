@@ -53,7 +53,6 @@ use self::auth::tokens::Tokens;
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::commands::expiry::EXPIRED_MAX;
-pub(crate) use self::commands::expiry::{ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX};
 pub use self::copies::builder::StateBuilder;
 pub use self::copies::replay::ReplayError;
 pub use self::copies::snapshot::{

@@ -10,9 +10,11 @@ use std::time::Duration;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Timestamp;
 
-use crate::clocks::{ClusterInstant, RenewalInstant};
+use crate::clocks::{
+    ClusterInstant, ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX, RenewalInstant,
+};
 use crate::command::Closing;
-use crate::state::{ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX, State};
+use crate::state::State;
 
 /// The leader closes a lease at most this long after its last renewal. A new leader restarts the
 /// TTL of an open lease, so this bounds what an election adds to a long TTL.

@@ -16,7 +16,9 @@
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 use raftkv_log::{Entry, Timestamp};
 
-use crate::clocks::{ClusterInstant, StoreInstant, StoreTime};
+use crate::clocks::{
+    ClusterInstant, ENTRY_INTERVAL_MILLIS_MAX, ENTRY_INTERVAL_MILLIS_MIN, GAP_MILLIS_MAX, StoreInstant, StoreTime,
+};
 use crate::command::{Block, Command, Envelope, Op};
 use crate::state::State;
 use crate::state::history::Author;
@@ -25,16 +27,6 @@ use crate::state::journal::JournalRecord;
 /// An entry stops expiring leases after this many keys or empty leases, because its commands wait
 /// meanwhile. The same limit applies to stored results, and to tokens.
 pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000, tiny: 1 };
-
-/// While a deadline or a lease exists, the leader writes an entry at least this often.
-pub(crate) const ENTRY_INTERVAL_MILLIS_MAX: u64 = 5000;
-
-/// A clock entry follows the previous one by at least this much, so close deadlines share an fsync.
-pub(crate) const ENTRY_INTERVAL_MILLIS_MIN: u64 = 3;
-
-/// While leases exist, the store's clock advances by at most this much between two entries. A
-/// longer gap means that the log could not commit an entry, so clients could not renew either.
-pub(crate) const GAP_MILLIS_MAX: u64 = ENTRY_INTERVAL_MILLIS_MAX + 1000;
 
 /// After an unplanned election, clients find the new leader within this time. So the election
 /// extends the leases by a *grace period*: this time, plus the gap since the last entry.
