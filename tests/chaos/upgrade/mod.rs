@@ -88,8 +88,11 @@ pub fn run(options: &Options, old_binary: &str, home: &Path) -> anyhow::Result<(
 }
 
 fn upgrade_and_restore(options: &Options, run: &Run, cluster: &mut Cluster, users: Users) -> anyhow::Result<()> {
-    // A write can take several seconds during an overload.
-    let app = users.app(&cluster.urls())?.timeout(TIMEOUT);
+    let mut app = users.app(&cluster.urls())?;
+    if !options.test_format {
+        // Under a leader of 0.5, a write can take longer than the default timeout during an overload.
+        app = app.timeout(TIMEOUT);
+    }
     let locks = block_on(HeldLocks::acquire(&app))?;
     let mut operator = Operator { run, cluster, users, locks: &locks, backups: Backups::default(), starts: Vec::new() };
     load::during(run, options, || {
@@ -115,6 +118,7 @@ fn take_steps(options: &Options, operator: &mut Operator<'_>) -> anyhow::Result<
         operator.take_all(HEAVY_LOAD)?;
     }
     operator.take_all(REST_OF_UPGRADE)?;
+    operator.cluster.verify()?;
     let has_new_format = operator.cluster.has_new_format(1)?;
     operator.take_all(if has_new_format { WITH_NEW_FORMAT } else { WITHOUT_NEW_FORMAT })
 }

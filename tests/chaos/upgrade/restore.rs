@@ -19,7 +19,8 @@ const PAGE_KEYS_MAX: usize = 1000;
 #[derive(Default)]
 pub struct Backups {
     manual: Option<Moment>,
-    continuous: Vec<Moment>,
+    /// Each with the version of the leader that has archived it.
+    continuous: Vec<(Version, Moment)>,
 }
 
 impl Backups {
@@ -33,11 +34,12 @@ impl Backups {
     /// Remembers the current contents of a member, and returns their revision.
     pub fn remember_moment(&mut self, member: &Member) -> anyhow::Result<u64> {
         let revision = member.number("/revision")?;
-        self.continuous.push(block_on(Moment::read(&member.node.client(), revision))?);
+        self.continuous.push((member.version, block_on(Moment::read(&member.node.client(), revision))?));
         Ok(revision)
     }
 
-    /// Restores each moment with the new version. Then downgrades the cluster with the manual backup.
+    /// Restores each moment with the other version than the one that has archived it, or with the new
+    /// version if that has a new format. Then downgrades the cluster with the manual backup.
     pub fn restore_all(&self, run: &Run, cluster: &mut Cluster, users: &Users) -> anyhow::Result<()> {
         // This command fails if the backups have a gap or a damaged file.
         cluster.cli(Version::New, &format!("inspect {BACKUP_TARGET}"))?;
@@ -45,9 +47,11 @@ impl Backups {
         // The restored clusters write to the same target, under their own IDs.
         let cluster_id = block_on(cluster.member(1).node.client().cluster_id())?;
         let mut restores = Vec::new();
-        for moment in &self.continuous {
+        let has_new_format = cluster.has_new_format(1)?;
+        for (writer, moment) in &self.continuous {
+            let reader = if *writer == Version::Old || has_new_format { Version::New } else { Version::Old };
             let source = format!("{BACKUP_TARGET} --history {cluster_id} --to {}", moment.revision);
-            restores.push((Version::New, source, moment));
+            restores.push((reader, source, moment));
         }
         let manual = self.manual.as_ref().context("no step has taken a backup")?;
         restores.push((Version::Old, MANUAL_BACKUP.to_owned(), manual));
