@@ -110,7 +110,7 @@ impl Files {
     }
 
     fn archive(&self, start: JournalPosition, end: JournalPosition, previous: Option<FileName>) -> FileName {
-        let journal = json!({ "bytes_max": 0, "start": start, "end": end, "step_back": [0, 0] });
+        let journal = json!({ "mode": 0, "start": start, "end": end, "step_back": [0, 0] });
         let parts = archive::encode(&serde_json::from_value::<Journal>(journal).unwrap(), previous);
         let name = FileName {
             timeline: self.timeline,
