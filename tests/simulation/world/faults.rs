@@ -370,8 +370,9 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
 
 /// Asks a member to rewrite its files. If it reports success, none of the old files may be left.
 fn rewrite(world: &mut World, id: u64) {
-    let host = &world.hosts[&id];
-    let Some(process) = &host.process else { return };
+    let host = world.host(id);
+    let Some(process) = &mut host.process else { return };
+    process.rewrites += 1;
     let (handle, service, disk) = (process.handle.clone(), process.service.clone(), host.disk.clone());
     let before = disk.fork();
     tokio::spawn(async move {

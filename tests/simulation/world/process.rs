@@ -92,6 +92,8 @@ pub struct Process {
     pub writes: u64,
     pub snapshots_taken: u64,
     pub snapshots_sent: u64,
+    /// The operator's requests to rewrite the files. Each may need a snapshot.
+    pub rewrites: u64,
     /// The process was frozen at least once.
     pub was_frozen: bool,
     /// The log has begun a write, and has not reported its result.
@@ -302,6 +304,7 @@ impl World {
             writes: 0,
             snapshots_taken: 0,
             snapshots_sent: 0,
+            rewrites: 0,
             was_frozen: false,
             is_writing: false,
             tasks: Vec::new(),
