@@ -188,6 +188,8 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     }
     let Some(service) = lock(world).rng.choice(services) else { return };
     let (before, scripted) = (service.leadership(), service.clone());
+    let installed = || lock(world).hosts[&service.id().0].process.as_ref().map(|process| process.snapshots_installed);
+    let installed_before = installed();
     let script = tokio::spawn(async move {
         let caller = caller();
         run_programs(&mut scripted.session(&caller).pipeline(), DATABASE, 1, |_, call| (call("GETSET a 2"), true)).await
@@ -198,6 +200,10 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     let is_done = script.is_finished() && script.await.is_ok_and(|results| results[0].is_ok());
     if service.leadership() != before {
         return;
+    }
+    // A member learns no result from an entry that reaches it inside a snapshot.
+    if !is_done && installed() > installed_before {
+        return count_exempt("exempt: a snapshot may have covered a script's attempt");
     }
     count_reached("check: a script gets its turn");
     if !is_done {

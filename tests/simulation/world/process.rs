@@ -92,6 +92,8 @@ pub struct Process {
     pub writes: u64,
     pub snapshots_taken: u64,
     pub snapshots_sent: u64,
+    /// The snapshots that it has received and installed.
+    pub snapshots_installed: u64,
     /// The operator's requests to rewrite the files. Each may need a snapshot.
     pub rewrites: u64,
     /// The process was frozen at least once.
@@ -304,6 +306,7 @@ impl World {
             writes: 0,
             snapshots_taken: 0,
             snapshots_sent: 0,
+            snapshots_installed: 0,
             rewrites: 0,
             was_frozen: false,
             is_writing: false,
@@ -535,7 +538,8 @@ fn check_commit(world: &mut World, id: u64, generation: u64, term: u64, commit: 
         }
         Commit::Skip { .. } | Commit::Identify { .. } => process.writes += 1,
         Commit::Snapshot { .. } => costs::count_snapshot(world, id, generation),
-        Commit::Joined | Commit::Barrier { .. } | Commit::Restore { .. } => {}
+        Commit::Restore { .. } => process.snapshots_installed += 1,
+        Commit::Joined | Commit::Barrier { .. } => {}
     }
 }
 
