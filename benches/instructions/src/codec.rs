@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_store::command::{Command, Envelope};
 use raftkv_transport::frame::PeerFrame;
-use raftkv_transport::{FrameDecoder, FrameEncoder, VERSIONS};
+use raftkv_transport::{FrameDecoder, FrameEncoder};
 
 use super::{Run, VALUE, command, entry, key};
 
@@ -44,7 +44,7 @@ fn append(entries: u64) -> Message {
 /// The encoder consumes its frame, so the count includes a copy of the message.
 pub fn encode_message(entries: u64) -> Run {
     let frame = PeerFrame { boot: 1, sequence: 1, other_sequence: 0, packet: append(entries).into() };
-    let mut encoder = FrameEncoder::new(*VERSIONS.end());
+    let mut encoder = FrameEncoder::default();
     let mut buffer = BytesMut::new();
     Box::new(move || {
         buffer.clear();
@@ -56,10 +56,10 @@ pub fn encode_message(entries: u64) -> Run {
 pub fn decode_message(entries: u64) -> Run {
     let mut buffer = BytesMut::new();
     let frame = PeerFrame { boot: 1, sequence: 1, other_sequence: 0, packet: append(entries).into() };
-    FrameEncoder::new(*VERSIONS.end()).encode(&mut buffer, frame);
+    FrameEncoder::default().encode(&mut buffer, frame);
     let bytes = buffer.freeze();
     Box::new(move || {
-        let mut decoder = FrameDecoder::new(*VERSIONS.end());
+        let mut decoder = FrameDecoder::default();
         decoder.push(black_box(bytes.clone()));
         black_box(decoder.next().expect("the frame was just encoded"));
     })

@@ -34,12 +34,6 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         1
     }
 
-    /// Returns the command format of the oldest version that may be a peer. By default, any may.
-    #[doc(hidden)]
-    fn peer_format_min() -> u32 {
-        0
-    }
-
     /// Returns the state of a new cluster, the same on every member. The first entry to be applied
     /// is at `index + 1`.
     fn initial(index: u64) -> Self;

@@ -74,7 +74,6 @@ impl<S: StateMachine> Prepared<S> {
             id,
             bootstrap_hash,
             process: node.process.clone(),
-            peer_format_min: S::peer_format_min(),
             cluster_id: opened.replay.cluster_id(),
             replaces: opened.identity.replaces.clone(),
             urls: own_urls.clone(),

@@ -69,7 +69,6 @@ pub use self::connections::ping::unix_micros;
 pub use self::events::{PeerCheck, PeerEvent};
 pub use self::protocol::codec::{FrameDecoder, FrameEncoder};
 pub use self::protocol::frame;
-pub use self::protocol::handshake::VERSIONS;
 pub use self::protocol::header::{DiskLatency, Hashes, MessageHeader, Packet, ReportedHealth};
 pub use self::protocol::rejection::PeerRejection;
 pub use self::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
@@ -100,9 +99,6 @@ pub struct Settings {
     /// durable before the transport starts: peers use it to drop delayed messages from an earlier
     /// process, and to tell two processes on copies of one directory apart.
     pub process: Process,
-    /// A peer with a lower command format is rejected. Versions 0.3 to 0.5 all speak version 7 of
-    /// the protocol, so only this number tells them apart.
-    pub peer_format_min: u32,
     /// The cluster ID, if already known.
     pub cluster_id: Option<ClusterId>,
     /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.

@@ -231,7 +231,6 @@ mod tests {
             id: MemberId(1),
             bootstrap_hash: 1,
             process: Process::default(),
-            peer_format_min: 0,
             cluster_id: None,
             replaces: Vec::new(),
             inbound_peers: Default::default(),

@@ -9,9 +9,12 @@ use crate::shell::Shell;
 
 /// Responds to all requests with a report of protocol version 99, and returns the URL.
 fn start_other_version() -> String {
+    respond_with("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{\"peer_protocol\":99,\"report\":{}}")
+}
+
+fn respond_with(response: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let response = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{\"peer_protocol\":99,\"report\":{}}";
     thread::spawn(move || {
         for mut connection in listener.incoming().map(Result::unwrap) {
             BufReader::new(&connection).lines().map_while(Result::ok).find(String::is_empty);
@@ -51,6 +54,20 @@ fn new_member_waits_beside_other_version() {
         let line = log.lines().find(|line| line.contains(&complaint)).unwrap();
         assert!(line.contains("waiting to start"), "{log}");
     }
+}
+
+/// The report names version 7, as does that of 0.6. Only a header tells the two apart.
+#[test]
+fn new_member_waits_beside_0_5() {
+    let old = respond_with(
+        "HTTP/1.1 200 OK\r\nconnection: close\r\nx-raft-version: 7\r\nx-raft-newest-version: 7\r\n\r\n\
+         {\"peer_protocol\":7,\"report\":{\"loading\":{\"directory_id\":9,\"boot\":5}}}",
+    );
+    let mut cluster = Cluster::new(1);
+    let node = &mut cluster.nodes[0];
+    node.set_cluster(&format!("{},{old}", node.url()));
+    node.start();
+    node.wait_logged(&format!("{old} runs raftkv 0.5 or older"), 1);
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn port_in_use_is_named_in_error() {
 }
 
 #[test]
-fn peer_of_0_4_is_rejected_with_advice() {
+fn peer_of_0_5_is_rejected_with_advice() {
     let cluster = Cluster::start(2);
     let node = &cluster.nodes[0];
     let status = node.status().unwrap();
@@ -51,17 +51,18 @@ fn peer_of_0_4_is_rejected_with_advice() {
         .get(format!("{}/raft/stream/message", node.url()))
         .header("host", "raft")
         .header("x-raft-version", "7")
+        .header("x-raft-newest-version", "7")
         .header("x-raft-from", "2")
         .header("x-raft-to", "1")
         .header("x-raft-bootstrap-hash", status["bootstrap_hash"].as_str().unwrap())
         .header("x-raft-directory-id", "0000000000000002")
         .header("x-raft-boot", "1")
         .header("x-raft-peer-urls", cluster.nodes[1].url())
-        .header("x-raft-profile", r#"{"name":"kv2","client_urls":[],"command_format":13}"#)
+        .header("x-raft-profile", r#"{"name":"kv2","client_urls":[],"command_format":14}"#)
         .call()
         .unwrap();
     assert_eq!(response.headers()["x-raft-rejection"], "version");
-    node.wait_logged("upgrade all members to 0.5 first", 1);
+    node.wait_logged("upgrade all members to 0.6 first", 1);
 }
 
 #[test]

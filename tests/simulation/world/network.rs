@@ -21,7 +21,7 @@ use raftkv_log::status::PeerStatus;
 use raftkv_transport::frame::PeerFrame;
 use raftkv_transport::{
     ForwardError, ForwardFuture, FrameDecoder, FrameEncoder, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers,
-    STREAM_SILENCE_MAX, StreamKind, VERSIONS, find_duplicate, possible_urls,
+    STREAM_SILENCE_MAX, StreamKind, find_duplicate, possible_urls,
 };
 use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
@@ -610,22 +610,11 @@ impl World {
         }
     }
 
-    /// Returns the protocol version of a link.
-    fn version(&self, Link { from, to }: Link) -> u64 {
-        let has_old_host = [from, to].iter().any(|id| self.hosts.get(id).is_some_and(|host| host.is_old));
-        if has_old_host { *VERSIONS.start() } else { *VERSIONS.end() }
-    }
-
-    /// Returns the stream that carries a message. The oldest version has only one.
-    fn stream_of(&self, link: Link, message: &Message) -> StreamKind {
-        if self.version(link) == *VERSIONS.start() { StreamKind::Control } else { StreamKind::of(message) }
-    }
-
     /// Whether a message gets stuck. TCP delivers nothing after a packet that it retransmits in
     /// vain. Once that stream has been silent for [`STREAM_SILENCE_MAX`], the receiver holds back
     /// the other one, too. So it hears nothing, and closes both.
     fn stalls(&mut self, link: Link, message: &Message) -> bool {
-        let (kind, now) = (self.stream_of(link, message), self.now());
+        let (kind, now) = (StreamKind::of(message), self.now());
         let is_too_large = self.net.carries(link, 0) && !self.net.carries(link, message.compute_size() as usize);
         if is_too_large && !self.net.stalled.contains_key(&link) {
             let advanced_at = self.net.advanced_at.get(&(link, kind));
@@ -669,7 +658,7 @@ impl World {
             return self.observe(|| Observation::Dropped { message: Box::new(message.clone()) });
         }
         // Drop duplicates and messages from an earlier boot.
-        let stream = self.stream_of(frame.link, message);
+        let stream = StreamKind::of(message);
         let Some((newest, windows)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
         if *newest != boot || windows[stream as usize].insert(frame.sequence) != Seen::New {
             return;
@@ -692,12 +681,11 @@ impl World {
         self.send_event(to, receiver.generation, PeerEvent::Message(packet));
     }
 
-    /// Passes a frame through the codec of its stream, in the protocol version that both hosts
-    /// speak. This happens on arrival, because a real stream neither loses nor reorders frames.
+    /// Passes a frame through the codec of its stream. This happens on arrival, because a real stream
+    /// neither loses nor reorders frames.
     fn encode_and_decode(&mut self, sender: ProcessId, to: u64, stream: StreamKind, frame: PeerFrame) -> Packet {
-        let version = self.version(Link { from: sender.host, to });
         let codec = self.peer_table(to).codecs.entry((sender.member, stream));
-        let (encoder, decoder) = codec.or_insert_with(|| (FrameEncoder::new(version), FrameDecoder::new(version)));
+        let (encoder, decoder) = codec.or_default();
         let mut bytes = BytesMut::new();
         encoder.encode(&mut bytes, frame.clone());
         decoder.push(bytes.freeze());

@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! 0  writes           an entry for each write: `context` is its request ID, `data` its command;
-//!                     `commit` is the time until the first one times out, in milliseconds, or 0
+//!                     `commit` is the time until the first one times out, in milliseconds
 //! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection;
 //!                     `commit` is the `Admission`
 //! 1  leader request   `context` is the body
@@ -19,8 +19,6 @@
 //! 4  receipt          `index` is the last one received; `commit` is the disk's fixed latency in
 //!                     milliseconds, and `reject_hint` its bandwidth in bytes per second
 //! ```
-//!
-//! Version 0.5 ignores kinds 3 and 4.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -40,7 +38,7 @@ const RECEIPT: u64 = 4;
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
     Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout_millis: u64 },
-    /// Lists the rejected writes of a batch, in its order. The leader has appended the others.
+    /// Lists the rejected writes of a batch. The leader has appended the others.
     Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission },
     /// Asks the leader's service.
     LeaderRequest { number: u64, body: Bytes },
@@ -70,8 +68,6 @@ pub struct HighLatencyDisk {
 /// How a forwarded batch has fared at the leader's window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// The leader has version 0.5, which appends a batch at once.
-    NoWindow = 0,
     /// The leader has appended each write, or has rejected it without waiting.
     Done = 1,
     /// The rejected writes have waited for as long as they could, so no time is left for a retry.
@@ -138,7 +134,7 @@ impl Forward {
         if message.entries.is_empty() {
             let rejected = serde_json::from_slice(&message.context).ok()?;
             let admission =
-                *[Admission::NoWindow, Admission::Done, Admission::TimedOut].get(message.commit as usize)?;
+                [Admission::Done, Admission::TimedOut].into_iter().find(|it| *it as u64 == message.commit)?;
             return Some(Forward::Response { batch, rejected, admission });
         }
         let mut writes = Vec::with_capacity(message.entries.len());

@@ -61,11 +61,8 @@ impl<A: Send + 'static> Node<A> {
     ) {
         // A change of leader returns the earlier batches, so it must be noted first.
         self.note_leadership();
-        let timeout_ticks = match ticks(Duration::from_millis(timeout_millis), self.settings.tick) {
-            // Version 0.5 does not say when its writes time out.
-            0 => self.requests.timeout_ticks,
-            timeout_ticks => timeout_ticks.min(self.requests.timeout_ticks),
-        };
+        let timeout_ticks =
+            ticks(Duration::from_millis(timeout_millis), self.settings.tick).min(self.requests.timeout_ticks);
         let mut batch = ForwardedBatch::new(from, number, writes, self.now + timeout_ticks);
         if let Some(rejection) = self.forward_rejection(&batch) {
             batch.reject(rejection);

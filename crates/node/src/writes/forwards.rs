@@ -1,10 +1,9 @@
 //! Tracks the batches that a follower has forwarded to the leader, until they leave its window.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::mem;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_channels::RequestId;
 
 use super::pending::{Pending, Proposed};
 use super::queue::size_of_writes;
@@ -14,16 +13,13 @@ use super::window::{Class, Window};
 pub struct Forwards {
     /// The batches without a response, by number.
     unanswered: BTreeMap<u64, Vec<Proposed>>,
-    /// The large batches that a leader of 0.5 has appended, each with its last write. That version
-    /// has no window, so they stay in this member's until they are committed.
-    uncommitted: VecDeque<(u64, RequestId)>,
     /// Starts at the boot number, a time in microseconds, so that no restart reuses a number.
     last_number: u64,
 }
 
 impl Forwards {
     pub fn new(boot: u64) -> Self {
-        Forwards { unanswered: BTreeMap::new(), uncommitted: VecDeque::new(), last_number: boot }
+        Forwards { unanswered: BTreeMap::new(), last_number: boot }
     }
 
     /// Adds a batch to the window, and returns its number.
@@ -37,18 +33,6 @@ impl Forwards {
     /// Returns the writes of a batch to which the leader has responded, unless it was given up.
     pub fn take(&mut self, batch: u64) -> Option<Vec<Proposed>> {
         self.unanswered.remove(&batch)
-    }
-
-    /// Keeps an answered batch in the window until its `last` write has ended.
-    pub fn hold_until_committed(&mut self, batch: u64, last: RequestId) {
-        self.uncommitted.push_back((batch, last));
-    }
-
-    /// Releases the held batches whose last write has ended.
-    pub fn note_committed<A>(&mut self, pending: &Pending<A>, window: &mut Window) {
-        while let Some((batch, _)) = self.uncommitted.pop_front_if(|(_, last)| pending.deadline(*last).is_none()) {
-            window.on_finished(batch..=batch);
-        }
     }
 
     /// Forgets the batches whose writes have all ended.
@@ -73,11 +57,10 @@ impl Forwards {
     /// Drops all batches. The previous leader may never respond, so their outcome is unknown.
     pub fn leader_changed(&mut self) {
         self.unanswered.clear();
-        self.uncommitted.clear();
     }
 
     #[cfg(test)]
-    pub fn first_request(&self, batch: u64) -> RequestId {
+    pub fn first_request(&self, batch: u64) -> raftkv_channels::RequestId {
         self.unanswered[&batch][0].0
     }
 }

@@ -283,9 +283,9 @@ impl<A> Proposals<A> {
     fn forward(&mut self, writes: Vec<Proposed>, class: Class, leader: MemberId, now: Tick) {
         let batch = self.forwards.send(writes.clone(), class, &mut self.window);
         let deadline = self.pending.deadline(writes[0].0).expect("the write is pending");
-        // The leader counts from the arrival of the batch, and takes 0 for unknown.
+        // The leader counts from the arrival of the batch.
         let timeout = duration(deadline - now, self.limits.tick).saturating_sub(self.window.target_latency());
-        let timeout_millis = timeout.as_millis().max(1) as u64;
+        let timeout_millis = timeout.as_millis() as u64;
         self.outbox.push(Forward::Writes { batch, writes, timeout_millis }.into_message(self.id, leader));
     }
 
@@ -330,7 +330,7 @@ impl<A> Proposals<A> {
     fn append_forwarded(&mut self, log: &mut Log<'_>, class: Class, from: MemberId, room: usize) -> Option<u64> {
         let mut batch = self.queues[class as usize].pop_forwarded(|batch| batch.from == from)?;
         let mut writes = batch.take(room);
-        self.remove_unacceptable(&mut writes, log, |(request, _), why| batch.reject_taken(*request, why));
+        self.remove_unacceptable(&mut writes, log, |(request, _), why| batch.rejected.push((*request, why)));
         let appended = self.append(&writes, class, log);
         if let Err(rejection) = appended {
             batch.writes.append(&mut writes);
@@ -356,19 +356,14 @@ impl<A> Proposals<A> {
 
     /// Tells a follower which writes of its batch this member has rejected.
     pub fn respond(&mut self, batch: &ForwardedBatch, admission: Admission) {
-        let response = Forward::Response { batch: batch.number, rejected: batch.rejected(), admission };
+        let response = Forward::Response { batch: batch.number, rejected: batch.rejected.clone(), admission };
         self.outbox.push(response.into_message(self.id, batch.from));
     }
 
     /// Handles the leader's response to a forwarded batch.
     pub fn on_response(&mut self, batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission, now: Tick) {
         let Some(writes) = self.forwards.take(batch) else { return };
-        let (last, command) = writes.last().expect("a batch has a write");
-        if admission == Admission::NoWindow && rejected.is_empty() && Class::of(command, self.rules).is_large() {
-            self.forwards.hold_until_committed(batch, *last);
-        } else {
-            self.window.on_finished(batch..=batch);
-        }
+        self.window.on_finished(batch..=batch);
         self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
         let rejected = BTreeMap::from_iter(rejected.into_iter().map(|(request, why)| (request.counter, why)));
         // In reverse, because writes are requeued at the front.
@@ -424,9 +419,8 @@ impl<A> Proposals<A> {
         Some(client)
     }
 
-    /// Tells group commit and the window how far the log is committed.
+    /// Tells group commit how far the log is committed.
     pub fn note_committed(&mut self) {
-        self.forwards.note_committed(&self.pending, &mut self.window);
         self.group_commit.committed(self.pending.oldest());
     }
 
@@ -666,20 +660,6 @@ mod tests {
     }
 
     #[test]
-    fn leader_of_0_5_gets_large_writes_as_they_commit() {
-        let (mut proposals, _) = leader(&[1]);
-        let _responses = [(); 2].map(|()| write(&mut proposals, 1 << 20));
-        let batch = forward(&mut proposals, Tick(0))[0];
-        let request = proposals.forwards.first_request(batch);
-        proposals.on_response(batch, Vec::new(), Admission::NoWindow, Tick(0));
-        proposals.note_committed();
-        assert!(forward(&mut proposals, Tick(0)).is_empty());
-        proposals.committed(request);
-        proposals.note_committed();
-        assert_eq!(forward(&mut proposals, Tick(0)).len(), 1);
-    }
-
-    #[test]
     fn waiting_forwards_fill_half_of_the_memory() {
         let (mut proposals, _) = leader(&[1]);
         let command = Bytes::from(vec![0; 1 << 20]);
@@ -688,14 +668,6 @@ mod tests {
             proposals.accept_forwarded(ForwardedBatch::new(MemberId(2), counter, writes, Tick(50)), Tick(0));
         }
         assert_eq!(Vec::from_iter(proposals.outbox.iter().map(|response| response.index)), [34]);
-    }
-
-    #[test]
-    fn rejections_keep_the_order_of_their_batch() {
-        let requests = [3, 4, 1].map(|counter| RequestId { node: MemberId(2), boot: 1, counter });
-        let mut batch = ForwardedBatch::new(MemberId(2), 1, requests.map(|id| (id, Bytes::new())).into(), Tick(5));
-        batch.reject(Rejection::Busy);
-        assert_eq!(batch.rejected(), requests.map(|request| (request, Rejection::Busy)));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! These writes are in no log, so a member can reject them as not applied. On the leader, the
 //! members take turns, so that the clients of one cannot crowd out those of another.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raftkv_channels::{Rejection, RequestId, WriteReply};
@@ -38,18 +38,14 @@ pub struct ForwardedBatch {
     pub number: u64,
     /// The writes that still wait.
     pub writes: Vec<Proposed>,
-    /// All writes, in the order of the batch.
-    requests: Vec<RequestId>,
-    /// By the counter of the request ID.
-    rejections: BTreeMap<u64, Rejection>,
+    pub rejected: Vec<(RequestId, Rejection)>,
     /// The tick at which the first write times out on the follower.
     pub deadline: Tick,
 }
 
 impl ForwardedBatch {
     pub fn new(from: MemberId, number: u64, writes: Vec<Proposed>, deadline: Tick) -> Self {
-        let requests = writes.iter().map(|(request, _)| *request).collect();
-        ForwardedBatch { from, number, writes, requests, rejections: BTreeMap::new(), deadline }
+        ForwardedBatch { from, number, writes, rejected: Vec::new(), deadline }
     }
 
     fn bytes(&self) -> usize {
@@ -68,23 +64,13 @@ impl ForwardedBatch {
 
     /// Rejects all writes that still wait.
     pub fn reject(&mut self, rejection: Rejection) {
-        self.rejections.extend(self.writes.drain(..).map(|(request, _)| (request.counter, rejection)));
+        self.rejected.extend(self.writes.drain(..).map(|(request, _)| (request, rejection)));
     }
 
     /// Rejects the waiting writes whose command meets a condition.
     pub fn reject_if(&mut self, rejection: Rejection, condition: impl Fn(&[u8]) -> bool) {
         let rejected = self.writes.extract_if(.., |(_, command)| condition(command));
-        self.rejections.extend(rejected.map(|(request, _)| (request.counter, rejection)));
-    }
-
-    /// Rejects a write that [`ForwardedBatch::take`] has returned.
-    pub fn reject_taken(&mut self, request: RequestId, rejection: Rejection) {
-        self.rejections.insert(request.counter, rejection);
-    }
-
-    /// Returns the rejected writes in the order of the batch, on which version 0.5 relies.
-    pub fn rejected(&self) -> Vec<(RequestId, Rejection)> {
-        self.requests.iter().filter_map(|request| Some((*request, *self.rejections.get(&request.counter)?))).collect()
+        self.rejected.extend(rejected.map(|(request, _)| (request, rejection)));
     }
 }
 
@@ -210,9 +196,8 @@ mod tests {
         let mut batch = batch(2, &[10, 20, 30, 40]);
         let taken = batch.take(30);
         batch.reject_if(Rejection::Busy, |command| command.len() == 40);
-        batch.reject_taken(taken[1].0, Rejection::NoLeader);
-        let rejected = Vec::from_iter(batch.rejected().into_iter().map(|(request, why)| (request.counter, why)));
-        assert_eq!((rejected, batch.bytes()), (vec![(20, Rejection::NoLeader), (40, Rejection::Busy)], 30));
+        assert_eq!(Vec::from_iter(batch.rejected.iter().map(|(request, _)| request.counter)), [40]);
+        assert_eq!((size_of_writes(&taken), batch.bytes()), (30, 30));
     }
 
     /// Member 2 leads. Member 3 has forwarded more than the others, and earlier.

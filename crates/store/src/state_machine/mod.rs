@@ -128,10 +128,6 @@ impl StateMachine for Store {
         format::newest().into()
     }
 
-    fn peer_format_min() -> u32 {
-        format::OPEN_LEASES_FORMAT.into()
-    }
-
     fn initial(index: u64) -> Self {
         State::bootstrapped(index).into()
     }

@@ -34,8 +34,7 @@ pub struct HealthReport {
     pub health: MemberHealth,
     /// Whether its clients' writes fail for another reason, which `problems` names.
     pub writes_fail: bool,
-    /// Whether it has rejected a write as busy within the last request timeout. Version 0.5 does not
-    /// report this.
+    /// Whether it has rejected a write as busy within the last request timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sheds_writes: bool,
     /// The health of all members, if this one leads.
@@ -44,7 +43,7 @@ pub struct HealthReport {
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
     /// The problems that it has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
-    /// Its recent delays. A member of 0.5 reports none until it has measured them.
+    /// Its recent delays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delays: Option<Delays>,
 }
@@ -58,8 +57,7 @@ pub struct Delays {
     pub pause: Delay,
     /// The round-trip time to each peer, by the peer's ID.
     pub round_trips: BTreeMap<MemberId, Delay>,
-    /// How long its entries wait until each other voter has stored them, if it leads. Version 0.5
-    /// does not report this.
+    /// How long its entries wait until each other voter has stored them, if it leads.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub acknowledgements: BTreeMap<MemberId, Delay>,
 }

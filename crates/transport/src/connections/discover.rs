@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
@@ -18,10 +18,9 @@ use tokio::time::timeout;
 use super::dial::{dial_url, drive, handshake};
 use super::exchange::{describe_failure, read_response};
 use crate::IO_TIMEOUT;
-use crate::protocol::handshake::{discovery_request, invitation, join_request, set_host};
+use crate::protocol::handshake::{discovery_request, invitation, is_too_old, join_request, set_host};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, needs_tls};
-use crate::protocol::version_7;
-use crate::protocol::versioned_report::parse_report;
+use crate::protocol::versioned_report::{parse_report, too_old};
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +32,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Fails if the connection fails, or if no valid report arrives in time, by default 2 s.
 pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
     let response = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
-    parse_report(url, parse_response(tls, url, &response)?)
+    parse_report(url, response.headers(), parse_response(tls, url, &response)?)
 }
 
 /// Tells a process that is starting at `url` where this member's cluster is.
@@ -128,23 +127,15 @@ pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     None
 }
 
-/// Sends a request with the URL's host, and again with the fixed host if the receiver may need it.
+/// Sends a request that names the URL's host, so that a proxy can route it.
 async fn exchange_as_member(
     tls: &Tls,
-    request: Request<Full<Bytes>>,
+    mut request: Request<Full<Bytes>>,
     url: &PeerUrl,
     limit: Duration,
 ) -> Result<Response<Bytes>, DiscoveryError> {
-    let mut with_host = request.clone();
-    set_host(with_host.headers_mut(), url);
-    let response = exchange(tls, with_host, url, limit).await?;
-    // A join names no cluster. After a proxy's own error, its default route could lead to another
-    // one.
-    let may_repeat = request.method() == Method::GET || response.status() == StatusCode::BAD_REQUEST;
-    if may_repeat && version_7::may_be_responder(response.headers()) {
-        return exchange(tls, request, url, limit).await;
-    }
-    Ok(response)
+    set_host(request.headers_mut(), url);
+    exchange(tls, request, url, limit).await
 }
 
 /// Sends a request on a new connection, and reads the response.
@@ -183,7 +174,9 @@ fn parse_response<T: DeserializeOwned>(
     url: &PeerUrl,
     response: &Response<Bytes>,
 ) -> Result<T, DiscoveryError> {
-    if response.status() == StatusCode::OK
+    if is_too_old(response.headers()) {
+        Err(too_old(url))
+    } else if response.status() == StatusCode::OK
         && let Ok(body) = serde_json::from_slice(response.body())
     {
         Ok(body)

@@ -179,7 +179,7 @@ mod tests {
         for digests in [None, Some((3, 2)), Some((1, 3))] {
             assert!(!after_ping().skips(digests), "{digests:?}");
         }
-        assert!(!PingSchedule::default().skips(None), "a peer of version 7 sends no digest");
+        assert!(!PingSchedule::default().skips(None), "the streams have measured nothing");
     }
 
     #[test]

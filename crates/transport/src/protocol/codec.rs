@@ -1,37 +1,26 @@
-//! The two ends of a stream of frames, in the protocol version that its handshake has chosen.
+//! The two ends of a stream of frames.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::frame::{FrameError, PeerFrame};
-use super::version_8::{Decoded, StreamHistory, Timing};
-use super::{version_7, version_8};
+use super::version_8::{Decoded, LENGTH_BYTES_MAX, StreamHistory, Timing, read_length};
 
 /// Encodes the frames of a stream. The receiver must get all of them, in order.
+#[derive(Default)]
 pub struct FrameEncoder {
-    version: u64,
     history: StreamHistory,
 }
 
 impl FrameEncoder {
-    pub fn new(version: u64) -> Self {
-        FrameEncoder { version, history: StreamHistory::default() }
-    }
-
     /// Appends the frame of a message to `buffer`.
     ///
     /// Panics if the message is too large. The node limits the size of its messages.
     pub fn encode(&mut self, buffer: &mut BytesMut, frame: PeerFrame) {
-        if self.version == version_7::VERSION {
-            return version_7::encode(buffer, frame.boot, frame.sequence, &frame.packet);
-        }
         self.history.encode(buffer, frame);
     }
 
-    /// Appends a timing frame to `buffer`. Version 7 has only a keep-alive without content.
+    /// Appends a timing frame to `buffer`.
     pub fn encode_timing(&mut self, buffer: &mut BytesMut, timing: Timing) {
-        if self.version == version_7::VERSION {
-            return buffer.extend_from_slice(&version_7::KEEP_ALIVE);
-        }
         self.history.encode_timing(buffer, timing);
     }
 }
@@ -40,8 +29,8 @@ impl FrameEncoder {
 ///
 /// Each frame is copied once, to an allocation that its entries share. An entry that pointed into a
 /// chunk would keep the whole read buffer alive.
+#[derive(Default)]
 pub struct FrameDecoder {
-    version: u64,
     history: StreamHistory,
     /// The last timing frame, until it is taken.
     timing: Option<Timing>,
@@ -52,16 +41,6 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    pub fn new(version: u64) -> Self {
-        FrameDecoder {
-            version,
-            history: StreamHistory::default(),
-            timing: None,
-            chunk: Bytes::new(),
-            partial: Vec::new(),
-        }
-    }
-
     /// Adds the next bytes of the stream.
     ///
     /// Panics if [`FrameDecoder::next`] has not returned `None` since the last call.
@@ -76,13 +55,9 @@ impl FrameDecoder {
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<PeerFrame>, FrameError> {
         while let Some(frame) = self.next_frame()? {
-            if self.version != version_7::VERSION {
-                match self.history.decode(frame)? {
-                    Decoded::Message(frame) => return Ok(Some(frame)),
-                    Decoded::Timing(timing) => self.timing = Some(timing),
-                }
-            } else if !frame.is_empty() {
-                return version_7::decode_body(frame).map(Some);
+            match self.history.decode(frame)? {
+                Decoded::Message(frame) => return Ok(Some(frame)),
+                Decoded::Timing(timing) => self.timing = Some(timing),
             }
         }
         Ok(None)
@@ -90,14 +65,8 @@ impl FrameDecoder {
 
     /// Returns the next frame without its length, or `None` if it needs more bytes.
     fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let lengths = if self.version == version_7::VERSION {
-            self.fill(version_7::LENGTH_BYTES);
-            version_7::read_length(&self.partial)?.map(|length| (version_7::LENGTH_BYTES, length))
-        } else {
-            self.fill(version_8::LENGTH_BYTES_MAX);
-            version_8::read_length(&self.partial)?
-        };
-        let Some((length_bytes, length)) = lengths else { return Ok(None) };
+        self.fill(LENGTH_BYTES_MAX);
+        let Some((length_bytes, length)) = read_length(&self.partial)? else { return Ok(None) };
         self.fill(length_bytes + length);
         if self.partial.len() < length_bytes + length {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! What the frames of all protocol versions share. Each raft message between members is one frame.
+//! A frame, its limits and its errors. Each raft message between members is one frame.
 //!
 //! The functions do no I/O. Decoding never panics on any input.
 

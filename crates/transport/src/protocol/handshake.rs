@@ -8,7 +8,6 @@
 //! known from the start. The *cluster ID* is a random number that the first leader commits. It
 //! tells apart two clusters that were created one after the other at the same addresses.
 
-use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
@@ -23,13 +22,12 @@ use raftkv_cluster::{
 
 use super::rejection::{PeerRejection, RequestError};
 
-/// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
+/// The version of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of forwarded writes.
 ///
-/// Each request and response names its own version, and the newest that its sender speaks. The
-/// versions differ only in their frames and streams. So a request without a frame names the oldest
-/// version, and its response the newest that both members speak.
-pub const VERSIONS: RangeInclusive<u64> = 7..=8;
+/// Each request and response names a range: its own version, and the newest that its sender speaks.
+/// For example, raftkv 0.6 names 7 and 8 in its requests, and raftkv 0.5 names 7 twice.
+pub const VERSION: u64 = 8;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const ENTRY_STREAM: &str = "/raft/stream/entries";
@@ -92,8 +90,7 @@ impl Sender {
     }
 
     fn from_headers(headers: &HeaderMap, incarnation: Incarnation) -> Self {
-        let may_omit_profile = common_version(headers) > *VERSIONS.start();
-        let profile = headers.get(PROFILE).cloned().or((!may_omit_profile).then(|| HeaderValue::from_static("{}")));
+        let profile = headers.get(PROFILE).cloned();
         let log = headers.get(LOG).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
         Sender { incarnation, profile, log }
     }
@@ -265,7 +262,7 @@ impl LocalIdentity {
     ///
     /// The caller still has to check the sender's directory ID and boot number.
     pub fn check_response(&self, headers: &HeaderMap, peer: MemberId) -> Result<Responder, PeerRejection> {
-        if decimal(headers, &PROTOCOL).is_some_and(|version| !VERSIONS.contains(&version)) {
+        if is_other_version(headers) {
             return Err(PeerRejection::Version);
         }
         if hex(headers, &BOOTSTRAP_HASH) != Some(self.bootstrap_hash) {
@@ -326,22 +323,23 @@ pub fn has_omitted_profile(headers: &HeaderMap) -> bool {
 }
 
 pub fn insert_versions(headers: &mut HeaderMap) {
-    headers.insert(PROTOCOL, (*VERSIONS.start()).into());
-    headers.insert(NEWEST, (*VERSIONS.end()).into());
+    headers.insert(PROTOCOL, VERSION.into());
+    headers.insert(NEWEST, VERSION.into());
 }
 
-/// Returns the newest version that both this member and the sender of `headers` speak.
-pub fn common_version(headers: &HeaderMap) -> u64 {
-    decimal(headers, &NEWEST).unwrap_or(0).clamp(*VERSIONS.start(), *VERSIONS.end())
+/// Returns whether the sender of `headers` names a range of versions that excludes this member's.
+pub fn is_other_version(headers: &HeaderMap) -> bool {
+    is_too_old(headers) || decimal(headers, &PROTOCOL).is_some_and(|version| version > VERSION)
 }
 
-/// Returns the version of the frames in the body of a checked request or response.
-pub fn version(headers: &HeaderMap) -> u64 {
-    decimal(headers, &PROTOCOL).unwrap_or(*VERSIONS.start())
+/// Returns whether the sender of `headers` runs raftkv 0.5 or older.
+pub fn is_too_old(headers: &HeaderMap) -> bool {
+    newest_version(headers).is_some_and(|newest| newest < VERSION)
 }
 
-pub fn set_version(headers: &mut HeaderMap, version: u64) {
-    headers.insert(PROTOCOL, version.into());
+/// Returns the newest version that the sender of `headers` speaks, if they name any.
+pub fn newest_version(headers: &HeaderMap) -> Option<u64> {
+    decimal(headers, &NEWEST).or(decimal(headers, &PROTOCOL))
 }
 
 /// Checks the two headers that every request has.
@@ -353,8 +351,8 @@ pub fn check_host_and_version(headers: &HeaderMap) -> Result<(), RequestError> {
         return Err(RequestError::Malformed("Host"));
     }
     match decimal(headers, &PROTOCOL) {
-        Some(version) if VERSIONS.contains(&version) => Ok(()),
-        Some(_) => Err(PeerRejection::Version.into()),
+        Some(_) if is_other_version(headers) => Err(PeerRejection::Version.into()),
+        Some(_) => Ok(()),
         None => Err(RequestError::Malformed("X-Raft-Version")),
     }
 }
@@ -469,7 +467,7 @@ mod tests {
         let check = |headers: &HeaderMap| identity(2, 9).check_request(headers).unwrap_err();
         let mut headers = request(&identity(1, 8), 3);
         assert_eq!(check(&headers), PeerRejection::BootstrapMismatch.into(), "the receiver differs too");
-        headers.insert(PROTOCOL, (VERSIONS.end() + 1).into());
+        headers.insert(PROTOCOL, (VERSION + 1).into());
         assert_eq!(check(&headers), PeerRejection::Version.into());
         assert_eq!(check(&request(&identity(1, 9), 3)), PeerRejection::WrongReceiver.into());
         assert!(matches!(check(&request(&identity(2, 9), 2)), RequestError::Malformed(_)));
@@ -513,7 +511,7 @@ mod tests {
         assert_eq!(receiver.check_response(&HeaderMap::new(), MemberId(2)), Err(PeerRejection::BootstrapMismatch));
         headers.remove(BOOT);
         assert_eq!(receiver.check_response(&headers, MemberId(2)), Err(PeerRejection::WrongReceiver));
-        headers.insert(PROTOCOL, (VERSIONS.start() - 1).into());
+        headers.insert(NEWEST, (VERSION - 1).into());
         assert_eq!(receiver.check_response(&headers, MemberId(2)), Err(PeerRejection::Version));
     }
 }

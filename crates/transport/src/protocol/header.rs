@@ -1,8 +1,7 @@
 //! The header that a node adds to each raft message. `docs/design/formats.md` has its byte map.
 //!
 //! Raft itself ignores the header. With it, members share the cluster's time, choose a healthy
-//! leader, and compare hashes to detect corruption, all without extra messages. Version 7 of the
-//! peer protocol encodes it in bincode, so the order of the fields is part of that.
+//! leader, and compare hashes to detect corruption, all without extra messages.
 
 use raft::eraftpb::Message;
 use raftkv_channels::clock::Timestamp;

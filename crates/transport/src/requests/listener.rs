@@ -32,7 +32,7 @@ use crate::connections::stream::send::MessageStream;
 use crate::events::PeerEvent;
 use crate::protocol::handshake::{
     CALL, DISCOVERY, ENTRY_STREAM, JOIN, PING, REVERSE, Requester, SNAPSHOT, STREAM, check_host_and_version,
-    common_version, has_omitted_profile, omit_profile, set_version,
+    has_omitted_profile, is_too_old, omit_profile,
 };
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, PeerRejection, REJECTION, RequestError};
 use crate::protocol::stream_kind::StreamKind;
@@ -47,7 +47,7 @@ const FIRST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The header timeout of later requests, which also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of a connection's read and write buffers. They are small, because entries in a buffer
-/// can no longer be dropped, and in version 7 no heartbeat can overtake them.
+/// can no longer be dropped.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of inbound peer connections.
 const CONNECTIONS_MAX: usize = 256;
@@ -171,7 +171,9 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Response<PeerResponseBody> {
     let shared = &supervisor.shared;
-    let version = common_version(request.headers());
+    if is_too_old(request.headers()) && shared.old_peer_throttle.is_due() {
+        tracing::warn!(address = %from, "rejected a peer of raftkv 0.5 or older; upgrade all members to 0.6 first");
+    }
     let knows_profile = has_omitted_profile(request.headers());
     let mut response = match route(supervisor, connection, from, request).await {
         Ok(response) => response,
@@ -182,7 +184,6 @@ async fn respond(
         }
     };
     shared.identity.insert_response_headers(response.headers_mut(), shared.leader());
-    set_version(response.headers_mut(), version);
     if knows_profile && response.status().is_success() {
         omit_profile(response.headers_mut());
     }
@@ -224,11 +225,10 @@ async fn route(
 
     let requester = shared.identity.check_request(request.headers())?;
     let peer = supervisor.accept_peer(requester).await?;
-    let version = common_version(request.headers());
     match path {
-        STREAM => Ok(open_stream(shared, peer, version, connection).await),
+        STREAM => Ok(open_stream(shared, peer, connection).await),
         ENTRY_STREAM => {
-            let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Entries, version, connection);
+            let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Entries, connection);
             Ok(Response::new(Either::Right(stream)))
         }
         CALL => call(shared, request.into_body()).await,
@@ -250,12 +250,11 @@ async fn route(
 async fn open_stream(
     shared: &Arc<Shared>,
     peer: Arc<Peer>,
-    version: u64,
     connection: CancellationToken,
 ) -> Response<PeerResponseBody> {
     peer.wake();
     let id = peer.id;
-    let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Control, version, connection);
+    let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Control, connection);
     shared.events.send(PeerEvent::StreamOpened { peer: id }).await;
     Response::new(Either::Right(stream))
 }

@@ -21,7 +21,6 @@ use tokio::time::timeout;
 use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::PeerFrame;
-use crate::protocol::handshake::version;
 use crate::protocol::header::Packet;
 use crate::protocol::rejection::RequestError;
 use crate::protocol::stream_kind::StreamKind;
@@ -61,10 +60,9 @@ pub async fn receive_snapshot(
 async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incoming>) -> Result<(), RequestError> {
     let estimated_bytes = request.headers().get(ESTIMATED_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
     let stall_timeout = shared.tls.timeout_scale.apply(STALL_TIMEOUT);
-    let decoder = FrameDecoder::new(version(request.headers()));
     let mut body = request.into_body();
     let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
-    let (frame, rest) = read_frame(decoder, &mut body, stall_timeout).await?;
+    let (frame, rest) = read_frame(&mut body, stall_timeout).await?;
     let message = check_message(shared, peer, frame)?;
 
     let meter = peer.snapshots.start_receiving(estimated_bytes.unwrap_or(0));
@@ -102,11 +100,8 @@ fn check_message(shared: &Shared, peer: &Peer, frame: PeerFrame) -> Result<Messa
 }
 
 /// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
-async fn read_frame(
-    mut decoder: FrameDecoder,
-    body: &mut Incoming,
-    stall_timeout: Duration,
-) -> Result<(PeerFrame, Bytes), RequestError> {
+async fn read_frame(body: &mut Incoming, stall_timeout: Duration) -> Result<(PeerFrame, Bytes), RequestError> {
+    let mut decoder = FrameDecoder::default();
     let mut read_bytes = 0;
     while read_bytes <= MESSAGE_FRAME_BYTES_MAX {
         let chunk = read_chunk(body, stall_timeout).await?.ok_or(RequestError::Malformed("the body is incomplete"))?;

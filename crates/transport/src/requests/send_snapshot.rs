@@ -23,7 +23,7 @@ use crate::connections::exchange::{describe_failure, read_response, verify_respo
 use crate::events::PeerEvent;
 use crate::protocol::codec::FrameEncoder;
 use crate::protocol::frame::PeerFrame;
-use crate::protocol::handshake::{SNAPSHOT, set_version};
+use crate::protocol::handshake::SNAPSHOT;
 use crate::protocol::rejection::{REJECTION, RequestError};
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::{BLOCK_BYTES, BLOCKS_QUEUED_MAX, ESTIMATED_BYTES, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
@@ -108,10 +108,9 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let (mut sender, connection) = connected.await.map_err(|error| error.to_string())?;
 
     let mut frame = BytesMut::new();
-    let version = *peer.version.lock();
     let (boot, sequence) = (shared.identity.boot(), peer.outbox.next_sequence());
     let packet = message.clone().into();
-    FrameEncoder::new(version).encode(&mut frame, PeerFrame { boot, sequence, other_sequence: 0, packet });
+    FrameEncoder::default().encode(&mut frame, PeerFrame { boot, sequence, other_sequence: 0, packet });
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {
         return Err(format!("the message has {} bytes, but the limit is {MESSAGE_FRAME_BYTES_MAX}", frame.len()));
     }
@@ -125,7 +124,6 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
     request.headers_mut().insert(ESTIMATED_BYTES, snapshot.estimated_bytes.into());
     peer.adapt_request(request.headers_mut());
-    set_version(request.headers_mut(), version);
 
     let exchanged = drive(connection, async {
         let response =

@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use raftkv_base::LogThrottle;
 use raftkv_cluster::MemberId;
 
 use crate::events::{EventSender, PeerEvent};
 use crate::protocol::handshake::{Incarnation, Sender};
-use crate::protocol::rejection::{PeerRejection, RequestError};
+use crate::protocol::rejection::RequestError;
 
 /// Caches each accepted peer, so that not every connection has to ask the node.
 #[derive(Default)]
@@ -19,8 +18,6 @@ pub struct KnownPeers {
     known: Mutex<Known>,
     /// Held while asking the node, so that concurrent connections share one response.
     asking: tokio::sync::Mutex<()>,
-    peer_format_min: u32,
-    too_old_throttle: LogThrottle,
 }
 
 #[derive(Default)]
@@ -32,10 +29,6 @@ struct Known {
 }
 
 impl KnownPeers {
-    pub fn new(peer_format_min: u32) -> Self {
-        KnownPeers { peer_format_min, ..KnownPeers::default() }
-    }
-
     /// Checks that the node accepts this process of a peer.
     ///
     /// Asks the node unless it has accepted the process before.
@@ -51,17 +44,6 @@ impl KnownPeers {
         }
 
         let process = sender.process()?;
-        // The format is 0 if it is unknown.
-        if (1..self.peer_format_min).contains(&process.profile.command_format) {
-            if self.too_old_throttle.is_due() {
-                tracing::warn!(
-                    peer = peer.0,
-                    "rejected a peer of raftkv 0.4 or older; upgrade all members to 0.5 first"
-                );
-            }
-            return Err(PeerRejection::Version.into());
-        }
-
         let forget_count = self.known.lock().forget_count;
         let check = events.ask(|reply| PeerEvent::CheckPeer { peer, process, log: sender.log, reply }).await;
         match check {

@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::protocol::header::Packet;
 use crate::protocol::stream_kind::StreamKind::{self, Control, Entries};
-use crate::protocol::version_7;
 
 /// The queue length limit.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
@@ -39,8 +38,6 @@ struct OutboxQueues {
     sequence: u64,
     /// The number of the newest control stream and its entry stream. Older ones get no messages.
     generation: u64,
-    /// The protocol version of that generation.
-    version: u64,
     streams: [Option<AttachedStream>; 2],
     is_closed: bool,
 }
@@ -115,18 +112,11 @@ impl Outbox {
     ///
     /// Closes the new stream instead if the peer is removed, or if it is an entry stream for which
     /// no control stream waits.
-    pub fn attach(
-        &self,
-        kind: StreamKind,
-        version: u64,
-        connection: CancellationToken,
-        stall_timeout: Duration,
-    ) -> StreamId {
+    pub fn attach(&self, kind: StreamKind, connection: CancellationToken, stall_timeout: Duration) -> StreamId {
         let mut queues = self.queues.lock();
         if kind == Control {
             queues.close_streams();
             queues.generation += 1;
-            queues.version = version;
         }
         let is_expected = kind == Control || (queues.is_attached() && queues.streams[kind as usize].is_none());
         if queues.is_closed || !is_expected {
@@ -245,20 +235,13 @@ impl OutboxQueues {
         }
     }
 
-    /// Returns the kind of the next message for `stream`, if there is one.
-    fn next_kind(&self, stream: StreamKind) -> Option<StreamKind> {
-        let is_carried = |kind: &StreamKind| version_7::carrier(*kind, self.version) == stream;
-        StreamKind::ALL.into_iter().filter(is_carried).find(|kind| !self.queues[*kind as usize].is_empty())
-    }
-
     fn has_messages(&self, stream: StreamKind) -> bool {
-        self.next_kind(stream).is_some()
+        !self.queues[stream as usize].is_empty()
     }
 
     /// Removes the next message for `stream`. Returns it with its size.
     fn pop(&mut self, stream: StreamKind) -> Option<(Packet, usize)> {
-        let kind = self.next_kind(stream)?;
-        let message = self.queues[kind as usize].pop_front()?;
+        let message = self.queues[stream as usize].pop_front()?;
         let size = memory_size(&message);
         self.bytes -= size;
         self.sequence += 1;
@@ -306,6 +289,12 @@ mod tests {
         message(MessageType::MsgAppend, bytes)
     }
 
+    /// Attaches both streams. Returns the entry stream, which `connection` carries.
+    fn attach_both(outbox: &Outbox, connection: CancellationToken) -> StreamId {
+        outbox.attach(Control, CancellationToken::new(), IO_TIMEOUT);
+        outbox.attach(Entries, connection, IO_TIMEOUT)
+    }
+
     fn types(taken: TakenMessages) -> Vec<MessageType> {
         match taken {
             TakenMessages::Messages { messages, .. } => messages.iter().map(|packet| packet.message.msg_type).collect(),
@@ -314,35 +303,11 @@ mod tests {
         }
     }
 
-    #[test]
-    fn heartbeat_of_version_7_overtakes_appends() {
-        let outbox = Outbox::default();
-        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
-        outbox.push((0..3).map(|_| append(BATCH_BYTES)));
-        assert_eq!(types(outbox.take(stream, Waker::noop())), [MessageType::MsgAppend], "an append fills a batch");
-        outbox.push([message(MessageType::MsgHeartbeat, 0)].into_iter());
-        assert_eq!(
-            types(outbox.take(stream, Waker::noop())),
-            [MessageType::MsgHeartbeat, MessageType::MsgAppend],
-            "the heartbeat overtakes two appends"
-        );
-    }
-
-    #[test]
-    fn forwarded_writes_wait_for_urgent_messages() {
-        let outbox = Outbox::default();
-        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
-        outbox.push([message(MessageType::MsgPropose, 100)].into_iter());
-        outbox.push([message(MessageType::MsgHeartbeatResponse, 0)].into_iter());
-        let expected = [MessageType::MsgHeartbeatResponse, MessageType::MsgPropose];
-        assert_eq!(types(outbox.take(stream, Waker::noop())), expected);
-    }
-
     /// An empty append announces the commit of the entries before it.
     #[test]
     fn empty_append_waits_for_earlier_ones() {
         let outbox = Outbox::default();
-        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
+        let stream = attach_both(&outbox, CancellationToken::new());
         let empty = Message { msg_type: MessageType::MsgAppend, ..Message::default() };
         outbox.push([append(1), empty.into()].into_iter());
         let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
@@ -353,10 +318,10 @@ mod tests {
     fn full_outbox_drops_new_messages() {
         let outbox = Outbox::default();
         assert_eq!(outbox.push((0..70).map(|_| append(1))), 70, "there is no stream");
-        let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
+        let stream = attach_both(&outbox, CancellationToken::new());
         assert_eq!(outbox.push((0..5000).map(|_| append(1))), 5000 - QUEUED_MESSAGES_MAX);
         assert_eq!(outbox.detach(stream), Some(QUEUED_MESSAGES_MAX));
-        outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
+        attach_both(&outbox, CancellationToken::new());
         assert_eq!(
             outbox.push((0..33).map(|_| append(1 << 20))),
             2,
@@ -369,7 +334,7 @@ mod tests {
     async fn stream_closes_only_when_stalled() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
-        let generation = outbox.attach(Control, 7, connection.clone(), IO_TIMEOUT);
+        let generation = attach_both(&outbox, connection.clone());
         outbox.push((0..9).map(|_| append(BATCH_BYTES)));
         for _ in 0..4 {
             tokio::time::advance(IO_TIMEOUT * 2 / 3).await;
@@ -386,9 +351,9 @@ mod tests {
     fn newer_stream_takes_over_waiting_messages() {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
-        let old = outbox.attach(Control, 7, connection.clone(), IO_TIMEOUT);
+        let old = attach_both(&outbox, connection.clone());
         outbox.push([append(1)].into_iter());
-        let new = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
+        let new = attach_both(&outbox, CancellationToken::new());
         assert!(connection.is_cancelled());
         assert!(matches!(outbox.take(old, Waker::noop()), TakenMessages::Detached));
         assert!(!outbox.record_progress(old));
@@ -400,8 +365,7 @@ mod tests {
     #[test]
     fn each_stream_names_the_last_message_of_the_other() {
         let outbox = Outbox::default();
-        let [control, entries] =
-            StreamKind::ALL.map(|kind| outbox.attach(kind, 8, CancellationToken::new(), IO_TIMEOUT));
+        let [control, entries] = StreamKind::ALL.map(|kind| outbox.attach(kind, CancellationToken::new(), IO_TIMEOUT));
         let take = |stream| match outbox.take(stream, Waker::noop()) {
             TakenMessages::Messages { sequence, other_sequence, messages } => {
                 (sequence, other_sequence, messages.len())
@@ -421,12 +385,12 @@ mod tests {
             let outbox = Outbox::default();
             let connections = StreamKind::ALL.map(|_| CancellationToken::new());
             let streams =
-                StreamKind::ALL.map(|kind| outbox.attach(kind, 8, connections[kind as usize].clone(), IO_TIMEOUT));
+                StreamKind::ALL.map(|kind| outbox.attach(kind, connections[kind as usize].clone(), IO_TIMEOUT));
             assert_eq!(outbox.detach(streams[kind as usize]), Some(0));
             assert!(connections[kind.other() as usize].is_cancelled() && !outbox.is_attached());
 
             let late = CancellationToken::new();
-            outbox.attach(Entries, 8, late.clone(), IO_TIMEOUT);
+            outbox.attach(Entries, late.clone(), IO_TIMEOUT);
             assert!(late.is_cancelled(), "an entry stream needs a control stream");
         }
     }
@@ -436,7 +400,7 @@ mod tests {
         let outbox = Outbox::default();
         let connection = CancellationToken::new();
         outbox.close();
-        outbox.attach(Control, 7, connection.clone(), IO_TIMEOUT);
+        outbox.attach(Control, connection.clone(), IO_TIMEOUT);
         assert!(connection.is_cancelled());
         assert!(!outbox.is_attached());
     }
@@ -445,7 +409,7 @@ mod tests {
     fn race_with_waiting_stream_loses_no_wake_up() {
         explore(|| {
             let outbox = Arc::<Outbox>::default();
-            let stream = outbox.attach(Control, 7, CancellationToken::new(), IO_TIMEOUT);
+            let stream = attach_both(&outbox, CancellationToken::new());
             let of_node = outbox.clone();
             spawn(move || of_node.push([append(0)].into_iter()));
             block_on(poll_fn(|cx| {

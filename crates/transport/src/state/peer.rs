@@ -30,10 +30,9 @@ use super::outbox::Outbox;
 use super::reverse_slot::ReverseSlot;
 use super::timings::Timings;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::{Incarnation, VERSIONS, omit_profile, set_host};
+use crate::protocol::handshake::{Incarnation, omit_profile, set_host};
 use crate::protocol::rejection::PeerRejection;
 use crate::protocol::stream_kind::StreamKind;
-use crate::protocol::version_7;
 use crate::snapshot::progress::Transfers;
 
 /// The size of the deduplication window. Frames on different connections may arrive up to this many
@@ -53,8 +52,6 @@ const NO_INCARNATION: Incarnation = Incarnation { directory_id: 0, boot: 0 };
 pub struct Peer {
     pub id: MemberId,
     pub outbox: Outbox,
-    /// The protocol version of the last stream that the peer has requested.
-    pub version: Mutex<u64>,
     pub timings: Mutex<Timings>,
     /// Wakes the task that opens the stream, which then connects immediately.
     pub connect_now: Notify,
@@ -96,8 +93,6 @@ struct Address {
     no_connect_before: Option<Instant>,
     /// The route of the peer's stream, while it is open.
     route: Option<PeerRoute>,
-    /// The `Host` with which the last stream was opened.
-    host: HostHeader,
     /// Cancelled when the URLs change. Closes the connections to the old ones.
     connections: CancellationToken,
 }
@@ -109,15 +104,6 @@ pub enum PeerRoute {
     Direct(SocketAddr),
     /// The peer dials this member.
     Reverse,
-}
-
-/// What the `Host` header of a request names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HostHeader {
-    /// The host and port of the peer's URL.
-    Url,
-    /// `raft`, for a peer of version 7, and on reverse connections, which no proxy routes.
-    Fixed,
 }
 
 /// Limits for log lines that a peer can cause at any rate.
@@ -176,7 +162,6 @@ impl Peer {
         Peer {
             id,
             outbox: Outbox::default(),
-            version: Mutex::new(*VERSIONS.start()),
             timings: Mutex::default(),
             connect_now: Notify::new(),
             ping_now: Notify::new(),
@@ -195,7 +180,6 @@ impl Peer {
                 is_listed,
                 no_connect_before: None,
                 route: None,
-                host: HostHeader::Url,
                 connections: stop.child_token(),
             }),
             stop,
@@ -306,23 +290,14 @@ impl Peer {
         address.urls.get(address.preferred).cloned()
     }
 
-    /// Records the `Host` that the peer has accepted in a request for its stream.
-    pub fn set_host(&self, host: HostHeader) {
-        self.address.lock().host = host;
-    }
-
-    /// Gives a request the `Host` that has worked for the stream.
+    /// Names the host of the peer's URL in a request, so that a proxy can route it.
     ///
-    /// While that stream is open, the peer has this member's profile, so the request omits it. A
-    /// peer of version 7 would take that for an empty profile. If the peer has just been rolled
-    /// back, it rejects the URL's host first.
+    /// While the peer's stream is open, the peer has this member's profile, so the request omits it.
     pub fn adapt_request(&self, headers: &mut HeaderMap) {
         let address = self.address.lock();
-        if address.host == HostHeader::Url
-            && let Some(url) = address.urls.get(address.preferred)
-        {
+        if let Some(url) = address.urls.get(address.preferred) {
             set_host(headers, url);
-            if address.route.is_some() && *self.version.lock() != version_7::VERSION {
+            if address.route.is_some() {
                 omit_profile(headers);
             }
         }

@@ -5,60 +5,37 @@
 use bytes::{Bytes, BytesMut};
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use raft::eraftpb::Message;
 use raftkv_cluster::{MemberId, Process};
 
-use super::{FRAME_OVERHEAD_BYTES, decode_one};
 use crate::protocol::codec::{FrameDecoder, FrameEncoder};
 use crate::protocol::frame::{FrameError, PeerFrame};
-use crate::protocol::handshake::{CALL, LocalIdentity, Requester, VERSIONS};
+use crate::protocol::handshake::{CALL, LocalIdentity, Requester};
 use crate::protocol::rejection::{PeerRejection, REJECTION};
-use crate::protocol::version_7::{self, KEEP_ALIVE};
 
 fn process() -> Process {
     Process { directory_id: 0xabc, boot: 7, ..Process::default() }
 }
 
-/// Decodes any bytes as a frame, as the message of a valid frame, and as a stream in chunks.
+/// Decodes any bytes as a stream in chunks, and as the content of valid frames.
 pub fn frame(bytes: &[u8]) {
-    check_round_trip(bytes);
-    check_round_trip(&frame_with(bytes));
     let (chunk_lengths, bytes) = bytes.split_at(bytes.len().min(4));
-    for version in VERSIONS {
-        decode_stream(version, bytes, chunk_lengths);
-    }
+    decode_stream(bytes, chunk_lengths);
     check_short_frames(bytes, chunk_lengths);
-    // A stream of two frames and two keep-alives decodes to the two frames.
-    if let Ok(found) = decode_one(&frame_with(bytes)) {
-        let stream = [&KEEP_ALIVE[..], &frame_with(bytes), &KEEP_ALIVE[..], &frame_with(bytes)].concat();
-        assert_eq!(decode_stream(version_7::VERSION, &stream, chunk_lengths), (vec![found.clone(), found], None));
-    }
 }
 
-/// If the bytes are a frame, encoding and decoding it again gives the same frame.
-fn check_round_trip(bytes: &[u8]) {
-    let Ok(found) = decode_one(bytes) else { return };
-    let mut again = BytesMut::new();
-    version_7::encode(&mut again, found.boot, found.sequence, &found.packet);
-    // The debug output leaves out unknown fields. Protobuf can store those in two ways, and
-    // equality would compare them.
-    let debug = |frame: &Result<PeerFrame, FrameError>| format!("{frame:?}");
-    assert_eq!(debug(&decode_one(&again)), debug(&Ok(found)), "a decoded frame is encoded again");
-}
-
-/// Decodes any bytes as the content of valid frames of version 8. Encoding the messages and
+/// Decodes any bytes as the content of valid frames. Encoding the messages and
 /// decoding them again gives the same messages.
 fn check_short_frames(bytes: &[u8], chunk_lengths: &[u8]) {
-    let (frames, _) = decode_stream(8, &short_frames_with(bytes), chunk_lengths);
-    let (mut encoder, mut again) = (FrameEncoder::new(8), BytesMut::new());
+    let (frames, _) = decode_stream(&short_frames_with(bytes), chunk_lengths);
+    let (mut encoder, mut again) = (FrameEncoder::default(), BytesMut::new());
     for frame in &frames {
         encoder.encode(&mut again, frame.clone());
     }
-    let decoded = decode_stream(8, &again, chunk_lengths);
+    let decoded = decode_stream(&again, chunk_lengths);
     assert_eq!(format!("{decoded:?}"), format!("{:?}", (frames, None::<FrameError>)), "the encoding is lossless");
 }
 
-/// Returns a stream of version 8 with valid lengths and checksums. In `bytes`, one byte before each
+/// Returns a stream with valid lengths and checksums. In `bytes`, one byte before each
 /// frame's content gives its size.
 fn short_frames_with(mut bytes: &[u8]) -> Vec<u8> {
     let (mut stream, mut checksum) = (Vec::new(), 0);
@@ -75,8 +52,8 @@ fn short_frames_with(mut bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Decodes a stream in chunks, cycling through `chunk_lengths`.
-fn decode_stream(version: u64, mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<PeerFrame>, Option<FrameError>) {
-    let (mut decoder, mut frames) = (FrameDecoder::new(version), Vec::new());
+fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<PeerFrame>, Option<FrameError>) {
+    let (mut decoder, mut frames) = (FrameDecoder::default(), Vec::new());
     let chunk_lengths = if chunk_lengths.is_empty() { &[0] } else { chunk_lengths };
     for length in chunk_lengths.iter().cycle() {
         let (chunk, rest) = bytes.split_at(bytes.len().min(1 + usize::from(*length)));
@@ -94,19 +71,6 @@ fn decode_stream(version: u64, mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<P
         }
     }
     (frames, None)
-}
-
-/// Returns a frame with a valid checksum and any bytes as its message.
-fn frame_with(message: &[u8]) -> Vec<u8> {
-    let mut bytes = BytesMut::new();
-    version_7::encode(&mut bytes, 7, 9, &Message::default().into());
-    let mut bytes = bytes.to_vec();
-    bytes.extend_from_slice(message);
-    let packet = bytes[FRAME_OVERHEAD_BYTES..].to_vec();
-    bytes[..8].copy_from_slice(&((FRAME_OVERHEAD_BYTES - 8 + packet.len()) as u64).to_be_bytes());
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[8..24]), &packet);
-    bytes[24..28].copy_from_slice(&checksum.to_be_bytes());
-    bytes
 }
 
 /// Decodes any bytes as the headers of requests and responses.
@@ -155,7 +119,7 @@ pub fn handshake(bytes: &[u8]) {
 /// Returns seed inputs for [`frame()`] and [`handshake`].
 pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     use protobuf::Message as _;
-    use raft::eraftpb::{Entry, MessageType};
+    use raft::eraftpb::{Entry, Message, MessageType};
     use raftkv_cluster::PeerUrl;
 
     let mut message = Message { from: 2, to: 1, term: 3, index: 4, log_term: 3, commit: 4, ..Message::default() };
@@ -169,7 +133,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     // After four chunk lengths: a timing frame, a heartbeat with a read context, and an append.
     let short =
         [&[1, 2, 3, 4, 4, 255, 3, 2, 4, 7, 8, 1, 2, 0x18, 0x3e, 2][..], &[3 + append.len() as u8, 3, 0, 0], &append];
-    let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), frame_with(&append), snapshot, short.concat()];
+    let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), snapshot, short.concat()];
 
     let urls =
         [PeerUrl::parse("http://a:1").expect("plain data"), PeerUrl::parse("http://[::1]:2").expect("plain data")];

@@ -101,10 +101,6 @@ async fn profile_is_sent_only_until_the_stream_opens() {
     assert_eq!((rejection(response.headers()), has_profile(response.headers())), ("busy", true));
     assert!(restarted.checked_peers.lock().unwrap().is_empty(), "the node must not record an empty profile");
 
-    // A proxy can rewrite `Host` for a peer of version 7.
-    *peer.version.lock() = 7;
-    assert!(has_profile(request(PING).headers()));
-    *peer.version.lock() = 8;
     peer.set_route(None);
     assert!(has_profile(request(PING).headers()));
 }

@@ -10,7 +10,7 @@ use crate::protocol::frame::{FRAME_BYTES_MAX, FrameError, PeerFrame};
 use crate::protocol::version_8::Timing;
 
 fn encode_each(frames: &[PeerFrame]) -> Vec<Vec<u8>> {
-    let mut encoder = FrameEncoder::new(8);
+    let mut encoder = FrameEncoder::default();
     let encode = |frame: &PeerFrame| {
         let mut buffer = BytesMut::new();
         encoder.encode(&mut buffer, frame.clone());
@@ -20,7 +20,7 @@ fn encode_each(frames: &[PeerFrame]) -> Vec<Vec<u8>> {
 }
 
 fn decode(bytes: &[u8], chunk_bytes: usize) -> Result<Vec<PeerFrame>, FrameError> {
-    let (mut decoder, mut frames) = (FrameDecoder::new(8), Vec::new());
+    let (mut decoder, mut frames) = (FrameDecoder::default(), Vec::new());
     for chunk in bytes.chunks(chunk_bytes) {
         decoder.push(Bytes::copy_from_slice(chunk));
         while let Some(frame) = decoder.next()? {
@@ -67,7 +67,7 @@ fn sample() -> [PeerFrame; 3] {
 /// A change of these bytes needs a new protocol version.
 #[test]
 fn frames_have_the_documented_bytes() {
-    let (mut encoder, mut bytes) = (FrameEncoder::new(8), BytesMut::new());
+    let (mut encoder, mut bytes) = (FrameEncoder::default(), BytesMut::new());
     sample().into_iter().for_each(|frame| encoder.encode(&mut bytes, frame));
     encoder.encode_timing(&mut bytes, Timing { sent_micros: 1, echo_micros: 2, ping_digest: 3 });
 

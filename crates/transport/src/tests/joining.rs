@@ -130,7 +130,7 @@ async fn joiner_must_respond_at_the_claimed_address() {
 #[tokio::test]
 async fn join_with_invalid_version_or_body_fails() {
     let mut one = Node::alone(1);
-    for (version, status, code) in [("6", 412, "version"), ("9", 412, "version"), ("7", 400, "malformed")] {
+    for (version, status, code) in [("7", 412, "version"), ("9", 412, "version"), ("8", 400, "malformed")] {
         let request = Request::post(JOIN).header("host", "raft").header("x-raft-version", version);
         let response = call(&one.url, request.body(Full::default()).unwrap()).await;
         assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, code), "{version}");

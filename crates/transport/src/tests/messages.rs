@@ -41,28 +41,6 @@ async fn appends_arrive_in_order_and_once() {
     assert_eq!(two.metrics.transport_duplicates.get(), 0);
 }
 
-/// The reader of the stream stalls, so that appends wait in the outbox when the heartbeat is sent.
-#[tokio::test]
-async fn heartbeat_overtakes_appends_in_version_7() {
-    let mut one = Node::alone(1);
-    let mut request = identity(2, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
-    request.headers_mut().insert("x-raft-newest-version", 7.into());
-    let mut body = call(&one.url, request).await.into_body();
-    one.event("the stream", |event| matches!(event, PeerEvent::StreamOpened { peer: MemberId(2) }).then_some(())).await;
-    one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
-    one.send(vec![heartbeat(1, 2, 0)]);
-    let (mut decoder, mut types) = (FrameDecoder::new(7), Vec::new());
-    while types.len() < 26 {
-        let chunk = timeout(DEADLINE, body.frame()).await.unwrap().unwrap().unwrap();
-        decoder.push(chunk.into_data().unwrap());
-        while let Some(frame) = decoder.next().unwrap() {
-            types.push(frame.packet.message.msg_type);
-        }
-    }
-    let appends = types.iter().position(|found| *found == MessageType::MsgHeartbeat).unwrap();
-    assert!(appends < 20, "the heartbeat arrived after {appends} appends");
-}
-
 /// The peer reads only the start of the entry stream.
 #[tokio::test]
 async fn heartbeat_does_not_wait_behind_sent_appends() {
@@ -73,7 +51,7 @@ async fn heartbeat_does_not_wait_behind_sent_appends() {
     one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
     while timeout(DEADLINE, entries.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap().len() < 100 {}
     one.send(vec![heartbeat(1, 2, 0)]);
-    let mut decoder = FrameDecoder::new(8);
+    let mut decoder = FrameDecoder::default();
     let first = loop {
         decoder.push(timeout(DEADLINE, control.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap());
         if let Some(frame) = decoder.next().unwrap() {
@@ -95,7 +73,7 @@ async fn stalled_stream_stops_the_other() {
         let (mut fast_link, fast_body) = http_body_util::Channel::<Bytes>::new(1);
         let read = async |kind, body| {
             let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
-            stream::receive::read_frames(&reader, &sender, kind, 8, &progress, body, connection).await
+            stream::receive::read_frames(&reader, &sender, kind, &progress, body, connection).await
         };
         let encode = |encoder: &mut FrameEncoder, sequence, other_sequence| {
             let (mut bytes, packet) = (bytes::BytesMut::new(), append(1, 2, sequence, 100).into());
@@ -108,7 +86,7 @@ async fn stalled_stream_stops_the_other() {
             Vec::from_iter(std::iter::from_fn(|| received.try_recv().ok()).filter_map(index))
         };
         let story = async {
-            let (mut long, mut encoder) = (encode(&mut FrameEncoder::new(8), 1, 0), FrameEncoder::new(8));
+            let (mut long, mut encoder) = (encode(&mut FrameEncoder::default(), 1, 0), FrameEncoder::default());
             let (moment, second) = (Duration::from_millis(1), Duration::from_secs(1));
             fast_link.send_data(encode(&mut encoder, 2, 1)).await.unwrap();
             assert_eq!(delivered_within(second).await, [0; 0], "no byte of message 1 has arrived");
@@ -148,9 +126,9 @@ async fn former_leader_drops_its_queued_appends() {
 
 #[tokio::test]
 async fn duplicate_frame_reaches_the_node_once() {
-    let frames = [(7, 1, 10), (7, 1, 11), (7, 2, 12), (8, 1, 13), (7, 3, 14)];
-    let body = frames.map(|(boot, sequence, index)| frame(boot, sequence, &heartbeat(2, 1, index))).concat();
-    let ((fake_url, _serving), (listener, url)) = (fake_peer(2, "200 OK", body.into()), listen());
+    let sent = [(7, 1, 10), (7, 1, 11), (7, 2, 12), (8, 1, 13), (7, 3, 14)];
+    let body = frames(sent.map(|(boot, sequence, index)| (boot, sequence, heartbeat(2, 1, index))));
+    let ((fake_url, _serving), (listener, url)) = (fake_peer(2, "200 OK", body), listen());
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
     let received = [one.message().await.index, one.message().await.index, one.message().await.index];
     assert_eq!(received, [10, 12, 13]);
@@ -185,7 +163,7 @@ async fn second_stream_ends_the_first() {
     ended.await.expect("the first stream ends");
     one.send(vec![heartbeat(1, 2, 3)]);
     let chunk = timeout(DEADLINE, second.frame()).await.unwrap().unwrap().unwrap();
-    let mut decoder = FrameDecoder::new(8);
+    let mut decoder = FrameDecoder::default();
     decoder.push(chunk.into_data().unwrap());
     assert_eq!(decoder.next().unwrap().unwrap().packet.message.index, 3);
     assert!(one.events.try_recv().is_ok());
@@ -240,19 +218,18 @@ fn shared(id: u64) -> Arc<Shared> {
 
 /// Returns what member `id` sends to `peer`.
 fn stream_of(id: u64, peer: &Arc<peer::Peer>) -> stream::send::MessageStream {
-    stream::send::MessageStream::attach(shared(id), peer.clone(), Control, 8, CancellationToken::new())
+    stream::send::MessageStream::attach(shared(id), peer.clone(), Control, CancellationToken::new())
 }
 
 /// Reads a control stream that has no entry stream beside it.
 async fn read_alone(
     reader: &Shared,
     peer: &peer::Peer,
-    version: u64,
     body: impl hyper::body::Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 ) -> String {
     let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
     let progress = StreamProgress::new(STREAM_SILENCE_MAX);
-    stream::receive::read_frames(reader, peer, Control, version, &progress, body, connection).await
+    stream::receive::read_frames(reader, peer, Control, &progress, body, connection).await
 }
 
 fn quiet_peer(id: u64) -> Arc<peer::Peer> {
@@ -263,7 +240,7 @@ fn quiet_peer(id: u64) -> Arc<peer::Peer> {
 async fn silent_stream_sends_keep_alives() {
     let peer = quiet_peer(2);
     let mut stream = stream_of(1, &peer);
-    let mut decoder = FrameDecoder::new(8);
+    let mut decoder = FrameDecoder::default();
     let start = tokio::time::Instant::now();
     for beat in 1..=3 {
         decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
@@ -282,9 +259,9 @@ async fn silent_stream_sends_keep_alives() {
 async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
     let _control = stream_of(1, &peer);
-    let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), Entries, 8, connection.clone());
+    let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), Entries, connection.clone());
     peer.outbox.push(std::iter::once(append(1, 2, 7, 1 << 20).into()));
-    let (mut decoder, start) = (FrameDecoder::new(8), tokio::time::Instant::now());
+    let (mut decoder, start) = (FrameDecoder::default(), tokio::time::Instant::now());
     while decoder.next().unwrap().is_none() {
         decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
         tokio::time::advance(Duration::from_secs(2)).await;
@@ -298,8 +275,7 @@ async fn slow_link_gets_time_for_a_long_message() {
 async fn slowly_arriving_message_is_reported() {
     let (url, (events, mut received)) = (PeerUrl::parse("http://a:1").unwrap(), mpsc::channel(100));
     let reader = Shared::new(settings(2, 1, &url, Arc::new(NoSnapshots)), events, CancellationToken::new());
-    let mut frame = bytes::BytesMut::new();
-    encode(&mut frame, 1, 1, &append(1, 2, 7, 1000).into());
+    let frame = frame(1, 1, &append(1, 2, 7, 1000));
     let (mut link, body) = http_body_util::Channel::<Bytes>::new(1);
     let sending = async move {
         for byte in &frame[..50] {
@@ -308,7 +284,7 @@ async fn slowly_arriving_message_is_reported() {
         }
     };
     let sender = quiet_peer(1);
-    tokio::join!(sending, read_alone(&reader, &sender, 7, body));
+    tokio::join!(sending, read_alone(&reader, &sender, body));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
     assert_eq!(
         reports.filter(|event| matches!(event, PeerEvent::PartialMessage { peer: MemberId(1) })).count(),
@@ -322,7 +298,7 @@ async fn slowly_arriving_message_is_reported() {
 async fn stream_without_messages_stays_open() {
     let (one, two) = (quiet_peer(1), quiet_peer(2));
     let reader = shared(2);
-    let reading = read_alone(&reader, &one, 8, stream_of(1, &two));
+    let reading = read_alone(&reader, &one, stream_of(1, &two));
     assert!(timeout(Duration::from_secs(3600), reading).await.is_err(), "the reader closed the stream");
 }
 
@@ -334,7 +310,7 @@ async fn silence_timeout_grows_with_election_timeout() {
         let reader = Shared::new(settings, mpsc::channel(1).0, CancellationToken::new());
         let (_link, body) = http_body_util::Channel::<Bytes>::new(1);
         let start = tokio::time::Instant::now();
-        read_alone(&reader, &quiet_peer(1), 8, body).await;
+        read_alone(&reader, &quiet_peer(1), body).await;
         assert_eq!(start.elapsed().as_secs(), seconds);
     }
 }
@@ -342,7 +318,7 @@ async fn silence_timeout_grows_with_election_timeout() {
 #[tokio::test(start_paused = true)]
 async fn busy_stream_sends_a_timing_each_second() {
     let peer = quiet_peer(2);
-    let (mut stream, mut decoder) = (stream_of(1, &peer), FrameDecoder::new(8));
+    let (mut stream, mut decoder) = (stream_of(1, &peer), FrameDecoder::default());
     let mut timed_beats = Vec::new();
     for beat in 1..=30 {
         tokio::time::advance(Duration::from_millis(100)).await;
@@ -357,36 +333,33 @@ async fn busy_stream_sends_a_timing_each_second() {
 /// Two followers exchange no messages, and here no pings either.
 #[tokio::test(start_paused = true)]
 async fn keep_alives_measure_the_round_trip() {
-    let read =
-        async |reader: &Arc<Shared>, of_reader: &peer::Peer, writer: &Arc<Shared>, of_writer: &Arc<peer::Peer>| {
-            let body = stream::send::MessageStream::attach(
-                writer.clone(),
-                of_writer.clone(),
-                Control,
-                8,
-                CancellationToken::new(),
-            );
-            read_alone(reader, of_reader, 8, body).await
-        };
+    let read = async |reader: &Arc<Shared>,
+                      of_reader: &peer::Peer,
+                      writer: &Arc<Shared>,
+                      of_writer: &Arc<peer::Peer>| {
+        let body =
+            stream::send::MessageStream::attach(writer.clone(), of_writer.clone(), Control, CancellationToken::new());
+        read_alone(reader, of_reader, body).await
+    };
     let (one, two, of_one, of_two) = (shared(1), shared(2), quiet_peer(2), quiet_peer(1));
     let both = async { tokio::join!(read(&one, &of_one, &two, &of_two), read(&two, &of_two, &one, &of_one)) };
     timeout(Duration::from_secs(4), both).await.unwrap_err();
     assert!(of_one.status().round_trip_seconds.is_some() && of_two.status().round_trip_seconds.is_some());
 }
 
-/// Member 2 is upgraded, and then rolled back.
+/// The requests come from 0.6, from this version, and from one that also speaks the next protocol.
 #[tokio::test]
-async fn stream_has_the_newest_common_version() {
+async fn stream_opens_for_any_range_with_version_8() {
     let one = Node::alone(1);
-    for (boot, newest, expected) in [(1, 7, 7), (2, 8, 8), (3, 7, 7), (4, 9, 8)] {
+    for (boot, version, newest) in [(1, 7, 8), (2, 8, 8), (3, 8, 9)] {
         let mut request = identity_at(2, boot, &dead_url()).request(Method::GET, STREAM, MemberId(1), Bytes::new());
+        request.headers_mut().insert("x-raft-version", version.into());
         request.headers_mut().insert("x-raft-newest-version", newest.into());
         let mut response = call(&one.url, request).await;
-        assert_eq!(response.headers()["x-raft-version"], expected.to_string());
+        assert_eq!(response.headers()["x-raft-version"], "8");
         one.send(vec![heartbeat(1, 2, boot)]);
-        let mut decoder = FrameDecoder::new(expected);
+        let mut decoder = FrameDecoder::default();
         decoder.push(timeout(DEADLINE, response.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap());
         assert_eq!(decoder.next().unwrap().unwrap().packet.message, heartbeat(1, 2, boot));
-        assert_eq!(*one.transport.supervisor.peer(MemberId(2)).unwrap().version.lock(), expected, "for snapshots");
     }
 }

@@ -30,11 +30,9 @@ use super::*;
 use crate::protocol::handshake::{
     CALL, DISCOVERY, ENTRY_STREAM, Incarnation, JOIN, LocalIdentity, PING, SNAPSHOT, STREAM,
 };
-use crate::protocol::version_7::encode;
 use crate::requests::call::CALL_BYTES_MAX;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
-const PEER_FORMAT_MIN: u32 = 14;
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The files of a member that cannot receive snapshots.
@@ -245,10 +243,18 @@ fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
     message
 }
 
-fn frame(boot: u64, sequence: u64, message: &Message) -> Bytes {
-    let mut buffer = bytes::BytesMut::new();
-    encode(&mut buffer, boot, sequence, &message.clone().into());
+/// Returns a stream with a frame for each boot number, sequence number and message.
+fn frames(frames: impl IntoIterator<Item = (u64, u64, Message)>) -> Bytes {
+    let (mut encoder, mut buffer) = (FrameEncoder::default(), bytes::BytesMut::new());
+    for (boot, sequence, message) in frames {
+        encoder.encode(&mut buffer, frame::PeerFrame { boot, sequence, other_sequence: 0, packet: message.into() });
+    }
     buffer.freeze()
+}
+
+/// Returns the first frame of a stream.
+fn frame(boot: u64, sequence: u64, message: &Message) -> Bytes {
+    frames([(boot, sequence, message.clone())])
 }
 
 /// Returns the identity of member `id` at its first boot, for requests without a transport.
@@ -265,7 +271,7 @@ fn identity_at(id: u64, boot: u64, url: &PeerUrl) -> LocalIdentity {
 fn response_headers(id: u64) -> String {
     format!(
         "X-Raft-From: {id}\r\nX-Raft-Bootstrap-Hash: {BOOTSTRAP_HASH:016x}\r\n\
-         X-Raft-Directory-ID: {:016x}\r\nX-Raft-Boot: 1\r\n\r\n",
+         X-Raft-Directory-ID: {:016x}\r\nX-Raft-Boot: 1\r\nX-Raft-Profile: {{}}\r\n\r\n",
         directory_id(id)
     )
 }
@@ -292,18 +298,23 @@ async fn read_head(stream: &mut TcpStream) -> Vec<u8> {
     head
 }
 
-/// Starts a server that responds to stream requests as member `id`, with this status and body.
+/// Starts a server that responds to stream requests as member `id`, with this status. `body` is the
+/// control stream, and the entry stream stays silent.
 fn fake_peer(id: u64, status: &'static str, body: Bytes) -> (PeerUrl, JoinHandle<()>) {
     let (listener, url) = listen();
     let serving = tokio::spawn(async move {
+        let mut entry_streams = Vec::new();
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            if !read_head(&mut stream).await.starts_with(b"GET /raft/stream") {
-                continue;
-            }
+            let request = read_head(&mut stream).await;
             let head = format!("HTTP/1.1 {status}\r\n{}", response_headers(id));
-            // Fails if the transport has closed the connection, which some tests expect.
-            stream.write_all(&[head.as_bytes(), &body].concat()).await.ok();
+            // A write fails if the transport has closed the connection, which some tests expect.
+            if request.starts_with(b"GET /raft/stream/message") {
+                stream.write_all(&[head.as_bytes(), &body].concat()).await.ok();
+            } else if request.starts_with(b"GET /raft/stream/entries") {
+                stream.write_all(head.as_bytes()).await.ok();
+                entry_streams.push(stream);
+            }
         }
     });
     (url, serving)
@@ -315,7 +326,6 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         id: MemberId(id),
         bootstrap_hash: BOOTSTRAP_HASH,
         process: process(id, boot),
-        peer_format_min: PEER_FORMAT_MIN,
         cluster_id: None,
         replaces: Vec::new(),
         inbound_peers: Default::default(),

@@ -1,4 +1,4 @@
-//! Tests of the names by which a proxy routes connections, and of the fallback for version 7.
+//! Tests of the names by which a proxy routes connections.
 
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_net::{SecretSource, TlsSources};
@@ -28,40 +28,13 @@ async fn requests_name_the_host_of_the_url() {
     let (listener, url) = listen();
     let mut one = Node::alone(1);
     one.set_peers(vec![member(2, &url)]);
-    let (_, host) = respond(&listener, "GET /raft/stream", "503 Busy\r\nX-Raft-Newest-Version: 8").await;
-    assert_eq!(host, url.authority());
-    let accepted = "200 OK\r\nX-Raft-Newest-Version: 8\r\nX-Raft-Profile: {}";
-    let (_stream, host) = respond(&listener, "GET /raft/stream", accepted).await;
-    assert_eq!(host, url.authority(), "a peer of version 8 causes no fallback");
+    let (_control, control_host) = respond(&listener, "GET /raft/stream/message", "200 OK").await;
+    let (_entries, entries_host) = respond(&listener, "GET /raft/stream/entries", "200 OK").await;
+    assert_eq!([control_host, entries_host], [url.authority(), url.authority()]);
     one.event("the stream", |event| matches!(event, PeerEvent::Accepted { .. }).then_some(())).await;
     assert_eq!(respond(&listener, "GET /raft/reverse", "404 Not Found").await.1, url.authority());
     tokio::spawn(one.transport.call(MemberId(2), Bytes::new()));
     assert_eq!(respond(&listener, "POST /raft/call", "200 OK").await.1, url.authority());
-}
-
-/// A member of 0.5 that is starting must learn of its former peers, although it rejects nothing.
-#[tokio::test]
-async fn peer_of_version_7_gets_the_fixed_host() {
-    for status in ["400 Bad Request\r\nX-Raft-Newest-Version: 7", "503 Service Unavailable"] {
-        let (listener, url) = listen();
-        let mut one = Node::alone(1);
-        one.set_peers(vec![member(2, &url)]);
-        assert_eq!(respond(&listener, "GET /raft/stream", status).await.1, url.authority());
-        let (_stream, host) = respond(&listener, "GET /raft/stream", "200 OK").await;
-        assert_eq!(host, "raft");
-        one.event("the stream", |event| matches!(event, PeerEvent::Accepted { .. }).then_some(())).await;
-        tokio::spawn(one.transport.call(MemberId(2), Bytes::new()));
-        let (_, head) = next_request(&listener, "POST /raft/call").await;
-        assert!(head.contains("host: raft\r\n") && head.contains("x-raft-profile"), "{head}");
-    }
-}
-
-const VERSION_8: &str = "200 OK\r\nX-Raft-Version: 8\r\nX-Raft-Newest-Version: 8\r\nX-Raft-Profile: {}";
-
-fn heartbeat_frame(index: u64) -> bytes::BytesMut {
-    let (mut bytes, packet) = (bytes::BytesMut::new(), heartbeat(2, 1, index).into());
-    FrameEncoder::new(8).encode(&mut bytes, frame::PeerFrame { boot: 1, sequence: index, other_sequence: 0, packet });
-    bytes
 }
 
 /// A proxy passes only one path at first. The member must not follow a leader without its entries.
@@ -71,9 +44,9 @@ async fn control_stream_alone_delivers_nothing() {
     let mut one = Node::alone(1);
     one.set_peers(vec![member(2, &url)]);
     let mut connections = Vec::new();
-    for (index, status) in [(1, "404 Not Found"), (2, VERSION_8)] {
-        let (mut control, _) = respond(&listener, "GET /raft/stream/message", VERSION_8).await;
-        control.write_all(&heartbeat_frame(index)).await.unwrap();
+    for (index, status) in [(1, "404 Not Found"), (2, "200 OK")] {
+        let (mut control, _) = respond(&listener, "GET /raft/stream/message", "200 OK").await;
+        control.write_all(&frame(1, index, &heartbeat(2, 1, index))).await.unwrap();
         let (entries, host) = respond(&listener, "GET /raft/stream/entries", status).await;
         assert_eq!(host, url.authority());
         connections.extend([control, entries]);
@@ -87,45 +60,19 @@ async fn last_message_on_the_other_stream_arrives() {
     let (listener, url) = listen();
     let mut one = Node::alone(1);
     one.set_peers(vec![member(2, &url)]);
-    drop(respond(&listener, "GET /raft/stream/message", VERSION_8).await);
-    let (mut entries, _) = respond(&listener, "GET /raft/stream/entries", VERSION_8).await;
-    entries.write_all(&heartbeat_frame(1)).await.unwrap();
+    drop(respond(&listener, "GET /raft/stream/message", "200 OK").await);
+    let (mut entries, _) = respond(&listener, "GET /raft/stream/entries", "200 OK").await;
+    entries.write_all(&frame(1, 1, &heartbeat(2, 1, 1))).await.unwrap();
     assert_eq!(one.message().await.index, 1);
 }
 
 #[tokio::test]
-async fn invitation_falls_back_to_the_fixed_host() {
+async fn invitation_names_the_host_of_the_url() {
     let (listener, url) = listen();
     let (tls, view) = (Tls::default(), ClusterView { cluster_id: ClusterId::new(9), ..ClusterView::default() });
     tokio::join!(invite(&tls, &url, &view), async {
-        for expected in [url.authority(), "raft".to_owned()] {
-            assert_eq!(respond(&listener, "GET /v1/discovery", "200 OK").await.1, expected);
-        }
+        assert_eq!(respond(&listener, "GET /v1/discovery", "200 OK").await.1, url.authority());
     });
-}
-
-/// A proxy responds with 503 for a member that is down, and may route the fixed host elsewhere.
-#[tokio::test]
-async fn join_falls_back_only_if_its_host_is_rejected() {
-    let (listener, url) = listen();
-    let (tls, request) = (Tls::default(), raftkv_channels::JoinRequest::default());
-    let host = url.authority();
-    for (statuses, expected) in [(vec!["400", "409"], vec![host.as_str(), "raft"]), (vec!["503"], vec![host.as_str()])]
-    {
-        let proxy = async {
-            // Closing a connection with an unread body would reset it.
-            let mut connections = Vec::new();
-            for status in &statuses {
-                let head = format!("{status} Error\r\nContent-Length: 0");
-                connections.push(respond(&listener, "POST /raft/join", &head).await);
-            }
-            connections
-        };
-        let (outcome, connections) = tokio::join!(join(&tls, &url, &request), proxy);
-        assert_eq!(Vec::from_iter(connections.iter().map(|(_, host)| host.as_str())), expected);
-        let error = outcome.unwrap_err().to_string();
-        assert!(error.contains(&format!("returned {}", statuses[statuses.len() - 1])), "{error}");
-    }
 }
 
 /// After DNS rebinding, a page can set all other headers, and its browser adds `Sec-Fetch-*`.

@@ -1,6 +1,6 @@
-//! Compares the headers, frames, paths and rejection codes with those that 0.3 to 0.5 send.
+//! Compares the headers, paths and rejection codes with those that 0.6 sends. `frames` pins the
+//! frames.
 
-use raftkv_channels::clock::Timestamp;
 use raftkv_cluster::discovery::Report;
 use strum::VariantArray;
 
@@ -9,7 +9,6 @@ use crate::connections::ping::PingResponse;
 use crate::connections::reverse::insert_upgrade_headers;
 use crate::protocol::handshake::{REVERSE, invitation, join_request};
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, RequestError};
-use crate::protocol::version_7::KEEP_ALIVE;
 use crate::snapshot::ESTIMATED_BYTES;
 
 fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
@@ -25,29 +24,9 @@ fn request_head(request: &Request<Full<Bytes>>) -> String {
     head(&format!("{} {}", request.method(), request.uri()), request.headers())
 }
 
-fn hex_dump(title: &str, bytes: &[u8]) -> String {
-    let hex = |line: &[u8]| line.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
-    section(title, bytes.chunks(32).map(hex))
-}
-
-/// The tests in `protocol::version_7` cover the empty header and the order of the health flags.
-fn frame_with_full_header() -> Bytes {
-    let disk_latency = Some(DiskLatency { median_millis: 0x15, slowest_millis: 0x16 });
-    let header = MessageHeader {
-        term: 0x11,
-        time: Some(Timestamp { clock_millis: 0x12, unix_millis: 0x13 }),
-        health: ReportedHealth { connected_voters: 0x14, disk_latency, ..ReportedHealth::default() },
-        hashes: Some(Hashes { index: 0x17, log: 0x18, state: 0x19, term: 0x1a }),
-        previous_log_hash: Some(0x1b),
-    };
-    let mut buffer = bytes::BytesMut::new();
-    encode(&mut buffer, 5, 6, &Packet { header, message: append(1, 2, 7, 3) });
-    buffer.freeze()
-}
-
 /// Other tests check that a member decodes what it encodes.
 #[test]
-fn headers_and_frames_match_recorded_bytes() {
+fn headers_match_those_of_the_last_release() {
     let urls = ["http://kv1:9021", "http://kv1:9022"].map(|url| PeerUrl::parse(url).unwrap());
     let [cluster_id, replaced @ ..] = [0xa7, 0xa6, 0xa5].map(|id| ClusterId::new(id).unwrap());
     let identity = LocalIdentity::new(MemberId(1), BOOTSTRAP_HASH, &process(1, 21), &urls).replacing(replaced.to_vec());
@@ -73,8 +52,6 @@ fn headers_and_frames_match_recorded_bytes() {
         head("reverse connection", &upgrade),
         section("other paths", [REVERSE, CALL, SNAPSHOT, PING].map(String::from)),
         section("snapshot size header", [format!("{ESTIMATED_BYTES}")]),
-        hex_dump("frame with a full header", &frame_with_full_header()),
-        hex_dump("keep-alive", &KEEP_ALIVE),
         section("probe", [serde_json::to_string(&ping).unwrap()]),
         section("discovery report", [serde_json::to_string(&report).unwrap()]),
         section("rejections", errors.map(|error| format!("{} {}", error.status().as_u16(), error.code()))),
@@ -82,7 +59,9 @@ fn headers_and_frames_match_recorded_bytes() {
     ]
     .concat();
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.3/peer-frames.txt");
-    let recorded = std::fs::read_to_string(path).unwrap().replace("newest-version: 7", "newest-version: 8");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.6/peer-headers.txt");
+    // That release also speaks version 7, and names it first.
+    let recorded = std::fs::read_to_string(path).unwrap();
+    let recorded = recorded.replace("x-raft-version: 7", "x-raft-version: 8").replace("protocol\":7", "protocol\":8");
     assert!(text == recorded, "the peer protocol has changed to:\n{text}");
 }

@@ -26,8 +26,8 @@ async fn rejected_request_gets_status_and_token() {
     for (request, status, code) in [
         (with("x-raft-bootstrap-hash", "00000000000000ff"), 412, "bootstrap-mismatch"),
         (get(2, 9), 412, "wrong-receiver"),
-        (with("x-raft-version", "1"), 412, "version"),
-        (with("x-raft-profile", r#"{"command_format":13}"#), 412, "version"),
+        (with("x-raft-version", "9"), 412, "version"),
+        (with("x-raft-newest-version", "7"), 412, "version"),
         (get(3, 1), 412, "other-directory"),
         (get(4, 1), 403, "not-a-member"),
         (get(5, 1), 410, "removed"),
@@ -92,21 +92,16 @@ async fn other_member_at_peer_address_is_not_used() {
     assert_eq!(one.rejected().await, (2, PeerRejection::WrongReceiver));
 }
 
-/// A member of 0.4 accepts the request, so the requester must reject the response.
+/// A member of 0.5 does not reject the version, because it rejects the `Host` first.
 #[tokio::test]
-async fn stream_of_0_4_is_rejected_and_of_0_5_accepted() {
-    let (old_url, old) = fake_peer(2, "200 OK\r\nX-Raft-Profile: {\"command_format\":13}", Bytes::new());
-    let (previous_url, previous) = fake_peer(3, "200 OK\r\nX-Raft-Profile: {\"command_format\":14}", Bytes::new());
+async fn response_of_0_5_is_recognized_by_its_version() {
+    let response = "400 Bad Request\r\nX-Raft-Rejection: malformed\r\nX-Raft-Version: 7\r\nX-Raft-Newest-Version: 7";
+    let (old_url, old) = fake_peer(2, response, Bytes::new());
     let (listener, url) = listen();
-    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &old_url), member(3, &previous_url)]);
-
-    let why = Some(PeerRejection::Version.to_string());
-    one.until("the reason", |one| one.transport.status()[0].last_error == why).await;
-    let accepted = |event| if let PeerEvent::Accepted { peer, .. } = event { Some(peer) } else { None };
-    assert_eq!(one.event("an open stream", accepted).await, MemberId(3));
-    assert!(one.checked_peers.lock().unwrap().iter().all(|(id, _)| *id == 3), "the node never hears of member 2");
+    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &old_url)]);
+    assert_eq!(one.rejected().await, (2, PeerRejection::Version));
+    assert!(one.checked_peers.lock().unwrap().is_empty(), "the node never hears of the process");
     old.abort();
-    previous.abort();
 }
 
 #[tokio::test]
@@ -141,31 +136,32 @@ async fn peer_with_wiped_directory_is_not_used() {
     }
 }
 
-/// Returns the second frame of boot 1, with a valid checksum and any bytes as its message.
-fn raw_frame(message: &[u8]) -> Bytes {
-    let packet = [&bincode::serialize(&MessageHeader::default()).unwrap(), message].concat();
-    let prefix = [1u64.to_be_bytes(), 2u64.to_be_bytes()].concat();
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&prefix), &packet).to_be_bytes();
-    let body = [&prefix[..], &checksum[..], &packet[..]].concat();
-    let length = (body.len() as u64).to_be_bytes();
-    [&length[..], &body[..]].concat().into()
+/// Returns the frame after `first`, with a valid checksum and any bytes as its message.
+fn raw_frame_after(first: &[u8], message: &[u8]) -> Vec<u8> {
+    let content = [&[MessageType::MsgHeartbeat as u8, 0, 0], message].concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&first[5..]), &content);
+    let length = 4 + content.len();
+    let varint = [length as u8 | 0x80, (length >> 7) as u8 | 0x80, (length >> 14) as u8];
+    [&varint[..], &checksum.to_be_bytes(), &content].concat()
 }
 
 #[tokio::test]
 async fn invalid_frame_ends_the_stream_after_valid_ones() {
-    let mut corrupt = frame(1, 2, &heartbeat(2, 1, 1)).to_vec();
+    let first = frame(1, 1, &heartbeat(2, 1, 42));
+    let second = |message| frames([(1, 1, heartbeat(2, 1, 42)), (1, 2, message)])[first.len()..].to_vec();
+    let mut corrupt = second(heartbeat(2, 1, 1));
     *corrupt.last_mut().unwrap() ^= 1;
     let empty_entry = b"\x3a\0";
     for (invalid, code) in [
-        (corrupt.into(), "frame-checksum"),
-        (raw_frame(b"\xff"), "frame-undecodable"),
-        (raw_frame(&empty_entry.repeat(FRAME_ENTRIES_MAX + 1)), "frame-too-many-entries"),
-        (frame(1, 2, &heartbeat(2, 3, 1)), "frame-wrong-receiver"),
-        (Bytes::from_static(b"\xff\xff\xff\xff\xff\xff\xff\xff"), "frame-too-long"),
-        (Bytes::from_static(b"\0\0\0\0\0\0\0\x01x"), "frame-too-short"),
-        (frame(1, 2, &heartbeat(3, 1, 1)), "frame-wrong-sender"),
+        (corrupt, "frame-checksum"),
+        (raw_frame_after(&first, b"\xff"), "frame-undecodable"),
+        (raw_frame_after(&first, &empty_entry.repeat(FRAME_ENTRIES_MAX + 1)), "frame-too-many-entries"),
+        (second(heartbeat(2, 3, 1)), "frame-wrong-receiver"),
+        (vec![0xff; 8], "frame-too-long"),
+        (b"\x01xxx".to_vec(), "frame-too-short"),
+        (second(heartbeat(3, 1, 1)), "frame-wrong-sender"),
     ] {
-        let body = [frame(1, 1, &heartbeat(2, 1, 42)), invalid].concat();
+        let body = [&first[..], &invalid].concat();
         let (fake_url, serving) = fake_peer(2, "200 OK", body.into());
         let (listener, url) = listen();
         let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);

@@ -531,8 +531,8 @@ async fn invalid_snapshot_request_is_rejected() {
     let body = |message: &Message| -> Bytes { [&frame(1, 1, message)[..], &file].concat().into() };
     let mut with_data = snapshot(2, 1);
     with_data.mut_snapshot().data = vec![1].into();
-    let mut long = frame(1, 1, &snapshot(2, 1)).to_vec();
-    long[5] = 2;
+    // The length of a frame of 128 KiB.
+    let long = vec![0x80, 0x80, 0x08];
     for (sender, to, body, status, code) in [
         (&other_cluster, 1, body(&snapshot(2, 1)), 412, "bootstrap-mismatch"),
         (&identity(2, &dead), 3, body(&snapshot(2, 1)), 412, "wrong-receiver"),
@@ -541,7 +541,7 @@ async fn invalid_snapshot_request_is_rejected() {
         (&identity(2, &dead), 1, body(&heartbeat(2, 1, 1)), 400, "malformed"),
         // A duplicate of the previous sequence number.
         (&identity(2, &dead), 1, body(&snapshot(2, 1)), 400, "malformed"),
-        (&identity(4, &dead), 1, frame(1, 1, &snapshot(4, 1)).slice(..30), 400, "malformed"),
+        (&identity(4, &dead), 1, frame(1, 1, &snapshot(4, 1)).slice(..10), 400, "malformed"),
         (&identity(4, &dead), 1, body(&Message { from: 4, ..with_data }), 400, "malformed"),
         (&identity(2, &dead), 1, Bytes::from([long, vec![0; 200_000]].concat()), 413, "too-large"),
     ] {

@@ -30,11 +30,10 @@ use crate::connections::reverse;
 use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::FrameError;
-use crate::protocol::handshake::{set_host, version};
-use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, RequestError, needs_tls};
+use crate::protocol::handshake::{is_other_version, set_host};
+use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
 use crate::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
-use crate::protocol::version_7;
-use crate::state::peer::{HostHeader, Peer, PeerRoute, StreamState};
+use crate::state::peer::{Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
 
 /// The backoff resets after a stream has been open for this long.
@@ -63,7 +62,6 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         let ended = ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned()));
         let (state, error) = match ended {
             Ended::NotOpened(error) => (StreamState::Unreachable, error),
-            Ended::MayNeedFixedHost => unreachable!("the request was repeated with the fixed host"),
             Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
             Ended::ConnectionRefused(error) => {
                 shared.events.send(PeerEvent::ConnectionRefused { peer: peer.id }).await;
@@ -100,8 +98,6 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
 /// How an attempt to open and read a stream ended.
 enum Ended {
     NotOpened(String),
-    /// The peer may speak only version 7, and has then ignored the request.
-    MayNeedFixedHost,
     TlsFailed(String),
     ConnectionRefused(String),
     Rejected(PeerRejection),
@@ -111,27 +107,23 @@ enum Ended {
 
 /// Reads a stream from the peer's URLs, or else from its reverse connection.
 async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
-    let mut ended = dial_and_read(shared, peer, HostHeader::Url).await;
-    if matches!(ended, Ended::MayNeedFixedHost) {
-        ended = dial_and_read(shared, peer, HostHeader::Fixed).await;
-    }
-
+    let ended = dial_and_read(shared, peer).await;
     let has_reached_peer = match &ended {
         Ended::Broken(_) => true,
         Ended::Rejected(rejection) => rejection.is_from_peer(),
-        Ended::NotOpened(_) | Ended::MayNeedFixedHost | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
+        Ended::NotOpened(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
     };
     if has_reached_peer {
         return ended;
     }
     let Some(connection) = peer.reverse_slot.take() else { return ended };
-    open_and_read(shared, peer, connection, PeerRoute::Reverse, HostHeader::Fixed).await
+    open_and_read(shared, peer, connection, PeerRoute::Reverse).await
 }
 
 /// Reads a stream from the peer's URLs.
-async fn dial_and_read(shared: &Shared, peer: &Peer, host: HostHeader) -> Ended {
+async fn dial_and_read(shared: &Shared, peer: &Peer) -> Ended {
     match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
-        Ok((address, connection)) => open_and_read(shared, peer, connection, PeerRoute::Direct(address), host).await,
+        Ok((address, connection)) => open_and_read(shared, peer, connection, PeerRoute::Direct(address)).await,
         Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
         Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
         Err(error) => Ended::NotOpened(error.to_string()),
@@ -146,26 +138,17 @@ struct OpenStream {
     /// The reading task drives the connection itself. With a task for the connection, each message
     /// would wake two tasks.
     connection: Pin<Box<Fuse<HttpConnection>>>,
-    version: u64,
     /// The peer's leader, if it knows one.
     leader: Option<MemberId>,
 }
 
 /// Requests one of the peer's streams on `connection`.
-async fn open(
-    shared: &Shared,
-    peer: &Peer,
-    kind: StreamKind,
-    connection: Connection,
-    host: HostHeader,
-) -> Result<OpenStream, Ended> {
+async fn open(shared: &Shared, peer: &Peer, kind: StreamKind, connection: Connection) -> Result<OpenStream, Ended> {
     let not_opened = |error: &str| Ended::NotOpened(format!("cannot open the raft stream: {error}"));
     let (mut sender, connection) = handshake(connection).await.map_err(|error| not_opened(&error.to_string()))?;
     let mut connection = Box::pin(connection.fuse());
     let mut request = shared.identity.request(Method::GET, kind.path(), peer.id, Bytes::new());
-    if host == HostHeader::Url
-        && let Some(url) = peer.url()
-    {
+    if let Some(url) = peer.url() {
         set_host(request.headers_mut(), &url);
     }
     let opening = drive(&mut connection, sender.send_request(request)).map_err(|error| describe_error(&error));
@@ -174,49 +157,33 @@ async fn open(
     let silent = |_| not_opened("the port is open, but no response arrives; the process may be frozen");
     let response = response.map_err(silent)?.flatten().map_err(|error| not_opened(&error))?;
 
-    let may_reject_host = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
-    if host == HostHeader::Url && may_reject_host && version_7::may_be_responder(response.headers()) {
-        return Err(Ended::MayNeedFixedHost);
-    }
     let leader = check_stream_response(shared, peer, &response).await?;
-    Ok(OpenStream { version: version(response.headers()), body: response.into_body(), connection, leader })
+    Ok(OpenStream { body: response.into_body(), connection, leader })
 }
 
-/// Opens the control stream on `connection`, and then the entry stream on the same route, unless
-/// the peer's version has none.
+/// Opens the control stream on `connection`, and then the entry stream on the same route.
 async fn open_both(
     shared: &Shared,
     peer: &Peer,
     connection: Connection,
     route: PeerRoute,
-    host: HostHeader,
-) -> Result<(OpenStream, Option<OpenStream>), Ended> {
-    let control = open(shared, peer, StreamKind::Control, connection, host).await?;
-    if control.version == version_7::VERSION {
-        return Ok((control, None));
-    }
+) -> Result<(OpenStream, OpenStream), Ended> {
+    let control = open(shared, peer, StreamKind::Control, connection).await?;
     let connection = connect_on(&shared.tls, peer, route).await;
     let connection = connection.map_err(|error| Ended::NotOpened(format!("cannot open the entry stream: {error}")))?;
-    Ok((control, Some(open(shared, peer, StreamKind::Entries, connection, host).await?)))
+    Ok((control, open(shared, peer, StreamKind::Entries, connection).await?))
 }
 
 /// Opens the peer's streams, and reads them until one ends.
 ///
 /// The node gets no message until both are open. Otherwise it could follow a leader whose entries
 /// it cannot receive.
-async fn open_and_read(
-    shared: &Shared,
-    peer: &Peer,
-    connection: Connection,
-    route: PeerRoute,
-    host: HostHeader,
-) -> Ended {
+async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: PeerRoute) -> Ended {
     // Without the boxes, this task's future would overflow the stack of a debug build.
-    let (control, entries) = match Box::pin(open_both(shared, peer, connection, route, host)).await {
+    let (control, entries) = match Box::pin(open_both(shared, peer, connection, route)).await {
         Ok(streams) => streams,
         Err(ended) => return ended,
     };
-    peer.set_host(host);
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(PeerEvent::Accepted { peer: peer.id, leader: control.leader }).await;
@@ -242,14 +209,13 @@ async fn open_and_read(
 }
 
 /// Reads the open streams of a peer. Returns why the first one ended.
-async fn read_both(shared: &Shared, peer: &Peer, control: OpenStream, entries: Option<OpenStream>) -> String {
+async fn read_both(shared: &Shared, peer: &Peer, control: OpenStream, entries: OpenStream) -> String {
     let silence_max = shared.tls.timeout_scale.apply(STREAM_SILENCE_MAX);
     let progress = &StreamProgress::new(silence_max);
-    let read = |kind, OpenStream { body, mut connection, version, .. }| async move {
-        read_frames(shared, peer, kind, version, progress, body, connection.as_mut()).await
+    let read = |kind, OpenStream { body, mut connection, .. }| async move {
+        read_frames(shared, peer, kind, progress, body, connection.as_mut()).await
     };
     let control = pin!(read(StreamKind::Control, control));
-    let Some(entries) = entries else { return control.await };
     let entries = pin!(read(StreamKind::Entries, entries));
     let (why, other) = select(control, entries).await.factor_first();
     // A peer that stops closes both streams, and its last messages may be on the other one.
@@ -272,6 +238,10 @@ async fn check_stream_response<T>(
             "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
         ));
     }
+    // raftkv 0.5 rejects the request's `Host` before it looks at the version.
+    if is_other_version(response.headers()) {
+        return Err(Ended::Rejected(PeerRejection::Version));
+    }
     if response.status() != StatusCode::OK {
         return Err(match trusted_rejection(shared, peer, response).await {
             Some(rejection) => Ended::Rejected(rejection),
@@ -287,7 +257,6 @@ async fn check_stream_response<T>(
     }
     match verify_response(shared, peer, response).await {
         Ok(responder) => Ok(responder.leader),
-        Err(RequestError::Rejected(why @ PeerRejection::Version)) => Err(Ended::NotOpened(why.to_string())),
         Err(error) => Err(Ended::NotOpened(format!(
             "cannot open the raft stream: the response is not from the expected peer: {error}"
         ))),
@@ -299,13 +268,12 @@ pub async fn read_frames(
     shared: &Shared,
     peer: &Peer,
     kind: StreamKind,
-    version: u64,
     progress: &StreamProgress,
     body: impl Body<Data = Bytes, Error: Display> + Unpin,
     mut connection: Pin<&mut Fuse<impl Future>>,
 ) -> String {
     let mut chunks = body.into_data_stream();
-    let mut decoder = FrameDecoder::new(version);
+    let mut decoder = FrameDecoder::default();
     let io_timeout = shared.io_timeout();
     let mut last_read = Instant::now();
     let mut last_event = last_read;

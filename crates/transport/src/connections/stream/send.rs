@@ -49,18 +49,11 @@ impl MessageStream {
     /// Creates a stream for a peer's messages. A control stream closes the peer's earlier streams.
     ///
     /// Cancelling `connection` closes the connection that carries the stream.
-    pub fn attach(
-        shared: Arc<Shared>,
-        peer: Arc<Peer>,
-        kind: StreamKind,
-        version: u64,
-        connection: CancellationToken,
-    ) -> Self {
-        *peer.version.lock() = version;
-        let id = peer.outbox.attach(kind, version, connection, shared.io_timeout());
+    pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind, connection: CancellationToken) -> Self {
+        let id = peer.outbox.attach(kind, connection, shared.io_timeout());
         let buffer = BytesMut::with_capacity(BLOCK_BYTES);
         let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
-        let encoder = FrameEncoder::new(version);
+        let encoder = FrameEncoder::default();
         let now = Instant::now();
         MessageStream { shared, peer, id, encoder, buffer, last_write: now, last_timing: now, keep_alive }
     }
