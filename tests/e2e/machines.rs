@@ -85,7 +85,8 @@ pub fn publish_names(cluster: &Cluster, suffix: &str) {
     fs::write("/run/hosts", lines.collect::<String>()).unwrap();
 }
 
-fn shell(script: &str) {
+/// Runs a script on the machine of the test itself.
+pub fn shell(script: &str) {
     stdout_of(command("sh").args(["-ec", script]));
 }
 

@@ -1,8 +1,9 @@
 //! Starts and stops the tasks of each peer.
 //!
-//! Each peer has two tasks: one reads the stream of its raft messages, and one pings it. A peer is
-//! *listed* if this member's log has it as a member. An unlisted peer has connected on its own, for
-//! example because it joined while this member was down.
+//! Each peer has three tasks: one reads the stream of its raft messages, one pings it, and one
+//! looks for it at other addresses while its URLs fail. A peer is *listed* if this member's log has
+//! it as a member. An unlisted peer has connected on its own, for example because it joined while
+//! this member was down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl, metrics};
 
 use crate::connections::discover::{discover, find_duplicate, possible_urls};
-use crate::connections::{ping, stream};
+use crate::connections::{hints, ping, stream};
 use crate::protocol::handshake::{Incarnation, Requester};
 use crate::protocol::rejection::{PeerRejection, RequestError};
 use crate::state::peer::Peer;
@@ -148,13 +149,14 @@ impl PeerSupervisor {
         }
     }
 
-    /// Creates a peer and starts its two tasks. The caller adds it to `peers`.
+    /// Creates a peer and starts its tasks. The caller adds it to `peers`.
     fn start(self: &Arc<Self>, id: MemberId, urls: Vec<PeerUrl>, is_listed: bool) -> Arc<Peer> {
         let shared = &self.shared;
         let tasks = &shared.tasks;
         let peer = Arc::new(Peer::new(id, urls, is_listed, &shared.metrics, tasks.stop.child_token()));
         tasks.spawn_until(&peer.stop, self.clone().keep_stream_open(peer.clone()));
         tasks.spawn_until(&peer.stop, ping::run(shared.clone(), peer.clone()));
+        tasks.spawn_until(&peer.stop, hints::run(shared.clone(), peer.clone()));
         peer
     }
 
@@ -191,6 +193,7 @@ impl PeerSupervisor {
 
     fn remove_from(&self, peers: &mut BTreeMap<MemberId, Arc<Peer>>, id: MemberId) {
         self.shared.known_peers.forget(id);
+        self.shared.address_hints.forget(id);
         if let Some(peer) = peers.remove(&id) {
             peer.stop.cancel();
             peer.outbox.close();

@@ -7,6 +7,7 @@ mod joining;
 mod rejections;
 mod replaced;
 mod small_clusters;
+mod stale_dns;
 mod startup;
 
 use std::collections::BTreeMap;

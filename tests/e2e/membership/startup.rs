@@ -13,7 +13,7 @@ use crate::harness::*;
 use crate::machines::{publish_names, remove_address, set_address, shell_on, three_machines};
 use crate::requirements::require_mount_namespace;
 
-const NAMES: &str = "--cluster=http://kv-0:9021,http://kv-1:9021,http://kv-2:9021";
+pub const NAMES: &str = "--cluster=http://kv-0:9021,http://kv-1:9021,http://kv-2:9021";
 const ADDRESSES: &str = "--cluster=http://10.0.0.1:9021,http://10.0.0.2:9021,http://10.0.0.3:9021";
 /// A waiting member responds to clients only after the request timeout.
 const SHORT_TIMEOUT: &str = "--request-timeout=500ms";
@@ -484,7 +484,7 @@ fn check_last_member_waits_for_users(mut cluster: Cluster) {
     drop((connection, peer_port));
 
     // Redis connections end at this point, so it must not come during the checks.
-    node.wait_logged("no leader or has lagged behind", 1);
+    node.wait_logged("waiting to catch up with the cluster", 1);
     for (method, path, status) in [
         ("GET", "/k?consistency=stale", 503),
         ("GET", "/v1/members?consistency=stale", 503),

@@ -125,13 +125,15 @@ where
     http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other)
 }
 
+/// Returns the addresses of the URL's host, with the URL's port.
+pub async fn resolve_url(tls: &Tls, url: &PeerUrl) -> io::Result<Vec<SocketAddr>> {
+    let resolved = timeout(connect_timeout(tls), resolve(&url.authority())).await;
+    resolved.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out")))
+}
+
 /// Connects to the first reachable address of the URL's host.
 async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
-    let addresses = match timeout(connect_timeout(tls), resolve(&url.authority())).await {
-        Ok(resolved) => resolved.map_err(DialError::Connect)?,
-        Err(_) => return Err(DialError::Connect(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out"))),
-    };
-
+    let addresses = resolve_url(tls, url).await.map_err(DialError::Connect)?;
     let mut failure = None;
     for address in addresses {
         match tls.connect_member(address, Some(url.host()), connect_timeout(tls)).await {

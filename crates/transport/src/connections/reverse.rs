@@ -3,8 +3,8 @@
 //! For example, a firewall blocks the peer port of member 3, but member 3 can dial member 1. Member
 //! 3 opens a connection and upgrades it with `GET /raft/reverse`, which swaps the roles of client
 //! and server. Member 1 keeps the connection in a
-//! [`ReverseSlot`](crate::state::reverse_slot::ReverseSlot) until it has a request to send. Member
-//! 3 serves that request like any other, and opens the next reverse connection.
+//! [`ConnectionSlot`](crate::state::connection_slot::ConnectionSlot) until it has a request to
+//! send. Member 3 serves that request like any other, and opens the next reverse connection.
 //!
 //! So streams, forwarded requests and snapshots all work if either member can dial the other.
 

@@ -19,6 +19,7 @@ use raftkv_cluster::{
     ClusterId, LogSummary, MemberId, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids,
     parse_hex,
 };
+use serde::{Deserialize, Serialize};
 
 use super::rejection::{PeerRejection, RequestError};
 
@@ -106,7 +107,7 @@ impl Sender {
 }
 
 /// One run of a member's process on a data directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation {
     /// Identifies the data directory. A copy of the directory has the same ID.
     pub directory_id: u64,

@@ -224,7 +224,10 @@ async fn route(
     }
 
     let requester = shared.identity.check_request(request.headers())?;
+    let incarnation = requester.sender.incarnation;
     let peer = supervisor.accept_peer(requester).await?;
+    // This precedes the response, so of two peers that connect together, one learns of the other.
+    shared.address_hints.record_source(peer.id, from.ip(), incarnation);
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
         ENTRY_STREAM => {
@@ -256,7 +259,9 @@ async fn open_stream(
     let id = peer.id;
     let stream = MessageStream::attach(shared.clone(), peer, StreamKind::Control, connection);
     shared.events.send(PeerEvent::StreamOpened { peer: id }).await;
-    Response::new(Either::Right(stream))
+    let mut response = Response::new(Either::Right(stream));
+    shared.address_hints.insert_header(response.headers_mut());
+    response
 }
 
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.

@@ -23,11 +23,11 @@ use raftkv_base::window::{Seen, SeenWindow};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, MemberId, PeerUrl, metrics};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::connection_slot::ConnectionSlot;
 use super::outbox::Outbox;
-use super::reverse_slot::ReverseSlot;
 use super::timings::Timings;
 use crate::protocol::frame::FrameError;
 use crate::protocol::handshake::{Incarnation, omit_profile, set_host};
@@ -59,7 +59,10 @@ pub struct Peer {
     pub ping_now: Notify,
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
-    pub reverse_slot: ReverseSlot,
+    /// A connection that the peer has opened for this member's next request.
+    pub reverse_slot: ConnectionSlot,
+    /// A connection to a hinted address, for the next attempt to open the stream.
+    pub hinted_slot: ConnectionSlot,
     /// Limits the *calls* in flight: requests to the peer's node, such as membership changes.
     pub calling: Semaphore,
     pub snapshots: Transfers,
@@ -72,6 +75,8 @@ pub struct Peer {
     /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
     address: Mutex<Address>,
+    /// Whether the stream is closed, and the last attempt has not found the peer at its URLs.
+    urls_fail: watch::Sender<bool>,
     received: Mutex<ReceivedFrames>,
     /// Cancelled and replaced when a handshake shows that the peer has restarted.
     restarted: Mutex<CancellationToken>,
@@ -166,7 +171,8 @@ impl Peer {
             connect_now: Notify::new(),
             ping_now: Notify::new(),
             idle: Mutex::default(),
-            reverse_slot: ReverseSlot::default(),
+            reverse_slot: ConnectionSlot::default(),
+            hinted_slot: ConnectionSlot::default(),
             calling: Semaphore::new(CALLS_MAX),
             snapshots: Transfers::new(id, metrics),
             sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),
@@ -183,6 +189,7 @@ impl Peer {
                 connections: stop.child_token(),
             }),
             stop,
+            urls_fail: watch::Sender::new(false),
             received: Mutex::new(ReceivedFrames::new(NO_INCARNATION)),
             restarted: Mutex::default(),
             cluster_id: Mutex::default(),
@@ -315,9 +322,21 @@ impl Peer {
         address.no_connect_before = None;
         // The other connections may lead to another process, or may have died with the stream.
         self.idle.lock().clear();
+        drop(self.hinted_slot.take());
+        self.set_urls_fail(false);
         if route.is_none() {
             drop(self.reverse_slot.take());
         }
+    }
+
+    /// Records whether an attempt to open the stream has failed to find the peer at its URLs.
+    pub fn set_urls_fail(&self, fail: bool) {
+        self.urls_fail.send_replace(fail);
+    }
+
+    /// Waits until the stream is closed, and the peer is not found at its URLs.
+    pub async fn until_urls_fail(&self) {
+        self.urls_fail.subscribe().wait_for(|fail| *fail).await.expect("this value has the sender");
     }
 
     /// Returns whether a request may open a connection now.

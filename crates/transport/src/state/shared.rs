@@ -14,6 +14,7 @@ use raftkv_net::{Connection, Port, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::address_hints::AddressHints;
 use super::inbound_peers::InboundPeers;
 use super::known_peers::KnownPeers;
 use super::peer::Peer;
@@ -37,6 +38,7 @@ pub struct Shared {
     pub metrics: Arc<Metrics>,
     pub events: EventSender,
     pub known_peers: KnownPeers,
+    pub address_hints: AddressHints,
     pub tasks: Tasks,
     pub snapshot_files: Arc<dyn SnapshotFiles>,
     /// The number of inbound peer connections.
@@ -78,6 +80,7 @@ impl Shared {
             metrics: settings.metrics,
             events: EventSender::new(events),
             known_peers: KnownPeers::default(),
+            address_hints: AddressHints::new(id),
             tasks: Tasks::new(stop),
             snapshot_files: settings.snapshots,
             connections: Gauge::default(),

@@ -105,7 +105,7 @@ enum Ended {
     Broken(String),
 }
 
-/// Reads a stream from the peer's URLs, or else from its reverse connection.
+/// Reads a stream from the peer's URLs, or else from a hinted address or a reverse connection.
 async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     let ended = dial_and_read(shared, peer).await;
     let has_reached_peer = match &ended {
@@ -113,6 +113,7 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
         Ended::Rejected(rejection) => rejection.is_from_peer(),
         Ended::NotOpened(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
     };
+    peer.set_urls_fail(!has_reached_peer);
     if has_reached_peer {
         return ended;
     }
@@ -120,14 +121,37 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     open_and_read(shared, peer, connection, PeerRoute::Reverse).await
 }
 
-/// Reads a stream from the peer's URLs.
+/// Reads a stream from the peer's URLs, or from a hinted address if that connects first.
 async fn dial_and_read(shared: &Shared, peer: &Peer) -> Ended {
-    match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
+    let dialed = tokio::select! {
+        biased;
+        hinted = peer.hinted_slot.next() => match Box::pin(read_hinted(shared, peer, hinted)).await {
+            Some(ended) => return ended,
+            None => dial(&shared.tls, peer).await,
+        },
+        dialed = dial(&shared.tls, peer) => dialed,
+    };
+    match dialed.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
         Ok((address, connection)) => open_and_read(shared, peer, connection, PeerRoute::Direct(address)).await,
         Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
         Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
         Err(error) => Ended::NotOpened(error.to_string()),
     }
+}
+
+/// Reads a stream from a hinted address. Returns `None` if the stream does not open, because a
+/// failure or a rejection at that address proves nothing about the peer.
+async fn read_hinted(shared: &Shared, peer: &Peer, connection: Connection) -> Option<Ended> {
+    let address = connection.peer_addr().ok()?;
+    let route = PeerRoute::Direct(address);
+    let streams = open_both(shared, peer, connection, route).await.ok()?;
+    tracing::warn!(
+        peer = peer.id.0,
+        %address,
+        "the peer's host name does not resolve to its address; using the address from which it has connected. \
+         If the peer has not just moved, check DNS and the peer's URL"
+    );
+    Some(read(shared, peer, streams, route).await)
 }
 
 type HttpConnection = http1::Connection<TokioIo<Connection>, Full<Bytes>>;
@@ -158,6 +182,7 @@ async fn open(shared: &Shared, peer: &Peer, kind: StreamKind, connection: Connec
     let response = response.map_err(silent)?.flatten().map_err(|error| not_opened(&error))?;
 
     let leader = check_stream_response(shared, peer, &response).await?;
+    shared.address_hints.record_header(peer.id, response.headers());
     Ok(OpenStream { body: response.into_body(), connection, leader })
 }
 
@@ -175,15 +200,19 @@ async fn open_both(
 }
 
 /// Opens the peer's streams, and reads them until one ends.
+async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: PeerRoute) -> Ended {
+    // Without the boxes, this task's future would overflow the stack of a debug build.
+    match Box::pin(open_both(shared, peer, connection, route)).await {
+        Ok(streams) => read(shared, peer, streams, route).await,
+        Err(ended) => ended,
+    }
+}
+
+/// Reports the peer as connected, and reads its streams until one ends.
 ///
 /// The node gets no message until both are open. Otherwise it could follow a leader whose entries
 /// it cannot receive.
-async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: PeerRoute) -> Ended {
-    // Without the boxes, this task's future would overflow the stack of a debug build.
-    let (control, entries) = match Box::pin(open_both(shared, peer, connection, route)).await {
-        Ok(streams) => streams,
-        Err(ended) => return ended,
-    };
+async fn read(shared: &Shared, peer: &Peer, (control, entries): (OpenStream, OpenStream), route: PeerRoute) -> Ended {
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(PeerEvent::Accepted { peer: peer.id, leader: control.leader }).await;

@@ -1,8 +1,7 @@
-//! Holds a peer's reverse connection until this member needs it.
+//! Holds a connection to a peer, which this member takes if it cannot dial the peer's URLs.
 //!
-//! A *reverse connection* is one that the peer has dialed, but on which this member sends the
-//! requests. The module `reverse` fills the slot. This member takes the connection when it cannot
-//! dial the peer, for example because of a firewall.
+//! Each peer has two slots. The module `reverse` fills one with a connection that the peer has
+//! dialed, and the module `hints` fills the other with a connection to a hinted address.
 
 use std::task::{Context, Waker};
 
@@ -11,11 +10,11 @@ use tokio::sync::watch;
 
 /// Holds at most one unused connection.
 #[derive(Default)]
-pub struct ReverseSlot {
+pub struct ConnectionSlot {
     connection: watch::Sender<Option<Connection>>,
 }
 
-impl ReverseSlot {
+impl ConnectionSlot {
     /// Stores a connection, and closes the previous one.
     pub fn put(&self, connection: Connection) {
         self.connection.send_replace(Some(connection));
