@@ -91,10 +91,14 @@ impl Availability {
         let mut is_available = timeout(GRACE, until_caught_up(service)).await.is_ok();
         loop {
             if !is_available {
-                warn!(
-                    "this member has had no leader or has lagged behind for {GRACE:?}; closing watches and Redis \
-                     connections, so that clients fail over"
-                );
+                if self.is_starting() {
+                    info!("waiting to catch up with the cluster before serving watches and Redis clients");
+                } else {
+                    warn!(
+                        "this member has had no leader or has lagged behind for {GRACE:?}; closing watches and \
+                         Redis connections, so that clients fail over"
+                    );
+                }
                 self.begin_period(false);
                 until_caught_up(service).await;
                 info!("caught up with the cluster: serving all clients");

@@ -81,7 +81,9 @@ fn http2_waits_until_the_member_has_caught_up() {
     wait_for("a stale read", || cluster.nodes[0].get("k?consistency=stale").ok().filter(|read| read.status == 200));
     let mut connection = TcpStream::connect(cluster.nodes[0].address()).unwrap();
     connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-    cluster.nodes[0].wait_logged("no leader or has lagged behind", 1);
+    cluster.nodes[0].wait_logged("waiting to catch up with the cluster", 1);
+    let log = cluster.nodes[0].log();
+    assert!(!log.rsplit_once("started in").unwrap().1.contains("lagged behind"), "a slow start is normal: {log}");
     connection.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     assert_eq!(connection.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
 
