@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::client::Https;
 use super::{TlsCluster, give_secret, peer_urls, root, secret_file};
-use crate::harness::{Cluster, Node, command, raftkv, request, run, stdout_of, wait_for};
+use crate::harness::{Cluster, Node, command, raftkv, request, run, stdout_of, wait_for, write_private};
 use crate::requirements::require_program;
 
 /// Covers every exchange between members: discovery, streams, forwarding, pings, a join through
@@ -69,6 +69,21 @@ fn certificate_names_the_extra_hosts() {
     }
     let error = get("other.example").unwrap_err();
     assert!(error.contains("lb.example, ") && error.ends_with("--tls-name other.example"), "{error}");
+}
+
+/// A container cannot write the files, but its output can be redirected.
+#[test]
+fn printed_certificate_logs_its_user_in() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let node = &cluster.nodes[0];
+    let [ca, pem] =
+        [("ca.crt", &["cert", "ca"][..]), ("root.pem", &["cert", "user", "root", "--stdout"])].map(|(name, args)| {
+            let path = cluster.root.path().join(name);
+            write_private(&path, &stdout_of(raftkv(args).arg("--secret-file").args(&node.secret)));
+            path
+        });
+    let mut put = raftkv(&["put", "k", "v", "--endpoints", &node.endpoint()]);
+    stdout_of(put.arg("--cacert").arg(ca).arg("--cert").arg(&pem).arg("--key").arg(&pem));
 }
 
 #[test]

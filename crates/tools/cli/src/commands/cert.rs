@@ -57,6 +57,10 @@ enum CertCommand {
         /// The directory for the files. Existing files are never replaced
         #[arg(long, value_name = "DIR", default_value = ".")]
         dir: PathBuf,
+        /// Print the certificate and its private key instead of writing files, for example in a
+        /// container
+        #[arg(long, conflicts_with = "dir")]
+        stdout: bool,
     },
 }
 
@@ -69,7 +73,12 @@ impl Cert {
                 let pem = secrets.client_ca_pem()?;
                 out.result(&json!({ "ca": pem, "fingerprints": secrets.fingerprints() }), pem.trim_end())
             }
-            CertCommand::User { name, dir } => write_user(&secrets, &name, &dir, out),
+            CertCommand::User { name, stdout: true, .. } => {
+                let issued = secrets.user_certificate(&name)?;
+                let pem = format!("{}{}", issued.certificate_pem, issued.key_pem);
+                out.result(&json!({ "pem": pem }), pem.trim_end())
+            }
+            CertCommand::User { name, dir, stdout: false } => write_user(&secrets, &name, &dir, out),
         })
     }
 }
@@ -89,7 +98,7 @@ fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> R
     }
     for (path, pem, mode) in [(&key, &issued.key_pem, 0o600), (&cert, &issued.certificate_pem, 0o644)] {
         create(dir, path, pem, mode)
-            .map_err(|error| CommandError::File(format!("write {}: {error}", path.display())))?;
+            .map_err(|error| CommandError::File(format!("write {}: {error}; use --dir or --stdout", path.display())))?;
     }
     let [cert, key] = [cert, key].map(|path| path.display().to_string());
     out.result(&json!({ "cert": cert, "key": key }), &format!("wrote {cert} and {key}"))
