@@ -22,10 +22,12 @@ LABEL org.opencontainers.image.title="raftkv" \
     org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=files /read-only /
 COPY --from=files --chown=65532:65532 /writable /
-USER 65532:65532
+# kubeadm needs an image that runs as root: see docs/etcd-flags.md.
+ARG USER=65532:65532
+USER $USER
 # A single member would listen only on loopback, which a published port cannot reach.
 ENV RAFTKV_DATA_DIR=/var/lib/raftkv RAFTKV_LISTEN=0.0.0.0:9121
 VOLUME /var/lib/raftkv
 EXPOSE 9121 9021
-HEALTHCHECK --interval=10s --timeout=15s --start-period=60s CMD ["/raftkv", "health"]
+HEALTHCHECK --interval=10s --timeout=15s --start-period=60s CMD ["/raftkv", "health", "--container"]
 ENTRYPOINT ["/raftkv"]

@@ -1,5 +1,6 @@
 //! Tests the etcd API through the JSON gateway, etcdctl and client libraries.
 
+mod container;
 pub mod flags;
 mod installers;
 mod runbooks;

@@ -8,6 +8,9 @@ use raftkv_client::Client;
 use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
+use crate::client::DEFAULT_ENDPOINT;
+use crate::error::warn;
+use crate::etcd::container::EtcdProcess;
 
 /// A running member responds within 1 s, even if it is not ready.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
@@ -19,6 +22,14 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 /// waits only 3s.
 #[derive(Debug, Args)]
 pub struct Health {
+    /// Act as the health check of a container: if its member runs as etcd, check that member
+    ///
+    /// The check then uses the member's first http:// client URL. If there is none, it succeeds
+    /// without a request, because it has no certificate. The flag has no effect with other endpoints
+    /// than the default.
+    #[arg(long)]
+    container: bool,
+
     #[arg(skip)]
     has_set_timeout: bool,
 }
@@ -29,7 +40,22 @@ impl ClientCommand for Health {
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let client = if self.has_set_timeout { client.clone() } else { client.clone().timeout(TIMEOUT_DEFAULT) };
+        let mut client = client.clone();
+        if self.container
+            && matches!(client.endpoints(), [only] if only.ends_with(DEFAULT_ENDPOINT))
+            && let Some(member) = EtcdProcess::in_this_container()
+        {
+            // A secret turns TLS on for this client, and for the member's http:// URLs.
+            let has_tls = client.endpoints()[0].starts_with("https://");
+            let Some(url) = member.plain_url().filter(|_| !has_tls) else {
+                warn("not checked: the member runs as etcd with TLS; set RAFTKV_ENDPOINTS and a certificate");
+                return Ok(());
+            };
+            client = Client::new(&url)?;
+        }
+        if !self.has_set_timeout {
+            client = client.timeout(TIMEOUT_DEFAULT);
+        }
         let outcomes = join_all((0..client.endpoints().len()).map(|index| client.ready(index))).await;
         let mut problems = Vec::new();
         for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {

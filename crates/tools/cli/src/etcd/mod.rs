@@ -6,6 +6,7 @@
 //!
 //! `table.rs` says what happens to each setting. `docs/design/server/flags.md` gives the reasons.
 
+pub mod container;
 mod drop_in;
 mod input;
 mod members;
@@ -151,12 +152,17 @@ fn describe_settings() -> String {
 /// Returns the arguments for clap if `typed` selects this command. Go's syntax for flags differs
 /// from clap's, so they pass through unparsed.
 pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
-    let flags = match typed {
-        [program, flags @ ..] if Path::new(program).file_name().is_some_and(|name| name == NAME) => flags,
-        [_, command, flags @ ..] if command == NAME => flags,
-        _ => return None,
-    };
-    Some(["raftkv", NAME, "--"].map(OsString::from).into_iter().chain(flags.iter().cloned()).collect())
+    Some(["raftkv", NAME, "--"].map(OsString::from).into_iter().chain(flags_in(typed)?.iter().cloned()).collect())
+}
+
+/// Returns etcd's flags if a command line selects this command.
+///
+/// The command may be a path, because a container passes `/usr/local/bin/etcd` to its entry point.
+fn flags_in(typed: &[OsString]) -> Option<&[OsString]> {
+    let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"-");
+    let is_etcd = |word| !is_flag(word) && Path::new(word).file_name().is_some_and(|name| name == NAME);
+    let position = typed.iter().take(2).position(is_etcd)?;
+    Some(&typed[position + 1..])
 }
 
 /// Points to this command if `raftkv serve` has failed on one of etcd's flags. `args` are

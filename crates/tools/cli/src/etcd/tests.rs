@@ -203,3 +203,14 @@ fn page_names_each_translated_setting() {
         assert!(page.contains(&format!("`--{}`", setting.name)), "{}", setting.name);
     }
 }
+
+#[test]
+fn program_or_command_named_etcd_selects_it() {
+    let selects = |line: &str| normalize(&Vec::from_iter(line.split(' ').map(Into::into))).is_some();
+    for line in ["etcd", "/bin/etcd --name a", "raftkv etcd", "/raftkv /usr/local/bin/etcd --name a"] {
+        assert!(selects(line), "{line}");
+    }
+    for line in ["raftkv", "raftkv --data-dir=/var/lib/etcd", "raftkv --data-dir /var/lib/etcd", "raftkv get etcd"] {
+        assert!(!selects(line), "{line}");
+    }
+}

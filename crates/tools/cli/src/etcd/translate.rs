@@ -113,11 +113,8 @@ impl Translation<'_> {
     fn addresses(&mut self) -> Result<(), String> {
         let values = self.values;
         let addresses = |urls: &[Url]| join(urls.iter().map(Url::listen_address), ",");
-        let or_default = |urls: Vec<Url>, port| if urls.is_empty() { vec![Url::localhost(port)] } else { urls };
 
-        let mut clients = or_default(Url::list(values, "listen-client-urls")?, CLIENT_PORT);
-        clients.extend(Url::list(values, "listen-client-http-urls")?);
-        let (secure, plain): (Vec<_>, Vec<_>) = clients.into_iter().partition(|url| url.is_https);
+        let (secure, plain): (Vec<_>, Vec<_>) = client_urls(values)?.into_iter().partition(|url| url.is_https);
         if let Some(url) =
             plain.iter().find(|url| secure.iter().any(|other| other.listen_address() == url.listen_address()))
         {
@@ -299,6 +296,18 @@ fn may_have_store(data_dir: &Path) -> bool {
     let is_unused = matches!(raftkv_log::owner(&store), Ok(None));
     let had_store = member_directory::find_earlier_store(data_dir).is_some();
     !is_unused || had_store || etcd_directory::find(data_dir).is_some()
+}
+
+/// Returns the URLs at which the member listens for clients.
+pub fn client_urls(values: &Values) -> Result<Vec<Url>, String> {
+    let mut urls = or_default(Url::list(values, "listen-client-urls")?, CLIENT_PORT);
+    urls.extend(Url::list(values, "listen-client-http-urls")?);
+    Ok(urls)
+}
+
+/// Returns `urls`, or etcd's default URL with this port if there are none.
+fn or_default(urls: Vec<Url>, port: u16) -> Vec<Url> {
+    if urls.is_empty() { vec![Url::localhost(port)] } else { urls }
 }
 
 /// Fails if the setting `name` is enabled without the setting `needed`.
