@@ -7,6 +7,10 @@
 # the members first.
 replicaCount: 3
 
+# How long a restarted pod must be ready before a rollout restarts the next one. Set it to the time
+# for which your DNS caches records, usually 30, while you upgrade from 0.6 or go back to it.
+minReadySeconds: 0
+
 image:
   repository: raftkv
   # The default is the chart's appVersion.

@@ -21,9 +21,26 @@
 {{- $replicas := lookup "apps/v1" "StatefulSet" $namespace $name | dig "spec" "replicas" 0 }}
 {{- range untilStep (int .Values.replicaCount) (int $replicas) 1 }}
 {{- $pod := print $name "-" . }}
-{{- range lookup "v1" "Pod" $namespace $pod | dig "status" "conditions" list }}
-{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- if lookup "v1" "Pod" $namespace $pod | include "raftkv.isReady" }}
 {{- fail (printf "replicaCount is %v, but %s is still a member. Set replicaCount=%v, or run `raftkv member remove` first: see \"Shrink\" in docs/kubernetes.md" $.Values.replicaCount $pod $replicas) }}
+{{- end }}
+{{- end }}
+
+{{- /*
+A restarted member must reach the majority that Kubernetes restarts last. Only ready pods count, so
+that the values of a release that does not work can always be corrected. A single member needs no
+peer to turn TLS on.
+*/}}
+{{- $next := include "raftkv.memberSpec" . | fromYaml | include "raftkv.protocols" }}
+{{- $hasPeers := gt (max $replicas .Values.replicaCount) 1 }}
+{{- range until (div (add1 $replicas) 2 | int) }}
+{{- $pod := lookup "v1" "Pod" $namespace (print $name "-" .) }}
+{{- if include "raftkv.isReady" $pod }}
+{{- $current := include "raftkv.protocols" $pod.spec }}
+{{- if and (eq $current "plaintext") (eq $next "TLS") $hasPeers }}
+{{- fail (printf "%s runs without TLS, so a member with security.enabled=true could not reach it. Upgrade with security.enabled=true and settings.allow-plain=true, wait for the rollout, enable authentication, and then upgrade without settings.allow-plain: see \"Turn security on or off\" in docs/kubernetes.md" $pod.metadata.name) }}
+{{- else if and (eq $current "TLS") (eq $next "plaintext") }}
+{{- fail (printf "%s requires TLS, so security cannot be turned off in one step. Upgrade with security.enabled=true and settings.allow-plain=true, wait for the rollout, run `raftkv auth disable`, and then set security.enabled=false: see \"Turn security on or off\" in docs/kubernetes.md" $pod.metadata.name) }}
 {{- end }}
 {{- end }}
 {{- end }}

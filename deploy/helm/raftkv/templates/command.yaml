@@ -1,17 +1,31 @@
-{{/* A pod for one command, with the members' credentials and extra volumes, but its own memory. */}}
+{{/*
+A pod for one command, with the members' credentials and extra volumes, but its own memory.
+
+The command runs through `kubectl exec`, because `kubectl run` attaches too late for its first
+output. The image has no `sleep`, so the container waits for an input that never arrives.
+*/}}
 {{- define "raftkv.commandPod" -}}
 {{- $container := include "raftkv.container" . | fromYaml }}
 {{- $service := print (include "raftkv.name" .) "." .Release.Namespace ".svc:9121" }}
-{{- $env := prepend $container.env (dict "name" "RAFTKV_ENDPOINTS" "value" $service) -}}
+{{- $env := prepend $container.env (dict "name" "RAFTKV_ENDPOINTS" "value" $service) }}
+{{- $idle := dict "args" (list "inspect" "/dev/stdin") "stdin" true "env" $env -}}
+apiVersion: v1
+kind: Pod
 metadata:
+  generateName: {{ include "raftkv.name" . }}-command-
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "raftkv.commandSelector" . | nindent 4 }}
     {{- with .Values.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}
   annotations: {{ toJson .Values.podAnnotations }}
 spec:
   {{- include "raftkv.pod" . | nindent 2 }}
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 1
+  # Ends a pod that a killed shell has left behind.
+  activeDeadlineSeconds: 86400
   containers:
-    - {{ set $container "env" $env | toJson }}
+    - {{ merge $idle $container | toJson }}
   volumes:
     - name: data
       emptyDir: {}
@@ -23,5 +37,5 @@ metadata:
   name: {{ include "raftkv.name" . }}-command
   labels: {{- include "raftkv.labels" . | nindent 4 }}
 data:
-  # For `kubectl run raftkv --overrides`. The pod must have the name of its container.
-  pod: {{ include "raftkv.commandPod" . | fromYaml | toJson | quote }}
+  # For `raftkv_pod` in docs/kubernetes.md.
+  manifest: {{ include "raftkv.commandPod" . | fromYaml | toJson | quote }}
