@@ -56,6 +56,18 @@ use_cgroup2() {
     mount -t cgroup2 none /sys/fs/cgroup
 }
 
+# `block PAGE HEADING N` prints the Nth code block under a heading of docs/PAGE.md. A block is either
+# indented, or fenced as `sh`.
+block() {
+    awk -v heading="$2" -v wanted="$3" '
+        /^```/ { fence = fence ? "" : $0; next }
+        !fence && sub(/^#+ /, "") { in_section = ($0 == heading) }
+        { is_command = in_section && (fence ? fence == "```sh" : sub(/^    /, "")) }
+        is_command && !was_command { count++ }
+        is_command && count == wanted
+        { was_command = is_command }' "$repository/docs/$1.md"
+}
+
 # Repeats a command until it succeeds. After $wait_seconds, fails with its last output.
 wait_for() {
     local deadline=$((SECONDS + ${wait_seconds:-90})) output
