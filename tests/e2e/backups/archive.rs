@@ -209,6 +209,11 @@ fn encrypted_backups_need_the_private_key() {
         assert!(stdout_of(command("sh").args(args).current_dir(&cluster.root)).contains("second"), "{line}");
     }
     shell.must_run("backup plain");
+    for line in ["inspect", "export --from"] {
+        let script = format!("cat plain | \"$0\" {line} /dev/stdin 2>&1 || true");
+        let report = stdout_of(command("sh").args(["-c", &script, &binary()]).current_dir(&cluster.root));
+        assert!(report.contains("cannot be read from a pipe") && !report.contains("truncated"), "{line}: {report}");
+    }
     shell.must_fail("get second --from plain --identity key", 3, &["--allow-plaintext"]);
     shell.must_run("get second --from plain --identity key --allow-plaintext");
     for (extension, why) in [("backup.age", "not encrypted"), ("backup", "another backup")] {

@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::io;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use raftkv_cluster::{ClusterId, LogPosition};
 use raftkv_wal as wal;
-use raftkv_wal::disk::{Disk, RealDisk};
+use raftkv_wal::disk::{Disk, DiskError, RealDisk};
 use raftkv_wal::snapshot::{Meta, SnapshotReader, Trailer};
 
 use crate::seen::SeenRequests;
@@ -75,5 +76,10 @@ pub fn verify_snapshot(file: &Path, trailer: Trailer) -> Result<(), wal::Error> 
 }
 
 pub(super) fn open(file: &Path, trailer: Trailer) -> Result<(Meta, SnapshotReader), wal::Error> {
+    // A pipe has the size 0, so an intact backup would look truncated.
+    if file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+        let source = io::Error::other("a backup cannot be read from a pipe; save it to a file first");
+        return Err(DiskError { operation: "read", path: file.to_owned(), source }.into());
+    }
     SnapshotReader::open_backup(RealDisk.open(file)?, file, trailer)
 }
