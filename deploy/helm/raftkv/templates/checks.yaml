@@ -17,8 +17,17 @@
 {{- end }}
 {{- end }}
 
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $replicas := dig "spec" "replicas" 0 $statefulSet }}
+
+{{- /* Kubernetes would reject only the StatefulSet, after Helm has changed the disruption budget. */}}
+{{- with dig "metadata" "annotations" "raftkv/persistence" "" $statefulSet }}
+{{- if ne . (toJson $.Values.persistence) }}
+{{- fail (printf "a StatefulSet cannot change its volumes, so persistence must stay %s. To start over with other volumes, see \"Correct wrong values\" in docs/kubernetes.md" .) }}
+{{- end }}
+{{- end }}
+
 {{- /* A member whose pod is deleted still counts toward the quorum. A removed one is never ready. */}}
-{{- $replicas := lookup "apps/v1" "StatefulSet" $namespace $name | dig "spec" "replicas" 0 }}
 {{- range untilStep (int .Values.replicaCount) (int $replicas) 1 }}
 {{- $pod := print $name "-" . }}
 {{- if lookup "v1" "Pod" $namespace $pod | include "raftkv.isReady" }}

@@ -8,7 +8,7 @@ output. The image has no `sleep`, so the container waits for an input that never
 {{- $container := include "raftkv.container" . | fromYaml }}
 {{- $service := print (include "raftkv.name" .) "." .Release.Namespace ".svc:9121" }}
 {{- $env := prepend $container.env (dict "name" "RAFTKV_ENDPOINTS" "value" $service) }}
-{{- $idle := dict "args" (list "inspect" "/dev/stdin") "stdin" true "env" $env -}}
+{{- $idle := dict "args" (list "txn" "-") "stdin" true "env" $env -}}
 apiVersion: v1
 kind: Pod
 metadata:

@@ -4,6 +4,8 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
+  annotations:
+    raftkv/persistence: {{ toJson .Values.persistence | quote }}
 spec:
   replicas: {{ if or .Values.restore.fromBackup .Values.restore.fromVolume }}0{{ else }}{{ .Values.replicaCount }}{{ end }}
   serviceName: {{ $name }}-peers
