@@ -127,6 +127,9 @@ pub enum Request<A> {
     HealthReports { reply: oneshot::Sender<HealthReports> },
     /// Makes every member verify its memory and its files.
     Verify { reply: oneshot::Sender<Verification> },
+    /// Takes an ordinary snapshot, unless the newest one includes the entry at `index`. Completes
+    /// once one does, or as soon as none can be written for now.
+    TakeSnapshot { index: u64, reply: oneshot::Sender<()> },
     /// Replaces this member's files with a snapshot and a new segment. Completes with whether all
     /// older files are gone.
     RewriteFiles { reply: oneshot::Sender<bool> },

@@ -77,10 +77,10 @@ impl EtcdServices {
         })
     }
 
-    /// Replaces this member's files. It succeeds even if some remain, because jobs and programs that
-    /// defragment routinely would fail on a full disk, or without a quorum.
+    /// Takes an ordinary snapshot. It succeeds even if that does not fit, because jobs and programs
+    /// that defragment routinely would otherwise fail on a full disk.
     pub async fn defragment(self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
-        self.kv().rewrite_files().await.map_err(error::of)?;
+        self.kv().take_snapshot().await.map_err(error::of)?;
         Ok(DefragmentResponse::default())
     }
 

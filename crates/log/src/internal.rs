@@ -111,6 +111,17 @@ pub async fn positions<S: StateMachine>(handle: &Handle<S>) -> Result<Positions,
     handle.ask(|reply| Request::Positions { reply }).await
 }
 
+/// Takes an ordinary snapshot, unless the newest one includes the applied entry at `index`. It needs
+/// no quorum. If the snapshot cannot be written, the member's status says why, and the member
+/// retries by itself.
+///
+/// # Errors
+///
+/// Fails if the node is overloaded or has stopped.
+pub async fn take_snapshot<S: StateMachine>(handle: &Handle<S>, index: u64) -> Result<(), Rejection> {
+    handle.ask(|reply| Request::TakeSnapshot { index, reply }).await
+}
+
 /// Replaces this member's files with a snapshot and a new segment, as far as it can. Returns whether
 /// all older files are gone. It needs no quorum.
 ///

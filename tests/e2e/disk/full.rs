@@ -135,7 +135,7 @@ fn filling_disk_is_reported_before_writes_fail() {
 
 /// The disk has room for a segment of 16 MiB or a snapshot of 10 MiB, but not for both.
 #[test]
-fn defragment_leaves_room_for_the_snapshot() {
+fn erasure_leaves_room_for_the_snapshot() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
     let Some(node) = start_on_tmpfs(&dir, 80, free_port()) else { return };
@@ -149,10 +149,9 @@ fn defragment_leaves_room_for_the_snapshot() {
     fs::write(&filler, vec![7; 27 << 20]).unwrap();
     wait_free_mib(&node, 20);
 
-    assert_eq!(request("POST", node.port, "/v3/maintenance/defragment", b"{}").unwrap().status, 200);
-    assert!(node.status().unwrap()["snapshot"]["index"].as_u64() > Some(0), "{}", node.log());
     let is_erased = || request("POST", node.port, "/v1/erase", b"").unwrap().json()["remaining"][0].is_null();
     assert!(!is_erased(), "the old segment is still in use");
+    assert!(node.status().unwrap()["snapshot"]["index"].as_u64() > Some(0), "{}", node.log());
     fs::remove_file(filler).unwrap();
     wait_for("the erasure", || is_erased().then_some(()));
 }

@@ -56,7 +56,7 @@ pub enum Fault {
     Replace,
     /// Gives a member another address.
     Move,
-    /// Defragments one member or all, often just before a power cut or on a nearly full disk.
+    /// Erases the old files of one member or all, often just before a power cut or on a nearly full disk.
     Rewrite,
 }
 

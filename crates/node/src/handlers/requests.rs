@@ -46,6 +46,7 @@ impl<A: Send + 'static> Node<A> {
             Request::Positions { reply } => self.find_positions(reply),
             Request::HealthReports { reply } => self.find_health_reports(reply),
             Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
+            Request::TakeSnapshot { index, reply } => self.snapshotter.request(index, reply),
             Request::RewriteFiles { reply } => self.snapshotter.rewriter.request(reply),
             Request::Copy { reply } => channel::respond(reply, self.service.copy_state(&self.core, &self.members)),
         }

@@ -31,10 +31,12 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels as channel;
 use raftkv_channels::usage::Usage;
 use raftkv_cluster::MemberId;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::Snapshots;
+use tokio::sync::oneshot;
 use tokio::task::JoinError;
 use tracing::info;
 
@@ -65,6 +67,8 @@ pub struct Snapshotter {
     pub receiver: SnapshotReceiver,
     pub rewriter: Rewriter,
     tasks: SnapshotTasks,
+    /// The requests for a snapshot, by the entry that it must include. Each has a client that waits.
+    requests: Vec<(u64, oneshot::Sender<()>)>,
 }
 
 impl Snapshotter {
@@ -81,6 +85,7 @@ impl Snapshotter {
             receiver: SnapshotReceiver::default(),
             rewriter: Rewriter::default(),
             tasks: SnapshotTasks::new(files),
+            requests: Vec::new(),
         }
     }
 
@@ -94,7 +99,14 @@ impl Snapshotter {
         self.tasks.next().await
     }
 
-    /// Starts a snapshot of this member's state if one is due.
+    /// Asks for an ordinary snapshot that includes the published entry at `index`.
+    pub fn request(&mut self, index: u64, reply: oneshot::Sender<()>) {
+        self.local.request(index);
+        self.requests.retain(|(_, reply)| !reply.is_closed());
+        self.requests.push((index, reply));
+    }
+
+    /// Starts a snapshot of this member's state if one is due, and responds to the requests for one.
     pub fn take_if_due<A: 'static>(
         &mut self,
         core: &Core,
@@ -108,6 +120,14 @@ impl Snapshotter {
             return;
         }
         self.local.take_if_due(core, members, commits, wal, &mut self.tasks, now);
+
+        // A request waits only while a snapshot is being written. The pause after a failure, or on a
+        // full disk, could outlast the client's timeout.
+        let local = &self.local;
+        let is_done = |(index, _): &mut (u64, _)| *index <= local.newest.index || local.running.is_none();
+        for (_, reply) in self.requests.extract_if(.., is_done) {
+            channel::respond(reply, ());
+        }
     }
 
     /// Handles the result of [`Snapshotter::take_if_due`].

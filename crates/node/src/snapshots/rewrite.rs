@@ -18,8 +18,9 @@ use super::tasks::SnapshotTasks;
 use crate::disk::durable_log::DurableLog;
 use crate::timer::Tick;
 
-/// Ticks for which a rewrite waits for a quorum and for slow followers.
-const WAIT_TICKS_MAX: u64 = 20;
+/// Ticks for which a rewrite waits for a quorum and for slow followers. Those rewrite their own files
+/// at the same time.
+const WAIT_TICKS_MAX: u64 = 100;
 
 /// Runs one rewrite at a time. Each response tells whether all older files are gone.
 #[derive(Default)]
@@ -27,9 +28,8 @@ pub struct Rewriter {
     /// The requests that share the next rewrite. Each has a client that waits.
     waiting: Vec<oneshot::Sender<bool>>,
     running: Option<Rewrite>,
-    /// The end of the log at the last rewrite, and whether that has deleted all older files.
+    /// The end of the log at the last rewrite.
     previous_index: u64,
-    is_previous_complete: bool,
     /// Whether a new segment would take the space that the next snapshot needs.
     pub(super) is_short_of_space: bool,
 }
@@ -70,13 +70,12 @@ impl Rewriter {
             return;
         }
         let replies = std::mem::take(&mut self.waiting);
-        let is_complete = self.is_previous_complete && self.previous_index == last_index;
         // While the old segments cannot go, each attempt would add another one.
         let is_blocked = local.error.is_some() || replicated < self.previous_index.min(last_index);
-        if is_complete || is_blocked {
-            return replies.into_iter().for_each(|reply| channel::respond(reply, is_complete));
+        if is_blocked {
+            return replies.into_iter().for_each(|reply| channel::respond(reply, false));
         }
-        // Only a snapshot frees segments. If none fitted any more, the disk would stay full.
+        // Only a snapshot frees segments. If a snapshot no longer fit, the disk would stay full.
         let has_retired_segments = !self.is_short_of_space;
         if has_retired_segments {
             wal.retire_segments();
@@ -96,7 +95,9 @@ impl Rewriter {
         }
         let Step::Snapshotting { index } = rewrite.step else { return false };
         let is_waiting = local.retention.index() < index && local.error.is_none();
-        local.requested_index = if is_waiting { index } else { 0 };
+        if is_waiting {
+            local.request(index);
+        }
         // An overtaken snapshot has an old state, and would appear after the deletion.
         !is_waiting && local.running.as_ref().is_none_or(|attempt| !attempt.is_overtaken)
     }
@@ -118,7 +119,6 @@ impl Rewriter {
         let is_complete = has_retired_segments && is_deleted && matches!(step, Step::Deleting { is_covered: true });
         count_reached("snapshot: the files are rewritten");
         self.previous_index = last_index;
-        self.is_previous_complete = is_complete;
         replies.into_iter().for_each(|reply| channel::respond(reply, is_complete));
     }
 }

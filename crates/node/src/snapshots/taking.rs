@@ -59,8 +59,8 @@ pub struct LocalSnapshots {
     paused_until: Tick,
     pub(super) triggers: Triggers,
     pub repair: Repair,
-    /// The entry that a rewrite needs in a snapshot, or 0.
-    pub(super) requested_index: u64,
+    /// The highest entry that an operator has asked to have in a snapshot, or 0.
+    requested_index: u64,
     /// Why the last attempt failed.
     pub error: Option<SnapshotFailure>,
 }
@@ -74,8 +74,8 @@ enum Reason {
     FullDisk,
     /// The log has grown enough, as [`LogRetention`] decides.
     LogGrowth,
-    /// An operator has asked for a rewrite of the files.
-    Rewrite,
+    /// An operator has asked for a snapshot, or for a rewrite of the files.
+    Requested,
     /// The last attempt failed.
     Retry,
     /// A temporary member has received the leader's state in a large file, which it will never read
@@ -159,6 +159,11 @@ impl LocalSnapshots {
         self.triggers.may_free_space = true;
     }
 
+    /// Makes a snapshot due, unless the newest one includes the published entry at `index`.
+    pub(super) fn request(&mut self, index: u64) {
+        self.requested_index = self.requested_index.max(index);
+    }
+
     fn log_growth(&self, core: &Core) -> Growth {
         Growth { writes: self.writes, bytes: self.recovered_bytes + core.appended_bytes() }
     }
@@ -226,7 +231,7 @@ impl LocalSnapshots {
         } else if !wal.is_full() && self.retention.is_due(self.log_growth(core), members_before) {
             Some(Reason::LogGrowth)
         } else if self.requested_index > self.newest.index {
-            Some(Reason::Rewrite)
+            Some(Reason::Requested)
         } else if self.triggers.retry_at.is_some_and(|retry_at| retry_at <= now) {
             Some(Reason::Retry)
         } else if self.triggers.has_received_file {
@@ -297,6 +302,8 @@ impl LocalSnapshots {
             return;
         }
         count_reached("snapshot: writing it fails");
+        // The retry takes over, so that a request does not shorten the pause before it.
+        self.requested_index = 0;
         if self.error.is_none() {
             warn!(%error, "cannot take a snapshot or purge old ones; the WAL keeps growing until the next attempt");
         }

@@ -192,6 +192,40 @@ fn own_snapshot_does_not_replace_a_newer_one() {
     assert_eq!(snapshotter.local.status().index, 30);
 }
 
+#[tokio::test]
+async fn request_waits_only_for_a_running_snapshot() {
+    let ((wal, _disk), core) = (new_log(16 << 10, 100), leader());
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    let (reply, mut first) = oneshot::channel();
+    snapshotter.request(72, reply);
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
+    assert!(first.try_recv().is_err());
+
+    let error = DiskError { operation: "write", path: "/data".into(), source: io::ErrorKind::StorageFull.into() };
+    snapshotter.on_taken(Err(error.into()), &core, &wal, Tick(50));
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 50), None, "the pause is longer");
+    let (reply, mut second) = oneshot::channel();
+    snapshotter.request(72, reply);
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 250), None);
+    assert_eq!((first.try_recv(), second.try_recv()), (Ok(()), Ok(())));
+}
+
+/// A follower that never catches up must not make each attempt add a segment.
+#[test]
+fn rewrite_is_refused_while_the_last_one_is_stuck() {
+    let (wal, _disk) = new_log(16 << 10, 100);
+    let Snapshotter { local, mut rewriter, .. } = new_snapshotter(1, 1, 0);
+    rewriter.request(oneshot::channel().0);
+    rewriter.start_if_due(&local, &wal, 30, 20, Tick(0));
+    rewriter.finish(false);
+    for (replicated, response) in [(29, Some(false)), (30, None)] {
+        let (reply, mut is_complete) = oneshot::channel();
+        rewriter.request(reply);
+        rewriter.start_if_due(&local, &wal, 40, replicated, Tick(200));
+        assert_eq!(is_complete.try_recv().ok(), response);
+    }
+}
+
 /// The member's own snapshot would appear after the deletion, with a state from before it.
 #[test]
 fn rewrite_waits_for_an_overtaken_snapshot() {
@@ -199,7 +233,7 @@ fn rewrite_waits_for_an_overtaken_snapshot() {
     let Snapshotter { mut local, mut rewriter, .. } = new_snapshotter(1, 1, 0);
     local.running = Some(SnapshotAttempt::default());
     local.on_installed(meta_at(30).position(), 100, &core);
-    rewriter.request(tokio::sync::oneshot::channel().0);
+    rewriter.request(oneshot::channel().0);
     rewriter.start_if_due(&local, &wal, 30, 30, Tick(0));
     assert!(!rewriter.advance(&mut local, 30, 30, Tick(0)));
     local.on_success(Taken { position: meta_at(29).position(), size_bytes: 100 }, &core, &wal, Tick(1));
@@ -215,8 +249,8 @@ async fn rewrite_keeps_entries_for_a_reachable_follower() {
     for (first_tick, log_start) in [(0, 1), (101, 72)] {
         let ((wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
         let mut snapshotter = new_snapshotter(1, 72, 0);
-        snapshotter.rewriter.request(tokio::sync::oneshot::channel().0);
-        for now in first_tick..first_tick + 50 {
+        snapshotter.rewriter.request(oneshot::channel().0);
+        for now in first_tick..=first_tick + 100 {
             snapshotter.advance_rewrite(&mut core, &members, &table, &wal, 72, Tick(now));
         }
         assert_eq!((core.log_start().index, snapshotter.tasks.count()), (log_start, 1));
@@ -229,7 +263,7 @@ async fn rewrite_is_incomplete_during_a_transfer() {
     let Snapshotter { mut tasks, .. } = new_snapshotter(1, 30, 0);
     let mut transfer = Some(tasks.files.receive().unwrap());
     for expected in [false, true] {
-        let (wal, has_retired_files) = tokio::sync::oneshot::channel();
+        let (wal, has_retired_files) = oneshot::channel();
         wal.send(false).unwrap();
         tasks.finish_rewrite(30, has_retired_files);
         assert!(

@@ -43,12 +43,40 @@ pub struct Store {
     /// When the leader must next write an entry to advance the clock: [`State::next_clock_entry`].
     /// Receivers wake only when that time becomes earlier.
     pub(crate) next_clock_entry: watch::Sender<Option<StoreInstant>>,
+    pub(crate) last_change: LastChange,
+}
+
+/// The last entry that has changed a key or compacted the history.
+///
+/// A snapshot that includes it is up to date, although the log of an idle cluster keeps growing:
+/// elections, logins and lease renewals all add entries.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LastChange {
+    /// The index of that entry, or of the snapshot that was loaded after it.
+    pub index: u64,
+    revision: u64,
+    explicitly_compacted: u64,
+}
+
+impl LastChange {
+    fn at(state: &State) -> Self {
+        let explicitly_compacted = state.explicitly_compacted();
+        LastChange { index: state.applied(), revision: state.revision(), explicitly_compacted }
+    }
+
+    /// Checks the state after an entry.
+    fn update(&mut self, state: &State) {
+        if state.revision() != self.revision || state.explicitly_compacted() != self.explicitly_compacted {
+            *self = LastChange::at(state);
+        }
+    }
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
         let next_clock_entry = watch::Sender::new(state.next_clock_entry());
         Store {
+            last_change: LastChange::at(&state),
             content: Content::Loaded(state),
             backlog: Arc::default(),
             lists: Arc::default(),
@@ -174,6 +202,7 @@ impl StateMachine for Store {
             let previous = mem::replace(known, next);
             next.is_some_and(|next| previous.is_none_or(|previous| next < previous))
         });
+        self.last_change.update(self.content.loaded_mut().expect(LOADED));
     }
 
     /// The hash of the log covers the commands, and so the users and leases that they have created.

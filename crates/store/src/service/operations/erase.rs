@@ -1,4 +1,5 @@
-//! Erases deleted data from the files of this member. See `docs/design/node/snapshots.md`.
+//! Takes a snapshot on request, and erases deleted data from the files of this member. See
+//! `docs/design/node/snapshots.md`.
 
 use std::time::Duration;
 
@@ -19,11 +20,13 @@ const FILES_REMAIN: &str = "it lacks the disk space to replace its files, a foll
      `raftkv status`, and retry";
 
 impl Session<'_> {
-    /// Replaces this member's files as far as it can, if the caller has the role `root`. Returns
-    /// whether all older files are gone. It needs no quorum.
-    pub async fn rewrite_files(&self) -> Result<bool> {
+    /// Takes an ordinary snapshot if the caller has the role `root`, unless the newest one has all
+    /// changes of keys and all compactions. It needs no quorum.
+    pub async fn take_snapshot(&self) -> Result<()> {
         self.authorize(Requirement::Root).await?;
-        self.now(internal::rewrite_files(&self.service.log).await.map_err(Error::NotApplied)).split()
+        let log = &self.service.log;
+        let index = log.read_stale(|store| store.last_change.index);
+        self.now(internal::take_snapshot(log, index).await.map_err(Error::NotApplied)).split()
     }
 
     /// Erases the values that any member has deleted and compacted so far, if the caller has the
@@ -34,11 +37,11 @@ impl Session<'_> {
         if !self.wait_for_older_copies().await?.value {
             remaining.push(STATE_REMAINS.to_owned());
         }
-        if !self.rewrite_files().await?.value {
+        if !internal::rewrite_files(&self.service.log).await.map_err(|why| self.reject(Error::NotApplied(why)))? {
             remaining.push(FILES_REMAIN.to_owned());
         }
         let node = self.service.status().await.map_err(|error| self.reject(error))?.node;
-        remaining.extend(node.set_aside.iter().map(|dir| format!("it has set old files aside; delete {dir}")));
+        remaining.extend(node.set_aside.iter().map(|dir| format!("it has a copy of older data; delete {dir}")));
         Ok(self.now(Erasure { member: node.id, remaining }))
     }
 
