@@ -6,9 +6,10 @@
 use std::path::{Path, PathBuf};
 
 use raftkv_backup::etcd_directory::MEMBER;
-use raftkv_backup::member_directory::nested_store;
+use raftkv_backup::inspect::advice_without_quorum;
+use raftkv_backup::member_directory::{find_store, nested_store};
 use raftkv_config::{Config, DEFAULT_DIR, Join};
-use raftkv_log::{Remedy, StartError};
+use raftkv_log::{Mark, Marked, Remedy, StartError, WalError};
 use tracing::warn;
 
 use super::error::Error;
@@ -37,7 +38,14 @@ impl DirectoryChoice {
     }
 
     /// Completes the advice in an error, if necessary.
-    pub fn explain(&self, error: Error) -> Error {
+    pub fn explain(&self, mut error: Error) -> Error {
+        // Only the files themselves show whether a disaster recovery would help.
+        if is_corruption(&error)
+            && let Ok(store) = find_store(&self.data_dir)
+        {
+            error = Error::Directory { source: Box::new(error), advice: advice_without_quorum(&store).to_owned() };
+        }
+
         let dir = self.data_dir.display();
         let member = self.data_dir.join(MEMBER);
         let advice = if self.is_default && advises_other_flags(&error) && has_store(&self.data_dir) {
@@ -58,6 +66,15 @@ impl DirectoryChoice {
 
 fn has_store(dir: &Path) -> bool {
     matches!(raftkv_log::owner(dir), Ok(Some(_)))
+}
+
+/// Returns whether corrupt files keep the member from starting.
+fn is_corruption(error: &Error) -> bool {
+    match error {
+        Error::Start(StartError::Wal(WalError::Marked(Marked { mark, .. }))) => *mark == Mark::Corrupt,
+        Error::Start(StartError::Wal(error)) => error.mark() == Some(Mark::Corrupt),
+        _ => false,
+    }
 }
 
 /// Returns whether the error recommends a flag on which the default directory depends.

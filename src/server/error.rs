@@ -16,8 +16,6 @@ const USAGE: u8 = 2;
 
 const REJOIN: &str =
     ". If the other members have a quorum, restart this member: it will move its files aside and rejoin";
-const RECOVER: &str = ". If there is no quorum, restore a backup, or see `raftkv recover --help` to continue without \
-                       the damaged writes";
 const INSPECT: &str = ". Run `raftkv inspect` on the data directory";
 const UNMARK: &str = ". If the directory is in fact up to date and intact, see `raftkv unmark --help`";
 const SAVE_WRITES: &str = ". To save the writes, use `raftkv export` or `raftkv revert --from`";
@@ -143,10 +141,12 @@ fn hint(error: &StartError) -> String {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
             Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::MemberReplaced => String::new(),
             Mark::Diverged => SAVE_WRITES.to_owned(),
-            Mark::Corrupt => format!("{RECOVER}{UNMARK}"),
-            Mark::ClusterReplaced | Mark::Displaced | Mark::Superseded | Mark::OtherDirectory | Mark::DataLost => {
-                UNMARK.to_owned()
-            }
+            Mark::Corrupt
+            | Mark::ClusterReplaced
+            | Mark::Displaced
+            | Mark::Superseded
+            | Mark::OtherDirectory
+            | Mark::DataLost => UNMARK.to_owned(),
         },
         StartError::Wal(error) | StartError::Replay(NodeStopped::Wal(error)) => wal_hint(error),
         StartError::Apply(ApplyStopped::Restore { .. }) => INSPECT.to_owned(),
@@ -173,7 +173,7 @@ fn wal_hint(error: &WalError) -> String {
     match error {
         WalError::Locked(_) => ". To run a second server for tests, start it with only --temporary".to_owned(),
         WalError::Disk(error) => disk_hint(error).to_owned(),
-        _ if error.mark() == Some(Mark::Corrupt) => format!("{REJOIN}{RECOVER}"),
+        _ if error.mark() == Some(Mark::Corrupt) => REJOIN.to_owned(),
         _ => String::new(),
     }
 }

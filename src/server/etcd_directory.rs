@@ -12,7 +12,7 @@
 use std::path::{Path, PathBuf};
 
 use raftkv_backup::etcd_directory::{self, MEMBER, OLD, RENAMED, unused_path};
-use raftkv_backup::member_directory::{self, has_flat_store, nested_store};
+use raftkv_backup::member_directory::{self, OLD_FLAT_STORE, has_flat_store, nested_store};
 use raftkv_log::offline::{self, IDENTITY};
 use raftkv_log::{StartError, WalError};
 use tracing::{info, warn};
@@ -184,7 +184,7 @@ fn two_stores_error(data_dir: &Path) -> Error {
     let member = quote(&data_dir.join(MEMBER));
     let dir = quote(data_dir);
     let move_aside = move_aside_command(&data_dir.join(MEMBER), OLD);
-    let old = quote(&unused_path(data_dir, "raftkv.old"));
+    let old = quote(&unused_path(data_dir, OLD_FLAT_STORE));
     Error::Usage(format!(
         "{member} has data, but there is another store directly in {dir}. Nothing was changed.\n\
          To use the store in {dir}, run this and start again:\n  \

@@ -212,6 +212,7 @@ impl Setup {
         let mut options = self.config.log_options(self.shares.log_bytes, self.tls.clone());
         options.settings.extend(self.shares.shared_settings(&self.config));
         options.settings.extend(self.config.backups.shared_settings());
+        options.find_copies = backup::member_directory::find_copies;
         options
     }
 

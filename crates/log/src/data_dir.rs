@@ -6,7 +6,7 @@
 //! much as possible from files that may be corrupt.
 
 use std::any::Any;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -126,9 +126,16 @@ pub struct Salvaged<S> {
     pub state: S,
     /// The errors from everything that was unreadable.
     pub corruption: Vec<wal::Error>,
+    /// The member that the directory belongs to, unless its identity is lost.
+    owner: Option<MemberId>,
 }
 
 impl<S> Salvaged<S> {
+    /// Returns whether the directory's owner is known and a member, as a disaster recovery requires.
+    pub fn lists_owner(&self) -> bool {
+        self.meta.members.iter().any(|member| Some(member.id) == self.owner)
+    }
+
     /// Returns the position of the last entry in the state.
     pub fn position(&self) -> LogPosition {
         self.meta.position()
@@ -258,8 +265,12 @@ impl DataDir {
     /// Monitors the opened files, and completes if another store has replaced them.
     ///
     /// Each check also updates what the node reports: the free disk space, the files that were set
-    /// aside, and whether the opened files were moved or deleted.
-    pub fn watch_files<S: StateMachine>(self, opened: &Opened<S>) -> impl Future<Output = wal::Error> + use<S> {
+    /// aside or that `find_copies` returns, and whether the opened files were moved or deleted.
+    pub fn watch_files<S: StateMachine>(
+        self,
+        opened: &Opened<S>,
+        find_copies: fn(&Path) -> Vec<PathBuf>,
+    ) -> impl Future<Output = wal::Error> + use<S> {
         let identity = opened.identity.clone();
         let scrubber = Scrubber::new(&opened.wal, identity.clone());
         let checks = opened.applier.view().checks.clone();
@@ -271,7 +282,8 @@ impl DataDir {
                 metrics.disk_free_bytes.set(space.free_bytes.try_into().unwrap_or(i64::MAX));
                 *usage.disk.lock() = space;
             }
-            if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
+            if let Ok(mut dirs) = set_aside::list(disk.as_ref(), path) {
+                dirs.extend(find_copies(path));
                 *checks.set_aside.lock() = dirs;
             }
             identity.check_owner(disk.as_ref(), path)?;
@@ -451,6 +463,7 @@ impl DataDir {
             corruption.push(error);
             None
         });
+        let owner = identity.as_ref().map(|identity| identity.member);
         let identity = identity.unwrap_or_default();
         let identity = DirectoryIdentity { member: identity.member.max(MemberId(1)), ..identity };
 
@@ -488,7 +501,7 @@ impl DataDir {
         if replay.applied() == BOOTSTRAP.index {
             return Err(StartError::NothingToResume { data_dir: data_dir.to_owned() });
         }
-        Ok(Salvaged { meta: replay.meta(), state: applier.into_state(), corruption })
+        Ok(Salvaged { meta: replay.meta(), state: applier.into_state(), corruption, owner })
     }
 
     /// Opens the existing log and snapshots, and rebuilds the state from them.
@@ -500,11 +513,34 @@ impl DataDir {
         let (wal, recovered) = Wal::open(self.disk.clone(), &self.log(), now_micros, self.metrics.clone())?;
         let snapshots =
             Arc::new(Snapshots::open(self.disk.clone(), &self.path)?.checked_by(Applier::<S>::check_snapshot));
+        let Rebuilt { meta, replay, applier } = self.load(&identity, &recovered, &snapshots)?;
+        Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
+    }
+
+    /// Fails if [`DataDir::recover`] would fail because of these files. The directory stays
+    /// unchanged, and its marks do not count.
+    pub fn check_start<S: StateMachine>(&self) -> Result<(), StartError> {
+        let identity = DirectoryIdentity::load(self.disk.as_ref(), &self.path)?;
+        let identity = identity.ok_or_else(|| StartError::NothingToResume { data_dir: self.path.clone() })?;
+        let log = self.log().dir;
+        if !Wal::exists(self.disk.as_ref(), &log)? {
+            return Err(wal::Error::LogMissing { log }.into());
+        }
+        let recovered = Recovered::read_needed(self.disk.clone(), &log)?;
+        self.load::<S>(&identity, &recovered, &Snapshots::open_read_only(self.disk.clone(), &self.path)).map(drop)
+    }
+
+    /// Rebuilds the state from the log, and from the newest intact snapshot that the log continues.
+    fn load<S: StateMachine>(
+        &self,
+        identity: &DirectoryIdentity,
+        recovered: &Recovered,
+        snapshots: &Snapshots,
+    ) -> Result<Rebuilt<S>, StartError> {
         let base = recovered.compacted.unwrap_or(BOOTSTRAP);
         let last = recovered.entries.last().unwrap_or(base.index);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
-        let Rebuilt { meta, replay, applier } = self.rebuild(&identity, &recovered, &snapshots, newest)?;
-        Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
+        self.rebuild(identity, recovered, snapshots, newest)
     }
 
     /// Restores a snapshot, or the initial state, and applies the entries after it that are known

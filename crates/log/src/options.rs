@@ -54,6 +54,10 @@ pub struct Options {
     ///
     /// To use a free port, bind port 0, and put the socket's address in [`Startup::advertise`].
     pub peer_listener: Option<Arc<TcpListener>>,
+    /// Given the data directory, returns the copies of older data that the program has left around
+    /// it. The status lists them with the files that the member has set aside.
+    #[doc(hidden)]
+    pub find_copies: fn(&Path) -> Vec<PathBuf>,
 }
 
 /// How a member finds its address and its cluster. The default is a single node on loopback.
@@ -132,6 +136,7 @@ impl Options {
             is_last_resort: false,
             tls: Tls::default(),
             peer_listener: None,
+            find_copies: |_| Vec::new(),
         }
     }
 

@@ -57,7 +57,7 @@ impl<S: StateMachine> Prepared<S> {
             applied = opened.replay.applied(),
             "data directory open"
         );
-        let replaced = data_dir.clone().watch_files(&opened);
+        let replaced = data_dir.clone().watch_files(&opened, options.find_copies);
 
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
         let Options { tick, election_ticks, request_timeout, is_last_resort, tls, .. } = options;

@@ -128,6 +128,14 @@ pub struct Recovered {
 }
 
 impl Recovered {
+    /// Reads a log as [`Wal::open`] does, and fails if that would, but without modifying it.
+    pub fn read_needed(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, Error> {
+        let (found, _) = recovery::recover_needed(&disk, dir)?;
+        let last = found.active.header.id;
+        let first = found.closed.front().map_or(last, |oldest| oldest.id);
+        Ok(Recovered::new(found.replay, disk, dir, first..=last))
+    }
+
     /// Reads the intact prefix of a log without modifying it. Also returns the corruption, if any.
     pub fn read(disk: Arc<dyn Disk>, dir: &Path) -> Result<(Self, Option<Error>), Error> {
         let ids = segment::ids(disk.as_ref(), dir)?;

@@ -24,7 +24,7 @@ use raftkv_cluster::{LogPosition, Member, MemberId};
 use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
 use crate::frame_index::{FrameIndex, IndexedFrame};
-use crate::identity::IDENTITY;
+use crate::identity::{IDENTITY, SNAPSHOT_DIR};
 use crate::reader::EntryReader;
 use crate::record::FRAME_BYTES_MAX;
 use crate::recovery::replay::RecordReplay;
@@ -182,13 +182,11 @@ impl Wal {
         now_micros: u64,
         metrics: Arc<Metrics>,
     ) -> Result<(Wal, Recovered), Error> {
-        let (mut found, damage) = match recovery::recover(disk.as_ref(), &options.dir) {
-            Err(damage) if damage.is_bad_file() => match recovery::recover_after_snapshot(&disk, &options.dir)? {
-                Some(found) => (found, Some(damage)),
-                None => return Err(damage),
-            },
-            whole => (whole?, None),
-        };
+        let (mut found, damage) = recovery::recover_needed(&disk, &options.dir)?;
+        if damage.is_some() {
+            // The process that wrote the snapshot may have been killed before this sync.
+            disk.sync_dir(&options.dir.with_file_name(SNAPSHOT_DIR))?;
+        }
 
         // If the earlier process was killed or stopped after a failed sync, file names and the last
         // frame may exist only in the page cache. They must be durable before the next frame is

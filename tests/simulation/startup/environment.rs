@@ -82,7 +82,7 @@ impl World {
         if let Err(why) = self.check_start(host, &opened) {
             self.oracle.fail(why);
         }
-        let replaced = data_dir.clone().watch_files(&opened);
+        let replaced = data_dir.clone().watch_files(&opened, |_| Vec::new());
         self.run(host, data_dir, opened, members, own_urls)?;
         let world = self.shared();
         self.spawn(host, async move {

@@ -73,6 +73,6 @@ pub fn has_wal(dir: &Path) -> bool {
 }
 
 /// Lists a directory, and ignores errors. The log reports an unreadable data directory later.
-fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(super) fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }

@@ -21,7 +21,7 @@ use raftkv_wal::identity::{DirectoryLock, LOCK};
 use raftkv_wal::mark::{Mark, RELOADED};
 use raftkv_wal::set_aside::{self, SET_ASIDE};
 
-use super::etcd_directory::{self, DATABASE, MEMBER, README, WAL};
+use super::etcd_directory::{self, DATABASE, MEMBER, OLD, README, RENAMED, WAL};
 
 /// The directory of the store within `member`.
 const STORE: &str = "raftkv";
@@ -29,6 +29,8 @@ const STORE: &str = "raftkv";
 const USED: &str = "snap/used";
 /// The directory within `member` in which a restore builds a store that is not in use yet.
 const STAGED: &str = "raftkv.new";
+/// The directory to which an operator moves a flat store that is no longer in use.
+pub const OLD_FLAT_STORE: &str = "raftkv.old";
 
 /// The file of a store in which the server records its protections.
 pub const SECURED: &str = "secured";
@@ -196,10 +198,83 @@ pub fn find_earlier_store(data_dir: &Path) -> Option<PathBuf> {
     etcd_directory::renamed(data_dir).next().or(is_recorded.then_some(member))
 }
 
+/// Returns the directories with older data that a migration, a restore or a recovery has left in the
+/// data directory of `store`, such as `member.etcd`. The log lists those that it has set aside.
+///
+/// Only the names that raftkv chooses or recommends count, because the operator is told to delete
+/// these directories. Any other one could belong to another member.
+pub fn find_copies(store: &Path) -> Vec<PathBuf> {
+    let is_nested = store.ends_with(Path::new(MEMBER).join(STORE)) && store.with_file_name(DATABASE).is_dir();
+    let data_dir = if is_nested { store.ancestors().nth(2).expect("the path has both names") } else { store };
+    let member = data_dir.join(MEMBER);
+
+    // A name that is in use gets a number, as in `member.etcd.2`.
+    let has_name_of_copy = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        [RENAMED, OLD, OLD_FLAT_STORE, STAGED].iter().any(|prefix| name.starts_with(prefix))
+    };
+    let siblings = etcd_directory::children(data_dir).chain(etcd_directory::children(&member));
+    let mut copies = Vec::from_iter(siblings.filter(has_name_of_copy));
+    copies.push(store.join(NEW_CLUSTER));
+    // `raftkv serve` may have a flat store beside etcd's data.
+    if !is_nested && etcd_directory::has_data(&member) {
+        copies.push(member);
+    }
+    // A directory that is unreadable, as etcd's often are, may have data.
+    copies.retain(|path| path.is_dir() && !path.read_dir().is_ok_and(|mut files| files.next().is_none()));
+    copies.sort();
+    copies
+}
+
 fn create_durably(dir: &Path) -> Result<(), DiskError> {
     if dir.is_dir() {
         return Ok(());
     }
     RealDisk.create_dir(dir)?;
     RealDisk.sync_dir(&dir.join(".."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates these files, and returns the copies for the store at the path `store`.
+    fn copies(store: &str, files: &str) -> Vec<String> {
+        let root = tempfile::tempdir().unwrap();
+        for file in files.split_whitespace().map(|file| root.path().join(file)) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
+        fs::create_dir(root.path().join("member.old.9")).unwrap();
+        let found = find_copies(&root.path().join(store));
+        Vec::from_iter(found.iter().map(|path| path.strip_prefix(root.path()).unwrap().display().to_string()))
+    }
+
+    #[test]
+    fn copies_around_a_nested_store_are_found() {
+        let own = "member/snap/db/README member/raftkv/identity";
+        assert_eq!(copies("member/raftkv", own), [""; 0]);
+        for copy in [
+            "member.etcd",
+            "member.etcd.2",
+            "member.old",
+            "raftkv.old",
+            "member/member.etcd",
+            "member/raftkv.new",
+            "member/raftkv/new-cluster",
+        ] {
+            assert_eq!(copies("member/raftkv", &format!("{own} {copy}/file")), [copy]);
+        }
+    }
+
+    #[test]
+    fn etcd_data_beside_a_flat_store_is_a_copy() {
+        assert_eq!(copies("", "identity member/snap/db member.etcd/snap/db"), ["member", "member.etcd"]);
+    }
+
+    #[test]
+    fn markers_and_other_members_are_no_copies() {
+        assert_eq!(copies("", "identity member member.old other/member/snap/db"), [""; 0]);
+        assert_eq!(copies("one", "one/identity member.etcd/snap/db"), [""; 0]);
+    }
 }

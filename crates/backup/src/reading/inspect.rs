@@ -5,15 +5,18 @@ use std::io::Read;
 use std::path::Path;
 
 use raftkv_base::counted;
-use raftkv_log::offline::{self, DirectoryContents, SnapshotFile};
+use raftkv_log::offline::{self, DirectoryContents, Salvaged, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
 use raftkv_store::backup::{InvalidSnapshot, State, Store, read_corrupt};
 
 use super::restore::{Error, summarize};
 use crate::error::of_cluster;
 
-const REJOIN_OR_RECOVER: &str = "if the other members have a quorum, restart this member: it moves these files aside \
-                                 and rejoins. Otherwise keep the files, and see raftkv recover --help";
+const REJOIN: &str = "if the other members have a quorum, restart this member: it moves these files aside and rejoins";
+const RECOVER: &str = "If there is no quorum, restore a backup, or see `raftkv recover --help` to continue without the \
+                       damaged writes";
+const RESTORE: &str = "If there is no quorum, use the directory of another member or restore a backup, because a new \
+                       cluster cannot get any data from these files";
 
 /// The result of an inspection.
 pub struct InspectionReport {
@@ -34,7 +37,8 @@ pub fn inspect(path: &Path) -> Result<InspectionReport, Error> {
 
 fn directory(path: &Path) -> Result<InspectionReport, Error> {
     let mut lines = Vec::new();
-    if let Some(marked) = offline::marked(path)? {
+    let marked = offline::marked(path)?;
+    if let Some(marked) = &marked {
         lines.push(format!("marked as unsafe: {marked}"));
     }
     let copy = path.join(offline::SET_ASIDE);
@@ -44,45 +48,58 @@ fn directory(path: &Path) -> Result<InspectionReport, Error> {
             copy.display()
         ));
     }
-    let has_identity = match raftkv_log::owner(path) {
+    match raftkv_log::owner(path) {
         Ok(Some(owner)) => {
             let cluster = of_cluster(owner.cluster_id);
             lines.push(format!("member {}{cluster}, bootstrap hash {:016x}", owner.id, owner.bootstrap_hash));
-            true
         }
         // The directory has no identity, but a mark or set-aside files show that a member has used
         // it.
         Ok(None) if !lines.is_empty() => return Ok(InspectionReport { lines, state: None, is_corrupt: true }),
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
         Err(error @ StartError::Wal(WalError::OtherFormat { .. })) => return Err(error.into()),
-        Err(error) => {
-            lines.push(format!("identity: {error}"));
-            false
-        }
-    };
+        Err(error) => lines.push(format!("identity: {error}")),
+    }
     let are_files_intact = check_files(path, &mut lines)?;
+    let start = offline::check_start::<Store>(path);
 
-    let salvaged = match offline::salvage::<Store>(path) {
-        Ok(salvaged) => salvaged,
+    let salvaged = offline::salvage::<Store>(path);
+    lines.push(match &salvaged {
+        Ok(salvaged) => format!("recoverable: {}", describe(salvaged.position(), salvaged.state.expect_loaded())),
+        Err(error) => format!("nothing is recoverable: {error}"),
+    });
+    let salvaged = salvaged.ok();
+
+    match &start {
+        Ok(()) if are_files_intact => {}
+        Ok(()) => lines.push(format!(
+            "{} starts with all its data, because it does not need the damaged files. Check the disk",
+            if marked.is_some() { "without the mark, the member" } else { "the member" }
+        )),
         Err(error) => {
-            lines.push(format!("nothing is recoverable: {error}"));
+            lines.push(format!("the member cannot start with these files: {error}"));
             if matches!(error, StartError::Wal(error) if error.mark().is_some()) {
-                lines.push(REJOIN_OR_RECOVER.to_owned());
+                lines.push(format!("{REJOIN}. {}", advise(salvaged.as_ref())));
             }
-            return Ok(InspectionReport { lines, state: None, is_corrupt: true });
         }
-    };
-    // All other corruption is reported above.
-    let gap = salvaged.corruption.iter().find(|error| matches!(error, WalError::SnapshotMissing { .. }));
-    if let Some(gap) = gap {
-        lines.push(format!("snapshots: {gap}"));
     }
-    lines.push(format!("recoverable: {}", describe(salvaged.position(), salvaged.state.expect_loaded())));
-    let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
-    if is_corrupt {
-        lines.push(REJOIN_OR_RECOVER.to_owned());
+    let is_corrupt = !are_files_intact || start.is_err() || salvaged.is_none();
+    Ok(InspectionReport { lines, state: salvaged.map(|salvaged| salvaged.state.expect_loaded().clone()), is_corrupt })
+}
+
+/// Reads a data directory with which its member cannot start, and returns a sentence that tells the
+/// operator what to do if the other members have no quorum.
+pub fn advice_without_quorum(path: &Path) -> &'static str {
+    // Whatever keeps the files from being read would also make a recovery fail.
+    advise(offline::salvage::<Store>(path).ok().as_ref())
+}
+
+/// Recommends a recovery only if it would succeed, and would keep at least one write.
+fn advise(salvaged: Option<&Salvaged<Store>>) -> &'static str {
+    match salvaged {
+        Some(salvaged) if salvaged.lists_owner() && salvaged.state.expect_loaded().revision() > 1 => RECOVER,
+        Some(_) | None => RESTORE,
     }
-    Ok(InspectionReport { lines, state: Some(salvaged.state.expect_loaded().clone()), is_corrupt })
 }
 
 /// Describes the log and the snapshots of a data directory. Returns whether they are intact.

@@ -158,6 +158,15 @@ pub fn contents(data_dir: &Path) -> Result<DirectoryContents, wal::Error> {
     Ok(DirectoryContents { entries: bounds, segments, corruption, snapshots })
 }
 
+/// Loads a data directory as a start does, but leaves it unchanged, and ignores its marks.
+///
+/// # Errors
+///
+/// Fails with the error that a start would get from these files.
+pub fn check_start<S: StateMachine>(data_dir: &Path) -> Result<(), StartError> {
+    real_dir(data_dir)?.check_start::<S>()
+}
+
 /// Restores the newest intact snapshot in memory, and applies the later entries up to the first
 /// corruption. The directory stays unchanged.
 ///

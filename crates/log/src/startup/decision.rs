@@ -223,7 +223,8 @@ impl Startup {
         if survey.responses.is_empty() && survey.has_listened {
             return Err(StartError::Wal(wal::Error::Marked(marked.clone())).into());
         }
-        let recover = "If a majority of the disks is lost, recover the cluster from the newest data directory";
+        let recover = "If a majority of the disks is lost, restore a backup, or inspect the remaining data \
+                       directories to find the newest readable one";
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
             return wait(
                 OwnCluster,

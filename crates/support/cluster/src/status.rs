@@ -52,7 +52,8 @@ pub struct NodeStatus {
     /// Why this member's last attempt to verify its files could not read them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify_error: Option<String>,
-    /// The directories with files that this member has set aside, until an operator deletes them.
+    /// The directories with older data, such as files that this member has set aside or that a
+    /// migration has left. They stay until an operator deletes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<String>,
 }

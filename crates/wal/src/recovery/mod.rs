@@ -32,7 +32,6 @@ use self::replay::RecordReplay;
 use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
 use crate::frame_index::{FrameIndex, IndexedFrame};
-use crate::identity::SNAPSHOT_DIR;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
 use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
 use crate::snapshot::{Meta, Snapshots};
@@ -58,11 +57,23 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     recover_segments(disk, dir, &segment::ids(disk, dir)?, None)
 }
 
+/// Reads the log that a member starts with, without changing a file. If that log omits segments
+/// which a snapshot covers, this also returns the damage in them.
+pub fn recover_needed(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(RecoveredLog, Option<Error>), Error> {
+    match recover(disk.as_ref(), dir) {
+        Err(damage) if damage.is_bad_file() => match recover_after_snapshot(disk, dir)? {
+            Some(found) => Ok((found, Some(damage))),
+            None => Err(damage),
+        },
+        whole => Ok((whole?, None)),
+    }
+}
+
 /// Reads the log after the newest intact snapshot, and skips corrupt or missing segments before it.
 ///
 /// Returns `None` unless the later segments have every entry after that snapshot, and a checkpoint.
 /// Without one, the skipped segments might have the last vote.
-pub fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<RecoveredLog>, Error> {
+fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<RecoveredLog>, Error> {
     let data_dir = dir.parent().unwrap_or(dir);
     let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
     for position in snapshots.list()?.into_iter().rev() {
@@ -75,8 +86,6 @@ pub fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option
             let bad_file = match recover_segments(disk.as_ref(), dir, &ids, Some(&snapshot)) {
                 Ok(found) => {
                     count_reached("wal: a start skips segments that a snapshot covers");
-                    // The process that wrote the snapshot may have been killed before this sync.
-                    disk.sync_dir(&data_dir.join(SNAPSHOT_DIR))?;
                     return Ok(Some(found));
                 }
                 Err(Error::Corrupt { file, .. }) => file,

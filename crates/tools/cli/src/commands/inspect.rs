@@ -33,7 +33,8 @@ Examples:
 
 Exit codes:
   0  intact
-  1  corrupt or unreadable, or the backups have a gap";
+  1  corrupt or unreadable, or the backups have a gap. For a data directory,
+     the report says whether the member can still start";
 
 /// Check a data directory or a backup for corruption, and show what is recoverable
 #[derive(Debug, Args)]
