@@ -25,9 +25,20 @@ pub fn parse(text: &str, now: Time) -> Option<Moment> {
     if let Ok(time) = Time::try_from(text.to_owned()) {
         return Some(Moment::UnixMillis(time.0));
     }
-    let ago = crate::duration::parse(text.strip_suffix(" ago").unwrap_or(text))?;
-    let ago_millis = u64::try_from(ago.as_millis()).ok()?;
+    let ago_millis = u64::try_from(parse_ago(text)?.as_millis()).ok()?;
     Some(Moment::UnixMillis(now.0.saturating_sub(ago_millis)))
+}
+
+/// Returns whether a moment is a zero duration, such as `0s`, which stands for the current revision.
+///
+/// The current time is no substitute: after a clock was set back, the latest revisions have times
+/// that are still to come.
+pub fn is_now(text: &str) -> bool {
+    text.ends_with(char::is_alphabetic) && parse_ago(text).is_some_and(|ago| ago.is_zero())
+}
+
+fn parse_ago(text: &str) -> Option<Duration> {
+    crate::duration::parse(text.strip_suffix(" ago").unwrap_or(text))
 }
 
 /// Returns a moment for use in a sentence.
@@ -89,5 +100,11 @@ mod tests {
         for text in ["", "-5", "2026-03-06", "2026-03-06T17:00:00", "10M", "9223372036854775808", "yesterday"] {
             assert_eq!(parse(text, now), None, "{text}");
         }
+    }
+
+    #[test]
+    fn only_a_zero_duration_is_now() {
+        assert!(["0s", "0ms", "0h0m", "0s ago"].into_iter().all(is_now));
+        assert!(!["0", "1ms", "10s", "1970-01-01T00:00:00Z"].into_iter().any(is_now));
     }
 }

@@ -126,6 +126,9 @@ impl ApiRequest<'_> {
     async fn parse_moment(&mut self, name: &str, text: &[u8]) -> Result<Moment, ApiError> {
         // A duration counts from the cluster's time, which a member knows after a read barrier.
         self.api.service.caught_up().await.map_err(ApiError::read_failed)?;
+        if str::from_utf8(text).is_ok_and(moment::is_now) {
+            return Ok(Moment::Revision(self.api.service.position().revision));
+        }
         let now = Time(self.api.service.now().unix_millis);
         let moment = str::from_utf8(text).ok().and_then(|text| moment::parse(text, now));
         let invalid = || ApiError::bad_request(format!("{name}= must be {}, not {}", moment::FORMS, quoted(text)));
