@@ -2,7 +2,7 @@
 //! twice, and every member catches up.
 
 mod dead_voters;
-mod healing;
+pub mod healing;
 mod joining;
 mod rejections;
 mod replaced;

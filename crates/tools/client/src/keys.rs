@@ -333,6 +333,28 @@ impl Client {
         self.fetch(request.optional("since", since).optional("cursor", cursor)).await
     }
 
+    /// Returns whether a revision has deleted a key, or let one expire.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history no longer has the revision.
+    /// - [`Error::Rejected`] if the revision is in the future.
+    /// - The [common errors](Error#common-errors).
+    pub async fn has_deletion(&self, revision: u64) -> Result<bool, Error> {
+        let mut cursor = None;
+        loop {
+            let request = ClientRequest::new(Method::GET, "/v1/history").range(&Range::Prefix(Vec::new()));
+            let request = request.parameter("at", &revision.to_string()).optional("cursor", cursor.as_deref());
+            let page: HistoryPage = self.fetch(request).await?;
+            // The pages run backward, from the last change of the revision.
+            let end = page.changes.iter().find(|change| change.revision < revision || change.after.is_none());
+            if end.is_some() || page.cursor.is_none() {
+                return Ok(end.is_some_and(|change| change.revision == revision));
+            }
+            cursor = page.cursor;
+        }
+    }
+
     /// Returns the number of keys in a range.
     ///
     /// # Errors

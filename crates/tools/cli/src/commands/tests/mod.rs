@@ -1,6 +1,7 @@
 //! Runs client commands against a member in this process. The commands run on the test's thread, so
 //! a seed can make their pages and batches tiny.
 
+mod compact;
 mod etcd;
 mod sources;
 mod undo;

@@ -1,0 +1,197 @@
+//! Checks all members before an erasure, and then has them replace their files. See
+//! `docs/design/node/snapshots.md`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raftkv_base::counted;
+use raftkv_client::{Client, Error, Member, MemberId, Status};
+use tokio::time::sleep;
+
+use crate::error::{CommandError, Result, warn};
+
+/// A member looks for copies of older data once per second. After this delay, its status shows
+/// whether the operator has just deleted one.
+const STATUS_DELAY: Duration = Duration::from_secs(2);
+
+/// How often the command checks on a member that is erasing its files.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An erasure that has passed its checks.
+pub struct Erasure {
+    cluster_id: String,
+    members: Vec<ReachedMember>,
+    /// Why deleted data may remain.
+    pub failures: Vec<String>,
+}
+
+/// A member that has responded, with a client that sends requests only to it.
+struct ReachedMember {
+    client: Client,
+    status: Status,
+}
+
+impl Erasure {
+    /// Fails if a member is missing or has a copy of older data. This changes nothing.
+    pub async fn check(client: &Client) -> Result<Self> {
+        warn("checking that all members can erase their files");
+        sleep(STATUS_DELAY).await;
+        let members = client.members().await?;
+        let mut erasure = Erasure { cluster_id: client.cluster_id().await?, members: Vec::new(), failures: Vec::new() };
+        erasure.add(client, &members).await;
+        if !erasure.failures.is_empty() {
+            let failures = erasure.failures.join("; ");
+            return Err(CommandError::Failed(format!("nothing was compacted or erased: {failures}")));
+        }
+
+        let verdict = client.verdict().await?;
+        // A member reports a failure only after a minute, and cannot see its cause at another member.
+        for problem in verdict.problems {
+            warn(format_args!("the cluster has a problem, which may make the erasure fail: {}", problem.cause));
+        }
+        for member in verdict.members {
+            if let Some(version) = member.version.filter(|version| version != env!("CARGO_PKG_VERSION"))
+                && version.starts_with("0.6.")
+            {
+                let id = member.id;
+                warn(format_args!(
+                    "member {id} runs {version}, which does not report member.etcd; check for it yourself"
+                ));
+            }
+        }
+        Ok(erasure)
+    }
+
+    /// Adds the members that pass their checks, and records a failure for each of the others.
+    async fn add(&mut self, client: &Client, members: &[Member]) {
+        let checked = join_all(members.iter().map(|member| check_member(client, member, &self.cluster_id))).await;
+        for (member, checked) in members.iter().zip(checked) {
+            match checked {
+                Ok(reached) => self.members.push(reached),
+                Err(why) => self.failures.push(format!("member {} {why}", member.id)),
+            }
+        }
+    }
+
+    /// Erases the files of all members, including any that joins meanwhile. The history must be
+    /// compacted up to `moment`.
+    pub async fn run(mut self, client: &Client, moment: &str) -> Result<()> {
+        let has_backups = self.members.iter().any(|member| member.status.backup.is_some());
+        let mut erased = BTreeSet::new();
+        while !self.members.is_empty() {
+            let members = std::mem::take(&mut self.members);
+            warn(format_args!("erasing the files of {}, which takes about a minute", counted(members.len(), "member")));
+            // Each member first waits for the stored results to expire, so all must start at once.
+            for (member, remaining) in members.iter().zip(join_all(members.iter().map(ReachedMember::erase)).await) {
+                let remaining = remaining.unwrap_or_else(|error| vec![error.to_string()]);
+                let id = member.id();
+                self.failures.extend(remaining.iter().map(|why| format!("member {id} is not erased: {why}")));
+                if remaining.is_empty() {
+                    erased.insert(id);
+                }
+            }
+            if self.failures.is_empty() {
+                match client.members().await {
+                    Ok(mut joined) => {
+                        joined.retain(|member| !erased.contains(&member.id));
+                        self.add(client, &joined).await;
+                    }
+                    Err(error) => self.failures.push(format!("cannot check for new members: {error}")),
+                }
+            }
+        }
+
+        let members = counted(erased.len(), "member");
+        let backups = if has_backups { "; the cluster's backups still have the data" } else { "" };
+        if self.failures.is_empty() {
+            warn(format_args!(
+                "erased the keys and values deleted up to {moment} from the files of {members}{backups}"
+            ));
+            return Ok(());
+        }
+        if !erased.is_empty() {
+            self.failures.push(format!("the deleted values are gone from the files of {members}"));
+        }
+        Err(CommandError::Failed(format!("the erasure is incomplete: {}{backups}", self.failures.join("; "))))
+    }
+}
+
+/// Finds a member, and checks that nothing keeps it from erasing its files. An error completes a
+/// sentence that begins with the member.
+async fn check_member(client: &Client, member: &Member, cluster_id: &str) -> Result<ReachedMember, String> {
+    let reached = reach(client, member, cluster_id).await?;
+    let copies = &reached.status.node.set_aside;
+    if !copies.is_empty() {
+        return Err(format!("has a copy of older data; delete {}", copies.join(" and ")));
+    }
+    match member.health.as_deref() {
+        // An erasure is a way to free space.
+        None | Some("healthy" | "full_disk") => Ok(reached),
+        Some(health) => Err(format!("cannot catch up, because its health is \"{health}\"; see `raftkv status`")),
+    }
+}
+
+/// Finds a member at one of its advertised URLs, or else at an endpoint, which may be a load balancer.
+async fn reach(client: &Client, member: &Member, cluster_id: &str) -> Result<ReachedMember, String> {
+    let other_endpoints = client.endpoints().iter().filter(|url| !member.client_urls.contains(url));
+    let urls = Vec::from_iter(member.client_urls.iter().chain(other_endpoints));
+    let attempts = urls.iter().map(async |url| {
+        let client = client.for_member(url)?;
+        Ok::<_, CommandError>(ReachedMember { status: client.status_at(0).await?, client })
+    });
+
+    let mut reasons = Vec::new();
+    for (url, attempt) in urls.iter().zip(join_all(attempts).await) {
+        match attempt {
+            Ok(reached) if reached.status.node.cluster_id.as_deref() != Some(cluster_id) => {
+                reasons.push(format!("{url} does not belong to this cluster"));
+            }
+            Ok(reached) if reached.id() == member.id => return Ok(reached),
+            Ok(reached) if member.client_urls.contains(url) => {
+                reasons.push(format!("{url} leads to member {}", reached.id()));
+            }
+            Ok(_) => {}
+            Err(error) => reasons.push(error.to_string().trim_start_matches("not read: ").to_owned()),
+        }
+    }
+    if member.client_urls.is_empty() {
+        reasons.push("it has not advertised a client URL yet".to_owned());
+    }
+    Err(format!("cannot be reached ({}); fix that, or add a URL that leads to it to --endpoints", reasons.join("; ")))
+}
+
+impl ReachedMember {
+    fn id(&self) -> MemberId {
+        self.status.node.id
+    }
+
+    /// Erases the member's files, and returns what remains.
+    async fn erase(&self) -> Result<Vec<String>> {
+        let erasure = tokio::select! {
+            erasure = self.client.erase() => erasure?,
+            error = self.watch() => return Err(CommandError::Failed(format!("it has stopped responding: {error}"))),
+        };
+        if erasure.member != self.id() {
+            let other = erasure.member;
+            return Ok(vec![format!(
+                "a load balancer chose member {other}; list each member's own URL in --endpoints"
+            )]);
+        }
+        Ok(erasure.remaining)
+    }
+
+    /// Reports why the member is not ready, and completes if it stops responding. A large snapshot
+    /// takes long, so a timeout for the erasure could not tell a busy member from a frozen one.
+    async fn watch(&self) -> Error {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if let Err(error) = self.client.ready(0).await {
+                warn(format_args!("waiting for member {}: {error}", self.id()));
+                if let Err(error) = self.client.status().await {
+                    return error;
+                }
+            }
+        }
+    }
+}

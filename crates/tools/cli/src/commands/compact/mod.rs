@@ -1,0 +1,134 @@
+//! `raftkv compact`.
+//!
+//! This file discards the history. `erase` has the steps of `--erase` that involve each member.
+
+mod erase;
+
+use std::time::Duration;
+
+use clap::Args;
+use raftkv_client::{Client, Condition, Error, Range};
+use raftkv_store::moment;
+use serde_json::json;
+
+use self::erase::Erasure;
+use super::{ClientCommand, CommandError, Printer, Result};
+use crate::source::MomentArg;
+
+const EXAMPLES: &str = "\
+This frees the space of replaced and deleted values. Older revisions can then be read or reverted only from backups.
+
+With --erase, the command first checks that all members respond and have no copy of older data, and otherwise changes
+nothing. It takes a minute or more, and exits with 1 if anything may remain in a member's directory. Backups keep the
+data.
+
+Examples:
+  Discard the history before a revision:
+    raftkv compact 4711
+  Discard the whole history:
+    raftkv compact 0s
+  Also erase the deleted keys and values from the files of all members, which frees their disk space:
+    raftkv compact 0s --erase";
+
+/// The key that an erasure writes if it needs a new revision. It expires by itself, so that an
+/// interrupted command leaves nothing behind.
+const MARKER_KEY: &str = "_raftkv/erase";
+const MARKER_TTL: Duration = Duration::from_secs(1);
+
+/// How often an erasure tries to compact at the start of a history that keeps moving.
+const ATTEMPTS_MAX: usize = 10;
+
+/// Discard the history before a revision or a time
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Compact {
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m. 0s is the current revision
+    #[arg(value_parser = MomentArg::parse)]
+    moment: MomentArg,
+    /// Also erase the discarded keys and values from the files of all members, but not from backups
+    #[arg(long)]
+    erase: bool,
+}
+
+impl ClientCommand for Compact {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let revision = revision_at(client, &self.moment).await?;
+        if !self.erase {
+            return print(compact(client, revision).await?, out);
+        }
+
+        let mut erasure = Erasure::check(client).await?;
+        let mut compacted = compact(client, revision).await?;
+        if let Err(error) = discard_names(client, revision, &mut compacted).await {
+            // The values can still go, and their disk space may be what the cluster lacks.
+            erasure.failures.push(format!("the names of deleted keys remain: {error}"));
+        }
+        print(compacted, out)?;
+        erasure.run(client, &moment::describe(revision.map_or(self.moment.moment, moment::Moment::Revision))).await
+    }
+}
+
+/// Returns the revision of a moment, or `None` if the history begins later.
+async fn revision_at(client: &Client, moment: &MomentArg) -> Result<Option<u64>> {
+    // A member of 0.6 would resolve `0s` with its clock.
+    let at = if moment::is_now(&moment.text) { None } else { Some(moment.text.as_str()) };
+    // Any read returns the revision of the moment, so the key is arbitrary.
+    let keys_only = true;
+    let limit = 1;
+    let page = client.list(&Range::Key(vec![0]), keys_only, at, limit, None).await;
+    Ok(unless_compacted(page)?.map(|page| page.revision))
+}
+
+/// Discards the history before a revision. Returns that revision, unless there was nothing to do.
+async fn compact(client: &Client, revision: Option<u64>) -> Result<Option<u64>> {
+    let Some(revision) = revision else { return Ok(None) };
+    Ok(unless_compacted(client.compact(revision).await)?.map(|()| revision))
+}
+
+/// Discards the names of deleted keys that a compaction at `revision` has left in the store. This may
+/// need another compaction, whose revision goes into `compacted`.
+pub(super) async fn discard_names(client: &Client, revision: Option<u64>, compacted: &mut Option<u64>) -> Result<()> {
+    // A compaction keeps the changes of its own revision, because a watcher may start with them.
+    if let Some(revision) = revision
+        && unless_compacted(client.has_deletion(revision).await)? == Some(true)
+    {
+        if client.status().await?.revision <= revision {
+            client.put(MARKER_KEY, "").when(Condition::Absent).ttl(MARKER_TTL).await.map_err(|error| {
+                CommandError::Failed(format!(
+                    "only a later write lets them go, and writing {MARKER_KEY} failed: {error}"
+                ))
+            })?;
+        }
+        *compacted = compact(client, Some(revision + 1)).await?.or(*compacted);
+    }
+
+    // When the history exceeds its size limit, the store drops the oldest changes, but keeps the names
+    // of their deleted keys in a summary. Only a compaction within the history clears that.
+    let mut cleared = *compacted;
+    for _ in 0..ATTEMPTS_MAX {
+        let oldest = Some(client.status().await?.compacted);
+        if oldest == cleared {
+            return Ok(());
+        }
+        *compacted = compact(client, oldest).await?.or(*compacted);
+        cleared = oldest;
+    }
+    Err(CommandError::failed("the history no longer reaches back to that moment; choose a later one, such as 0s"))
+}
+
+/// Turns the error about a revision before the history into `None`.
+fn unless_compacted<T>(result: Result<T, Error>) -> Result<Option<T>> {
+    match result {
+        Err(Error::Compacted(_)) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+fn print(compacted: Option<u64>, out: &mut Printer) -> Result<()> {
+    let text = match compacted {
+        Some(revision) => format!("compacted to revision {revision}"),
+        None => "nothing to compact: there is no earlier history".to_owned(),
+    };
+    out.result(&json!({ "revision": compacted }), &text)?;
+    out.flush()
+}
