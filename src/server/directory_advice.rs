@@ -9,7 +9,7 @@ use raftkv_backup::etcd_directory::MEMBER;
 use raftkv_backup::inspect::advice_without_quorum;
 use raftkv_backup::member_directory::{find_store, nested_store};
 use raftkv_config::{Config, DEFAULT_DIR, Join};
-use raftkv_log::{Mark, Marked, Remedy, StartError, WalError};
+use raftkv_log::{Mark, Marked, NodeStopped, Remedy, StartError, WalError};
 use tracing::warn;
 
 use super::error::Error;
@@ -72,7 +72,9 @@ fn has_store(dir: &Path) -> bool {
 fn is_corruption(error: &Error) -> bool {
     match error {
         Error::Start(StartError::Wal(WalError::Marked(Marked { mark, .. }))) => *mark == Mark::Corrupt,
-        Error::Start(StartError::Wal(error)) => error.mark() == Some(Mark::Corrupt),
+        Error::Start(StartError::Wal(error) | StartError::Replay(NodeStopped::Wal(error))) => {
+            error.mark() == Some(Mark::Corrupt)
+        }
         _ => false,
     }
 }

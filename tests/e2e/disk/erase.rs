@@ -185,6 +185,13 @@ fn inspect_knows_which_segments_a_start_needs() {
     let (_, report) = inspect(node);
     assert!(report.contains("the member cannot start") && report.contains("raftkv recover"), "{report}");
 
+    // An earlier copy keeps the member from moving its files aside.
+    assert!(report.contains("restart this member"), "{report}");
+    fs::create_dir_all(node.dir.join("set-aside/wal")).unwrap();
+    let (_, report) = inspect(node);
+    assert!(report.contains("move or delete them") && !report.contains("restart this member"), "{report}");
+    fs::remove_dir_all(node.dir.join("set-aside")).unwrap();
+
     fs::write(segment, intact).unwrap();
     node.start();
     node.wait_ready();

@@ -135,7 +135,8 @@ fn repaired_single_node_starts_after_unmark() {
     copy_dir(&intact, &node.dir);
     must_exit(node, "raftkv unmark");
     let dir = node.dir.to_str().unwrap();
-    assert!(run(&["inspect", dir]).1.contains("mark.corrupt"));
+    let report = run(&["inspect", dir]).1;
+    assert!(report.contains("mark.corrupt") && report.contains("only the mark keeps the member"), "{report}");
     assert_eq!(run(&["unmark", "--data-dir", dir]).0, Some(2), "it needs a confirmation");
     node.unmark();
     node.start();

@@ -211,7 +211,7 @@ pub fn find_copies(store: &Path) -> Vec<PathBuf> {
     // A name that is in use gets a number, as in `member.etcd.2`.
     let has_name_of_copy = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        [RENAMED, OLD, OLD_FLAT_STORE, STAGED].iter().any(|prefix| name.starts_with(prefix))
+        [RENAMED, OLD, OLD_FLAT_STORE, STAGED].contains(&name.trim_end_matches(char::is_numeric).trim_end_matches('.'))
     };
     let siblings = etcd_directory::children(data_dir).chain(etcd_directory::children(&member));
     let mut copies = Vec::from_iter(siblings.filter(has_name_of_copy));
@@ -273,8 +273,8 @@ mod tests {
     }
 
     #[test]
-    fn markers_and_other_members_are_no_copies() {
-        assert_eq!(copies("", "identity member member.old other/member/snap/db"), [""; 0]);
+    fn markers_and_other_members_are_not_copies() {
+        assert_eq!(copies("", "identity member member.old member.old-prod/file other/member/snap/db"), [""; 0]);
         assert_eq!(copies("one", "one/identity member.etcd/snap/db"), [""; 0]);
     }
 }

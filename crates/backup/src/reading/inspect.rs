@@ -6,7 +6,7 @@ use std::path::Path;
 
 use raftkv_base::counted;
 use raftkv_log::offline::{self, DirectoryContents, Salvaged, SnapshotFile};
-use raftkv_log::{LogPosition, StartError, WalError};
+use raftkv_log::{LogPosition, Remedy, StartError, WalError};
 use raftkv_store::backup::{InvalidSnapshot, State, Store, read_corrupt};
 
 use super::restore::{Error, summarize};
@@ -15,8 +15,8 @@ use crate::error::of_cluster;
 const REJOIN: &str = "if the other members have a quorum, restart this member: it moves these files aside and rejoins";
 const RECOVER: &str = "If there is no quorum, restore a backup, or see `raftkv recover --help` to continue without the \
                        damaged writes";
-const RESTORE: &str = "If there is no quorum, use the directory of another member or restore a backup, because a new \
-                       cluster cannot get any data from these files";
+const RESTORE: &str =
+    "If there is no quorum, keep these files, and use the directory of another member or restore a backup";
 
 /// The result of an inspection.
 pub struct InspectionReport {
@@ -71,15 +71,20 @@ fn directory(path: &Path) -> Result<InspectionReport, Error> {
     let salvaged = salvaged.ok();
 
     match &start {
+        Ok(()) if marked.is_some() => {
+            lines.push("only the mark keeps the member from starting with these files".to_owned());
+        }
         Ok(()) if are_files_intact => {}
-        Ok(()) => lines.push(format!(
-            "{} starts with all its data, because it does not need the damaged files. Check the disk",
-            if marked.is_some() { "without the mark, the member" } else { "the member" }
-        )),
+        Ok(()) => {
+            lines.push("the member starts with all its data, and skips the damaged files. Check the disk".to_owned())
+        }
         Err(error) => {
             lines.push(format!("the member cannot start with these files: {error}"));
-            if matches!(error, StartError::Wal(error) if error.mark().is_some()) {
-                lines.push(format!("{REJOIN}. {}", advise(salvaged.as_ref())));
+            if error.remedy() == Some(Remedy::Heal) {
+                lines.push(offline::set_aside_obstacle(path)?.unwrap_or_else(|| REJOIN.to_owned()));
+            }
+            if error.remedy().is_some() {
+                lines.push(advise(salvaged.as_ref()).to_owned());
             }
         }
     }
@@ -94,7 +99,7 @@ pub fn advice_without_quorum(path: &Path) -> &'static str {
     advise(offline::salvage::<Store>(path).ok().as_ref())
 }
 
-/// Recommends a recovery only if it would succeed, and would keep at least one write.
+/// Recommends a recovery only if it would succeed, and would keep at least one write of a key.
 fn advise(salvaged: Option<&Salvaged<Store>>) -> &'static str {
     match salvaged {
         Some(salvaged) if salvaged.lists_owner() && salvaged.state.expect_loaded().revision() > 1 => RECOVER,

@@ -167,6 +167,15 @@ pub fn check_start<S: StateMachine>(data_dir: &Path) -> Result<(), StartError> {
     real_dir(data_dir)?.check_start::<S>()
 }
 
+/// Returns why a member with corrupt files could not move them aside, and what the operator must do.
+///
+/// # Errors
+///
+/// Fails on a disk error.
+pub fn set_aside_obstacle(data_dir: &Path) -> Result<Option<String>, wal::Error> {
+    real_dir(data_dir)?.set_aside_obstacle(Mark::Corrupt)
+}
+
 /// Restores the newest intact snapshot in memory, and applies the later entries up to the first
 /// corruption. The directory stays unchanged.
 ///

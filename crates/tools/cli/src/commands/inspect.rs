@@ -32,7 +32,7 @@ Examples:
     raftkv inspect --keys corrupt.raftkv
 
 Exit codes:
-  0  intact
+  0  the files are intact, even if the directory has a mark
   1  corrupt or unreadable, or the backups have a gap. For a data directory,
      the report says whether the member can still start";
 
