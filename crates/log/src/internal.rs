@@ -61,6 +61,12 @@ pub fn is_disk_hung<S: StateMachine>(handle: &Handle<S>) -> bool {
     handle.view.usage.is_disk_hung.load(Ordering::Relaxed)
 }
 
+/// Returns how many more free bytes the member's disk needs for a snapshot and a new segment.
+pub fn missing_disk_bytes<S: StateMachine>(handle: &Handle<S>) -> u64 {
+    let disk = handle.view.usage.disk.lock();
+    disk.needed_bytes.saturating_sub(disk.free_bytes)
+}
+
 /// Returns how long the member's disk, process and links have recently made it wait.
 pub fn delays<S: StateMachine>(handle: &Handle<S>) -> Delays {
     handle.view.usage.delays.lock().clone()

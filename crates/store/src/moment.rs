@@ -31,8 +31,8 @@ pub fn parse(text: &str, now: Time) -> Option<Moment> {
 
 /// Returns whether a moment is a zero duration, such as `0s`, which stands for the current revision.
 ///
-/// The current time is no substitute: after a clock was set back, the latest revisions have times
-/// that are still to come.
+/// The current time is no substitute: after a clock was set back, the latest revisions have
+/// timestamps in the future.
 pub fn is_now(text: &str) -> bool {
     text.ends_with(char::is_alphabetic) && parse_ago(text).is_some_and(|ago| ago.is_zero())
 }

@@ -149,11 +149,33 @@ fn erasure_leaves_room_for_the_snapshot() {
     fs::write(&filler, vec![7; 27 << 20]).unwrap();
     wait_free_mib(&node, 20);
 
-    let is_erased = || request("POST", node.port, "/v1/erase", b"").unwrap().json()["remaining"][0].is_null();
-    assert!(!is_erased(), "the old segment is still in use");
+    let remaining = || request("POST", node.port, "/v1/erase", b"").unwrap().json()["remaining"][0].clone();
+    let why = remaining();
+    assert!(why.as_str().is_some_and(|why| why.starts_with("its disk lacks")), "{why}");
     assert!(node.status().unwrap()["snapshot"]["index"].as_u64() > Some(0), "{}", node.log());
     fs::remove_file(filler).unwrap();
-    wait_for("the erasure", || is_erased().then_some(()));
+    wait_for("the erasure", || remaining().is_null().then_some(()));
+}
+
+/// Only the deletion of the old files makes room for the new segment.
+#[test]
+fn erasure_makes_room_for_itself() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("disk");
+    let Some(node) = start_on_tmpfs(&dir, 80, free_port()) else { return };
+    node.wait_ready();
+    for n in 0..5 {
+        node.must_put(&format!("key-{n}"), vec![7; 1 << 20]);
+    }
+    assert_eq!(request("POST", node.port, "/v3/maintenance/defragment", b"{}").unwrap().status, 200);
+    wait_free_mib(&node, 37);
+    fs::write(node.path(&dir).join("filler"), vec![7; 27 << 20]).unwrap();
+    assert_eq!(request("DELETE", node.port, "/v1/kv?prefix=key-", b"").unwrap().status, 200);
+    assert_eq!(request("POST", node.port, "/v1/compact?revision=7", b"").unwrap().status, 204);
+    wait_free_mib(&node, 10);
+
+    let erasure = request("POST", node.port, "/v1/erase", b"").unwrap();
+    assert!(erasure.json()["remaining"] == serde_json::json!([]), "{}", erasure.text());
 }
 
 /// "Size a machine" asks for four times the snapshot size, plus 200 MiB.

@@ -18,8 +18,8 @@ use super::tasks::SnapshotTasks;
 use crate::disk::durable_log::DurableLog;
 use crate::timer::Tick;
 
-/// Ticks for which a rewrite waits for a quorum and for slow followers. Those rewrite their own files
-/// at the same time.
+/// Ticks for which a rewrite waits for a quorum and for slow followers. The followers rewrite their
+/// own files at the same time.
 const WAIT_TICKS_MAX: u64 = 100;
 
 /// Runs one rewrite at a time. Each response tells whether all older files are gone.

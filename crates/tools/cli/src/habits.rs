@@ -19,7 +19,7 @@ const TIPS: &[(&[&str], &[&str], &str)] = &[
     (&["endpoint"], &[], "use 'raftkv health' or 'raftkv status', or 'raftkv verify' to compare the members' data"),
     (&["snapshot"], &[], "use 'raftkv backup FILE', 'raftkv restore FILE' or 'raftkv inspect FILE'"),
     (&["compaction"], &[], "use 'raftkv compact REVISION'"),
-    (&["defrag"], &[], "to discard the history and free its disk space at once, use 'raftkv compact 0s --erase'"),
+    (&["defrag"], &[], "to discard the history and free its disk space, use 'raftkv compact 0s --erase'"),
     (&["alarm"], &[], "'raftkv status' lists all problems, each with its remedy"),
     (&["move-leader"], &[], "use 'raftkv leader transfer ID'"),
     (&["elect"], &[], "use 'raftkv lock NAME -- COMMAND'"),

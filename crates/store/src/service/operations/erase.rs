@@ -14,10 +14,13 @@ use crate::state::{KEPT_MILLIS, Requirement, State};
 const WAIT_MAX: Duration = Duration::from_millis(2 * KEPT_MILLIS);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The pause before a second rewrite. The member measures its free space once per second.
+const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
+
 const STATE_REMAINS: &str =
     "it still has older stored results, or changes that wait for the backup archive; check `raftkv status`, and retry";
-const FILES_REMAIN: &str = "it lacks the disk space to replace its files, a follower still needs them, or it is receiving a snapshot; check \
-     `raftkv status`, and retry";
+const FILES_REMAIN: &str = "it cannot write its new files, a follower still needs the old ones, or it is receiving a \
+                            snapshot; check `raftkv status`, and retry";
 
 impl Session<'_> {
     /// Takes an ordinary snapshot if the caller has the role `root`, unless the newest one has all
@@ -37,12 +40,24 @@ impl Session<'_> {
         if !self.wait_for_older_copies().await?.value {
             remaining.push(STATE_REMAINS.to_owned());
         }
-        if !internal::rewrite_files(&self.service.log).await.map_err(|why| self.reject(Error::NotApplied(why)))? {
-            remaining.push(FILES_REMAIN.to_owned());
+        // On a tight disk, only the first rewrite makes room for the new segment of a second one.
+        if !self.rewrite_files().await?.value {
+            sleep(REWRITE_RETRY_DELAY).await;
+            if !self.rewrite_files().await?.value {
+                remaining.push(match internal::missing_disk_bytes(&self.service.log).div_ceil(1 << 20) {
+                    0 => FILES_REMAIN.to_owned(),
+                    missing => format!("its disk lacks {missing} MiB for the new files; free that space, and retry"),
+                });
+            }
         }
         let node = self.service.status().await.map_err(|error| self.reject(error))?.node;
         remaining.extend(node.set_aside.iter().map(|dir| format!("it has a copy of older data; delete {dir}")));
         Ok(self.now(Erasure { member: node.id, remaining }))
+    }
+
+    /// Replaces this member's files as far as it can. Returns whether all older files are gone.
+    async fn rewrite_files(&self) -> Result<bool> {
+        self.now(internal::rewrite_files(&self.service.log).await.map_err(Error::NotApplied)).split()
     }
 
     /// Catches up, and waits until the state has lost the stored results and the journal records that

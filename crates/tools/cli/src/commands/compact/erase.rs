@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftkv_base::counted;
-use raftkv_client::{Client, Error, Member, MemberId, Status};
+use raftkv_client::{Client, Error, Member, MemberId, MemberVerdict, Status};
 use tokio::time::sleep;
 
 use crate::error::{CommandError, Result, warn};
@@ -19,11 +19,14 @@ const STATUS_DELAY: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An erasure that has passed its checks.
+#[derive(Default)]
 pub struct Erasure {
     cluster_id: String,
     members: Vec<ReachedMember>,
     /// Why deleted data may remain.
     pub failures: Vec<String>,
+    /// The end of the last line, which says what the erasure does not cover.
+    pub caveats: String,
 }
 
 /// A member that has responded, with a client that sends requests only to it.
@@ -38,36 +41,42 @@ impl Erasure {
         warn("checking that all members can erase their files");
         sleep(STATUS_DELAY).await;
         let members = client.members().await?;
-        let mut erasure = Erasure { cluster_id: client.cluster_id().await?, members: Vec::new(), failures: Vec::new() };
+        let mut erasure = Erasure { cluster_id: client.cluster_id().await?, ..Erasure::default() };
         erasure.add(client, &members).await;
+        let verdict = client.verdict().await?;
+        for MemberVerdict { id, version, .. } in verdict.members {
+            match version.as_deref() {
+                None | Some(env!("CARGO_PKG_VERSION")) => {}
+                Some(old) if old.starts_with("0.5.") => {
+                    erasure.failures.push(format!("member {id} runs {old}; upgrade it"))
+                }
+                Some(old) if old.starts_with("0.6.") => {
+                    erasure.caveats +=
+                        &format!("; member {id} runs {old} and does not report member.etcd, so check for it");
+                }
+                Some(_) => {}
+            }
+        }
         if !erasure.failures.is_empty() {
             let failures = erasure.failures.join("; ");
             return Err(CommandError::Failed(format!("nothing was compacted or erased: {failures}")));
         }
 
-        let verdict = client.verdict().await?;
         // A member reports a failure only after a minute, and cannot see its cause at another member.
         for problem in verdict.problems {
             warn(format_args!("the cluster has a problem, which may make the erasure fail: {}", problem.cause));
         }
-        for member in verdict.members {
-            if let Some(version) = member.version.filter(|version| version != env!("CARGO_PKG_VERSION"))
-                && version.starts_with("0.6.")
-            {
-                let id = member.id;
-                warn(format_args!(
-                    "member {id} runs {version}, which does not report member.etcd; check for it yourself"
-                ));
-            }
+        if erasure.members.iter().any(|member| member.status.backup.is_some()) {
+            erasure.caveats += "; the cluster's backups still have the data";
         }
         Ok(erasure)
     }
 
     /// Adds the members that pass their checks, and records a failure for each of the others.
     async fn add(&mut self, client: &Client, members: &[Member]) {
-        let checked = join_all(members.iter().map(|member| check_member(client, member, &self.cluster_id))).await;
-        for (member, checked) in members.iter().zip(checked) {
-            match checked {
+        let reached = join_all(members.iter().map(|member| reach(client, member, members, &self.cluster_id))).await;
+        for (member, reached) in members.iter().zip(reached) {
+            match reached.and_then(|reached| check_member(member, reached)) {
                 Ok(reached) => self.members.push(reached),
                 Err(why) => self.failures.push(format!("member {} {why}", member.id)),
             }
@@ -77,7 +86,6 @@ impl Erasure {
     /// Erases the files of all members, including any that joins meanwhile. The history must be
     /// compacted up to `moment`.
     pub async fn run(mut self, client: &Client, moment: &str) -> Result<()> {
-        let has_backups = self.members.iter().any(|member| member.status.backup.is_some());
         let mut erased = BTreeSet::new();
         while !self.members.is_empty() {
             let members = std::mem::take(&mut self.members);
@@ -103,24 +111,26 @@ impl Erasure {
         }
 
         let members = counted(erased.len(), "member");
-        let backups = if has_backups { "; the cluster's backups still have the data" } else { "" };
+        let caveats = self.caveats;
         if self.failures.is_empty() {
             warn(format_args!(
-                "erased the keys and values deleted up to {moment} from the files of {members}{backups}"
+                "erased the keys and values deleted up to {moment} from the files of {members}{caveats}"
             ));
             return Ok(());
         }
         if !erased.is_empty() {
             self.failures.push(format!("the deleted values are gone from the files of {members}"));
         }
-        Err(CommandError::Failed(format!("the erasure is incomplete: {}{backups}", self.failures.join("; "))))
+        Err(CommandError::Failed(format!(
+            "the erasure is incomplete and must be repeated: {}{caveats}",
+            self.failures.join("; ")
+        )))
     }
 }
 
-/// Finds a member, and checks that nothing keeps it from erasing its files. An error completes a
-/// sentence that begins with the member.
-async fn check_member(client: &Client, member: &Member, cluster_id: &str) -> Result<ReachedMember, String> {
-    let reached = reach(client, member, cluster_id).await?;
+/// Checks that nothing keeps a member from erasing its files. An error completes a sentence that
+/// begins with the member.
+fn check_member(member: &Member, reached: ReachedMember) -> Result<ReachedMember, String> {
     let copies = &reached.status.node.set_aside;
     if !copies.is_empty() {
         return Err(format!("has a copy of older data; delete {}", copies.join(" and ")));
@@ -132,10 +142,19 @@ async fn check_member(client: &Client, member: &Member, cluster_id: &str) -> Res
     }
 }
 
-/// Finds a member at one of its advertised URLs, or else at an endpoint, which may be a load balancer.
-async fn reach(client: &Client, member: &Member, cluster_id: &str) -> Result<ReachedMember, String> {
+/// Finds one of the `members`, or returns an error like those of [`check_member`].
+///
+/// A load balancer may lead to the member only by chance. So its own URLs come first, then the
+/// endpoints, and last the URLs that several members advertise.
+async fn reach(
+    client: &Client,
+    member: &Member,
+    members: &[Member],
+    cluster_id: &str,
+) -> Result<ReachedMember, String> {
     let other_endpoints = client.endpoints().iter().filter(|url| !member.client_urls.contains(url));
-    let urls = Vec::from_iter(member.client_urls.iter().chain(other_endpoints));
+    let mut urls = Vec::from_iter(member.client_urls.iter().chain(other_endpoints));
+    urls.sort_by_key(|url| members.iter().filter(|other| other.client_urls.contains(url)).count() > 1);
     let attempts = urls.iter().map(async |url| {
         let client = client.for_member(url)?;
         Ok::<_, CommandError>(ReachedMember { status: client.status_at(0).await?, client })
@@ -158,7 +177,7 @@ async fn reach(client: &Client, member: &Member, cluster_id: &str) -> Result<Rea
     if member.client_urls.is_empty() {
         reasons.push("it has not advertised a client URL yet".to_owned());
     }
-    Err(format!("cannot be reached ({}); fix that, or add a URL that leads to it to --endpoints", reasons.join("; ")))
+    Err(format!("cannot be reached ({}); fix the connection, or add its URL to --endpoints", reasons.join("; ")))
 }
 
 impl ReachedMember {

@@ -19,8 +19,8 @@ const EXAMPLES: &str = "\
 This frees the space of replaced and deleted values. Older revisions can then be read or reverted only from backups.
 
 With --erase, the command first checks that all members respond and have no copy of older data, and otherwise changes
-nothing. It takes a minute or more, and exits with 1 if anything may remain in a member's directory. Backups keep the
-data.
+nothing. It takes a minute or more, and exits with 1 if anything may remain in the members' own files. Backups and
+copies that you have made keep the data.
 
 Examples:
   Discard the history before a revision:
@@ -52,7 +52,9 @@ pub struct Compact {
 
 impl ClientCommand for Compact {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let revision = revision_at(client, &self.moment).await?;
+        let revision = revision_at(client, &self.moment).await;
+        let revision =
+            revision.map_err(|error| CommandError::advise_if_forbidden(error, "; compacting needs the role root"))?;
         if !self.erase {
             return print(compact(client, revision).await?, out);
         }
@@ -62,6 +64,9 @@ impl ClientCommand for Compact {
         if let Err(error) = discard_names(client, revision, &mut compacted).await {
             // The values can still go, and their disk space may be what the cluster lacks.
             erasure.failures.push(format!("the names of deleted keys remain: {error}"));
+        }
+        if !moment::is_now(&self.moment.text) {
+            erasure.caveats += "; later deletions are not erased";
         }
         print(compacted, out)?;
         erasure.run(client, &moment::describe(revision.map_or(self.moment.moment, moment::Moment::Revision))).await
@@ -92,12 +97,14 @@ pub(super) async fn discard_names(client: &Client, revision: Option<u64>, compac
     if let Some(revision) = revision
         && unless_compacted(client.has_deletion(revision).await)? == Some(true)
     {
-        if client.status().await?.revision <= revision {
-            client.put(MARKER_KEY, "").when(Condition::Absent).ttl(MARKER_TTL).await.map_err(|error| {
-                CommandError::Failed(format!(
-                    "only a later write lets them go, and writing {MARKER_KEY} failed: {error}"
-                ))
-            })?;
+        let is_last = async || Ok::<_, Error>(client.status().await?.revision <= revision);
+        // The write may fail because another erasure has just made it.
+        if is_last().await?
+            && let Err(error) = client.put(MARKER_KEY, "").when(Condition::Absent).ttl(MARKER_TTL).await
+            && is_last().await?
+        {
+            let why = format!("erasing them requires a later write, but writing {MARKER_KEY} failed: {error}");
+            return Err(CommandError::Failed(why));
         }
         *compacted = compact(client, Some(revision + 1)).await?.or(*compacted);
     }

@@ -66,7 +66,7 @@ fn full_store_keeps_names_until_a_write_fits() {
     let patient = member.client.clone();
     member.client = patient.clone().timeout(std::time::Duration::from_secs(3));
     let error = member.discard(deleted).unwrap_err();
-    assert!(error.contains("only a later write") && member.has_name(), "{error}");
+    assert!(error.contains("requires a later write") && member.has_name(), "{error}");
 
     member.client = patient;
     member.set_alarm("DEACTIVATE");
