@@ -34,7 +34,7 @@ KNOWN = [
     r"^(GET /health|lease/keepalive no body).*: header Content-Type: .*, raftkv \"application/json",
     r"^(kv/range long|lease/keepalive no body|maintenance/snapshot without).*: header (Content-Length|Transfer-Enc)",
     r': chunks: etcd .*"a newline".*, raftkv \["a message and a newline"\]',
-    r"^watch whole history: events in each response: etcd \[7\], raftkv \[1, 1, 2, 3\]",
+    r"^watch whole history: events in each response: etcd \[7\], raftkv \[2, 5\]",
     r'fields: etcd \["code", "message"\], raftkv \["code", "error", "message"\]',
     r'error fields: etcd \["code", "message"\], raftkv \["code", "grpc_code", "http_code", "http_status", "message"\]',
     r'^GET /version: message 0 fields: .*, raftkv \["etcdserver", "etcdcluster", "storage", "api", "version"\]',

@@ -10,7 +10,9 @@
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::stream::{StreamExt, try_unfold};
 use raftkv_etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
@@ -19,7 +21,7 @@ use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
 use raftkv_store::{self as store, ApplyError, Denial, KeyEntry, Rejection, WatchPosition, Watcher};
 use tokio::task::coop;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
 use crate::convert::{key_value, keys};
@@ -32,6 +34,13 @@ const IDLE_CHECKS: u32 = 10;
 
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
+
+/// On the gateway, the earlier changes of a resumed watch follow its confirmation after this time, so
+/// that a proxy does not merge the two responses. etcd takes up to 100 ms.
+const RESUME_DELAY: Duration = Duration::from_millis(50);
+
+/// How long a resumed watch on the gateway waits for a restarted member to catch up.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A stream remembers the IDs of ended watchers: as many as it has running watchers, plus this
 /// number.
@@ -100,6 +109,8 @@ struct Watch {
     watcher: Watcher,
     /// The request, without its keys.
     options: WatchCreateRequest,
+    /// The revision in the response that confirmed the watcher. Changes up to there precede it.
+    created_at: u64,
     last_sent: Instant,
     /// Puts the watcher into the stream's queue.
     waker: Waker,
@@ -188,6 +199,10 @@ impl WatchStream {
         // missed while it was down as new events.
         if request.start_revision == 0 && arrived_at.is_none() {
             self.wait_for_start().await?;
+        } else if arrived_at.is_none() && matches!(self.encoding, Encoding::Json) {
+            // The changes that this member has missed also precede a resumed watch. If it cannot
+            // catch up in time, they are only sent separately, so that is no error.
+            timeout(CATCH_UP_WAIT_MAX, self.etcd.api.service.caught_up()).await.ok();
         }
 
         let revision = arrived_at.unwrap_or_else(|| self.etcd.api.service.position().revision);
@@ -219,9 +234,14 @@ impl WatchStream {
         }
         let waker = self.ready.waker(id);
         // Queues the first read, because the history may already have events.
-        waker.wake_by_ref();
+        if matches!(self.encoding, Encoding::Json) && first_revision <= revision {
+            let waker = waker.clone();
+            tokio::spawn(sleep(RESUME_DELAY).map(|()| waker.wake()));
+        } else {
+            waker.wake_by_ref();
+        }
         self.ended.remove(&id);
-        self.watches.insert(id, Watch { watcher, options: request, last_sent, waker });
+        self.watches.insert(id, Watch { watcher, options: request, created_at: revision, last_sent, waker });
         Ok(WatchResponse { watch_id: id, ..created })
     }
 
@@ -356,12 +376,21 @@ impl WatchStream {
             u64::MAX
         };
 
+        // The gateway sends the changes from before the watcher's creation together, as etcd does. A
+        // proxy would merge separate responses into one chunk, which some clients cannot parse.
+        let mut is_resuming = matches!(self.encoding, Encoding::Json) && revision <= watch.created_at;
+        if is_resuming {
+            revision_max = revision_max.min(watch.created_at);
+        }
+
         let mut events = Vec::new();
         let mut charge = self.etcd.caller.account.charge(0);
         let mut bytes = 0;
         loop {
             watch.watcher.wait_for_turn().await;
+            let start = is_resuming.then(|| watch.watcher.position());
             let found = match self.encoding {
+                Encoding::Json if is_resuming => watch.watcher.read_more(revision_max, bytes),
                 // Some clients of the gateway read only the first event of a response.
                 Encoding::Json => watch.watcher.read_revision(revision_max),
                 Encoding::Grpc => watch.watcher.read_until(revision_max),
@@ -384,6 +413,15 @@ impl WatchStream {
                 // The client must read the keys again, because this revision does not fit into a
                 // response.
                 return Ok(Some(self.end(id, revision + 1)));
+            }
+
+            // A read also stops after many changes of other keys, so go on until the response is full.
+            if let Some(start) = start {
+                let end = watch.watcher.position();
+                is_resuming = start < end && end.revision <= revision_max;
+                if is_resuming {
+                    continue;
+                }
             }
 
             // `continues` means that the read has stopped in the middle of a revision.

@@ -7,6 +7,7 @@ mod runbooks;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -16,6 +17,7 @@ use raftkv_etcd_proto::etcdserverpb::{
 };
 use raftkv_test_support::gateway::{call, must_call};
 use raftkv_test_support::grpc;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::*;
@@ -251,11 +253,14 @@ fn watch_from_revision_reports_each_change() {
     let agent: ureq::Agent = ureq::Agent::config_builder().timeout_global(Some(DEADLINE)).build().into();
     let create = json!({ "create_request": { "key": "aw==", "start_revision": "2", "prev_kv": true } });
     let url = format!("http://127.0.0.1:{}/v3/watch", node.port);
+    let sent_at = Instant::now();
     let response = agent.post(url).send(create.to_string()).unwrap();
     let mut lines = BufReader::new(response.into_body().into_reader()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap()["result"].take();
     assert_eq!(next()["created"], true);
-    let [first, second] = [next(), next()].map(|mut response| response["events"][0].take());
+    let earlier = next();
+    assert!(sent_at.elapsed() >= Duration::from_millis(50), "a proxy would merge the two responses");
+    let [first, second] = [0, 1].map(|index| &earlier["events"][index]);
     assert_eq!([&first["kv"]["value"], &second["kv"]["value"], &second["prev_kv"]["value"]], ["MQ==", "Mg==", "MQ=="]);
     assert_eq!(request("DELETE", node.port, "/v1/kv/k", b"").unwrap().status, 204);
     let deletion = next();
@@ -321,6 +326,31 @@ fn watch_from_now_gets_no_old_events() {
         event.contains(&BASE64_STANDARD.encode("new")) && !event.contains(&BASE64_STANDARD.encode("old")),
         "{event}"
     );
+}
+
+/// The client returns before its member has fetched the changes that both have missed.
+#[test]
+fn resumed_watch_gets_missed_changes_together() {
+    let mut cluster = Cluster::start(3);
+    let behind = cluster.follower();
+    cluster.nodes.rotate_left(behind);
+    let (node, others) = cluster.nodes.split_first_mut().unwrap();
+    // On a busy machine, the member may need longer to catch up than the watch waits.
+    wait_for("the missed changes in one response", || {
+        node.kill();
+        let start = others[0].status().unwrap()["revision"].as_u64().unwrap() + 1;
+        ["1", "2", "3"].into_iter().for_each(|value| others[0].put_with_retries("k", value));
+        others.iter().for_each(|other| other.signal(Signal::STOP));
+        node.start();
+        wait_for("the member's status", || node.status());
+        let mut watch = TcpStream::connect(node.address()).unwrap();
+        let body = json!({ "create_request": { "key": "aw==", "start_revision": start } }).to_string();
+        write!(watch, "POST /v3/watch HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+        others.iter().for_each(|other| other.signal(Signal::CONT));
+        watch.set_read_timeout(Some(DEADLINE)).unwrap();
+        let mut lines = BufReader::new(watch).lines().map_while(Result::ok);
+        lines.find(|line| line.contains("events")).filter(|line| line.matches(r#""kv""#).count() >= 3)
+    });
 }
 
 /// clientv3 does not retry a rejected watch, so a leader's crash would end it.

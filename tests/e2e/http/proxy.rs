@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::harness::{Cluster, DEADLINE, KillOnDrop, agent, free_port, request, wait_for};
-use crate::requirements::require_program;
+use crate::requirements::{require_program, require_python_module};
 
 /// A reverse proxy in front of members.
 struct Proxy {
@@ -108,6 +108,28 @@ fn etcd_clients_watch_and_lock_behind_haproxy() {
     }
     let cluster = Cluster::start(3);
     Proxy::haproxy(&cluster).pass_watched_lock();
+}
+
+/// etcd3gw takes each HTTP chunk for one message, and a proxy merges responses that arrive together.
+#[test]
+fn resumed_watch_behind_haproxy_gets_its_changes() {
+    const PROGRAM: &str = "
+import etcd3gw, os, sys, threading
+threading.Timer(5, os._exit, [1]).start()
+client = etcd3gw.client('127.0.0.1', int(sys.argv[1]))
+events, _ = client.watch_prefix('job/', start_revision=2)
+print([next(events)['kv']['value'].decode() for _ in range(3)], flush=True)
+os._exit(0)";
+    if !require_program("haproxy") || !require_python_module("etcd3gw") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    ["1", "2", "3"].into_iter().for_each(|value| cluster.nodes[0].must_put("job/1", value));
+    let proxy = Proxy::haproxy(&cluster);
+    // On a busy machine, the proxy may also merge responses that are 50 ms apart.
+    let watch = || Command::new("python3").args(["-c", PROGRAM, &proxy.port.to_string()]).output().unwrap();
+    let output = wait_for("a complete watch", || Some(watch()).filter(|output| output.status.success()));
+    assert_eq!(output.stdout, b"['1', '2', '3']\n");
 }
 
 #[test]

@@ -323,30 +323,62 @@ async fn responses_have_the_bytes_of_etcd() {
     assert_eq!(watch.head().await.header("transfer-encoding"), Some("chunked"));
     for result in [
         format!(r#"{},"created":true"#, header(3)),
-        format!(r#"{},"events":[{{"kv":{}}}]"#, header(2), kv(2, 1)),
-        format!(r#"{},"events":[{{"kv":{}}}]"#, header(3), kv(3, 2)),
+        format!(r#"{},"events":[{{"kv":{}}},{{"kv":{}}}]"#, header(3), kv(2, 1), kv(3, 2)),
     ] {
         let line = format!("{{\"result\":{{{result}}}}}\n");
         assert_eq!(watch.read_until("\n\r\n").await, format!("{:X}\r\n{line}\r\n", line.len()));
     }
 }
 
-/// Some clients read only the first event of a response.
-#[tokio::test]
-async fn watch_merges_revisions_only_while_far_behind() {
-    let server = Server::start().await;
-    let kv = server.other_client();
-    for key in 0..1010_u16 {
-        kv.put(&[&b"a"[..], &key.to_be_bytes()].concat(), b"v").await.unwrap();
-    }
-    let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
-    kv.transact(vec![Block { then: vec![delete], ..Block::default() }], None).await.unwrap();
+/// Watches the prefix `a` from revision 2, and reads the response that confirms the watcher.
+async fn resume_watch(server: &Server) -> Client {
     let mut watch = server.client().await;
     let create = r#"{"create_request": {"key": "YQ==", "range_end": "Yg==", "start_revision": 2}}"#;
     watch.send(post("/v3/watch", create)).await;
     watch.head().await;
-    for events in [vec![0, 12], vec![1; 998], vec![1010]].concat() {
-        assert_eq!(watch.read_until("\n\r\n").await.matches(r#""kv":"#).count(), events);
+    assert!(watch.read_until("\n\r\n").await.contains(r#""created":true"#));
+    watch
+}
+
+/// Checks how many events each of the next responses has.
+async fn expect_events(watch: &mut Client, counts: &[usize]) {
+    for count in counts {
+        assert_eq!(watch.read_until("\n\r\n").await.matches(r#""kv":"#).count(), *count, "{counts:?}");
+    }
+}
+
+/// Some clients read only the first event of a live response, and others fail if a proxy merges two
+/// responses.
+#[tokio::test]
+async fn watch_merges_only_changes_before_its_creation() {
+    let server = Server::start().await;
+    let kv = server.other_client();
+    kv.put(b"a1", b"v").await.unwrap();
+    // A single read of the store covers only 1000 changes.
+    for key in 0..1010_u16 {
+        kv.put(&[&b"b"[..], &key.to_be_bytes()].concat(), b"v").await.unwrap();
+    }
+    kv.put(b"a2", b"v").await.unwrap();
+    kv.put(b"a3", b"v").await.unwrap();
+
+    let mut watch = resume_watch(&server).await;
+    kv.put(b"a4", b"v").await.unwrap();
+    kv.put(b"a5", b"v").await.unwrap();
+    expect_events(&mut watch, &[3, 1, 1]).await;
+}
+
+#[tokio::test]
+async fn resumed_watch_keeps_the_limits_of_a_response() {
+    for (keys, value_bytes, counts) in [(1010_u16, 1, [1000, 10, 1010]), (100, 1 << 10, [64, 36, 100])] {
+        let server = Server::start().await;
+        let kv = server.other_client();
+        for key in 0..keys {
+            kv.put(&[&b"a"[..], &key.to_be_bytes()].concat(), &vec![b'v'; value_bytes]).await.unwrap();
+        }
+        let mut watch = resume_watch(&server).await;
+        let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
+        kv.transact(vec![Block { then: vec![delete], ..Block::default() }], None).await.unwrap();
+        expect_events(&mut watch, &counts).await;
     }
 }
 

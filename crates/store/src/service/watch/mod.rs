@@ -585,16 +585,27 @@ impl Watcher {
 
     /// Like [`Watcher::read`], but returns no events after revision `last`.
     pub fn read_until(&mut self, last: u64) -> Result<Events, ApplyError> {
-        self.read_changes(last, false)
+        self.read_changes(last, false, 0)
+    }
+
+    /// Like [`Watcher::read_until`], for a response that already has `bytes` of events. They count
+    /// toward the size limit of this read.
+    pub fn read_more(&mut self, last: u64, bytes: usize) -> Result<Events, ApplyError> {
+        self.read_changes(last, false, bytes)
     }
 
     /// Like [`Watcher::read_until`], but returns the events of only one revision, unless the watcher
     /// has fallen behind.
     pub fn read_revision(&mut self, last: u64) -> Result<Events, ApplyError> {
-        self.read_changes(last, true)
+        self.read_changes(last, true, 0)
     }
 
-    fn read_changes(&mut self, mut last: u64, is_one_revision: bool) -> Result<Events, ApplyError> {
+    fn read_changes(
+        &mut self,
+        mut last: u64,
+        is_one_revision: bool,
+        earlier_bytes: usize,
+    ) -> Result<Events, ApplyError> {
         self.check_start()?;
         self.skip_unrelated_changes();
 
@@ -605,7 +616,10 @@ impl Watcher {
             self.caller.authorize_at(store, Requirement::Read(&self.keys))?;
             let newest = store.summary().revision;
             let mut scan = scan(store, &mut self.next, |change, number| {
-                if read >= CHANGES_MAX.get() || bytes >= EVENTS_BYTES_MAX.get() || change.revision > last {
+                if read >= CHANGES_MAX.get()
+                    || earlier_bytes + bytes >= EVENTS_BYTES_MAX.get()
+                    || change.revision > last
+                {
                     return false;
                 }
                 read += 1;

@@ -104,6 +104,18 @@ fn count_events(watcher: &mut Watcher) -> Result<usize, ApplyError> {
 }
 
 #[tokio::test]
+async fn revisions_are_merged_only_while_far_behind() {
+    let store = Fixture::new();
+    let mut watcher = store.watch(KeyRange::ALL);
+    for _ in 0..BEHIND_REVISIONS + 10 {
+        store.append(Command::Put { key: b"a", value: b"v" });
+    }
+    watcher.set_caught_up(false);
+    let counts = [(); 3].map(|()| watcher.read_revision(u64::MAX).unwrap().events.len());
+    assert_eq!(counts, [11, 1, 1]);
+}
+
+#[tokio::test]
 async fn change_wakes_watchers_of_its_key_only() {
     let store = Fixture::start().await;
     let between = |start: &'static str, end: &'static str| KeyRange::Span { start: text(start), end: Some(text(end)) };
