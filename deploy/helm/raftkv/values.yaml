@@ -82,7 +82,7 @@ backup:
 restore:
   # The URL of a backup. A directory or an S3 prefix stands for its last covered moment.
   fromBackup: ""
-  # Further flags for `raftkv restore`, such as --to, --history or --identity.
+  # Further flags for `raftkv restore`, such as --to, --timeline or --identity.
   args: []
   # The name of the PersistentVolumeClaim that survived the loss of a majority.
   fromVolume: ""

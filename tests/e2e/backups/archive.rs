@@ -143,8 +143,8 @@ fn vanished_file_or_rollback_starts_a_new_chain() {
     copy_dir(&earlier, &node.dir);
     node.start();
     wait_gap(node, "rolled back");
-    assert_eq!(shell.must_run(&format!("get k --from backups --history {}", timeline(node))), "old");
-    assert_eq!(shell.must_run(&format!("get k --from backups --history {abandoned} --at {moment}")), "lost");
+    assert_eq!(shell.must_run(&format!("get k --from backups --timeline {}", timeline(node))), "old");
+    assert_eq!(shell.must_run(&format!("get k --from backups --timeline {abandoned} --at {moment}")), "lost");
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
         assert!(files(&target).is_superset(&before));
 
         put_archived(original, "owner", "original");
-        let flags = timelines.map(|id| format!("--history {id}"));
+        let flags = timelines.map(|id| format!("--timeline {id}"));
         shell.must_fail("restore backups --data-dir new", 1, &["2 timelines", &flags[0], &flags[1]]);
         for (flag, owner) in flags.iter().zip(["original", "clone"]) {
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag}")), owner);
@@ -99,7 +99,7 @@ fn rollback_needs_a_choice_until_one_is_deleted() {
     assert!(warnings.contains("from several timelines"), "{warnings}");
 
     // With the default retention, the new timeline still needs the shared past.
-    let delete = format!("delete-backups backups --history {abandoned}");
+    let delete = format!("delete-backups backups --timeline {abandoned}");
     shell.must_fail(&delete, 2, &["keys        2", "add --yes"]);
     assert!(files(&target).is_superset(&old_files));
     shell.must_run(&format!("{delete} --yes"));
@@ -124,7 +124,7 @@ fn empty_cluster_mentions_the_lost_one() {
     node.start();
     node.wait_reported(&format!("another timeline, {}", &lost[..16]));
     let (_, _, notes) = shell.run("revert --all --from backups --yes");
-    assert!(notes.contains(&format!("--history {lost}")), "{notes}");
-    shell.must_run(&format!("revert --all --from backups --yes --history {lost}"));
+    assert!(notes.contains(&format!("--timeline {lost}")), "{notes}");
+    shell.must_run(&format!("revert --all --from backups --yes --timeline {lost}"));
     assert_eq!(node.must_get("k"), b"precious");
 }

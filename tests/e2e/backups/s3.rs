@@ -301,8 +301,8 @@ fn secured_cluster_is_restored_after_total_loss() {
     let data_dir = cluster.nodes[0].dir.clone();
     let (is_restored, printed) = s3.run(&["restore", URL, "--data-dir", text(&data_dir)], &[]);
     assert!(!is_restored && printed.contains("backups of 2 timelines"), "{printed}");
-    assert!(printed.contains(&format!("--history {lost}")), "{printed}");
-    let (is_restored, printed) = s3.run(&["restore", URL, "--history", &lost, "--data-dir", text(&data_dir)], &[]);
+    assert!(printed.contains(&format!("--timeline {lost}")), "{printed}");
+    let (is_restored, printed) = s3.run(&["restore", URL, "--timeline", &lost, "--data-dir", text(&data_dir)], &[]);
     assert!(is_restored && !files(&data_dir).iter().any(|name| name.contains("download")), "{printed}");
     for node in &mut cluster.nodes {
         node.start();
@@ -311,7 +311,7 @@ fn secured_cluster_is_restored_after_total_loss() {
     }
     assert_eq!(block_on(cluster.nodes[2].client().members()).unwrap().len(), 3);
 
-    let (is_deleted, printed) = s3.run(&["delete-backups", URL, "--history", &lost, "--yes"], &[]);
+    let (is_deleted, printed) = s3.run(&["delete-backups", URL, "--timeline", &lost, "--yes"], &[]);
     assert!(is_deleted && !s3.list("").iter().any(|url| url.contains(&lost)), "{printed}");
 }
 

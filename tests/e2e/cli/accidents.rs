@@ -82,7 +82,7 @@ const COMMANDS: &[(&str, Needs, i32, Option<EmptySelection>)] = &[
     ("cert ca --secret-file secret", Nothing, 0, None),
     ("cert user ann --secret-file secret", Nothing, 0, None),
     ("list-backups .", Nothing, 3, None),
-    ("delete-backups . --history 00000000000000aa --yes", Nothing, 3, None),
+    ("delete-backups . --timeline 00000000000000aa --yes", Nothing, 3, None),
     ("inspect saved", Nothing, 0, None),
     ("restore saved --data-dir restored", Nothing, 0, None),
     ("recover --data-dir restored --yes", Nothing, 0, None),

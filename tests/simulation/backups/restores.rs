@@ -61,7 +61,7 @@ impl Scenario {
         let error = restore(self.copy_target().path(), None, Some(Moment::Revision(revision))).err();
         let error = error.ok_or("a restore has chosen among several timelines")?;
         match expected {
-            Some(id) if !error.contains(&format!("--history {id}")) => Err(format!("a restore lacks {id}: {error}")),
+            Some(id) if !error.contains(&format!("--timeline {id}")) => Err(format!("a restore lacks {id}: {error}")),
             Some(_) | None => Ok(()),
         }
     }

@@ -40,7 +40,7 @@ pub async fn choose(target: &Target, wanted: Option<ClusterTimeline>) -> Result<
 pub fn describe(catalogs: &[Catalog<'_>]) -> String {
     let mut text = String::new();
     for catalog in catalogs {
-        text += &format!("\n\n  --history {}", catalog.id());
+        text += &format!("\n\n  --timeline {}", catalog.id());
         for (label, value) in facts(catalog) {
             text += &format!("\n      {label:<12}{}", value.as_deref().unwrap_or("unknown"));
         }

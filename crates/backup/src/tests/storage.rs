@@ -78,7 +78,7 @@ async fn clusters_are_found_among_other_files() {
     files.write(format!("raftkv-dev/{}", Files::new().backup(10)), "");
     assert_eq!(files.target.clusters().await.unwrap(), [others[0], cluster_id(), others[1]]);
     assert_eq!(listed(&files).await.len(), 9);
-    assert_fails(files.plan_newest().await, format!("--history {}-00000000", others[1]));
+    assert_fails(files.plan_newest().await, format!("--timeline {}-00000000", others[1]));
 }
 
 #[tokio::test]

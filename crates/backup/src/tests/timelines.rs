@@ -49,13 +49,13 @@ async fn several_timelines_always_need_the_flag() {
     let (files, _) = with_copy(4).await;
     let list = "
 
-  --history 00000000000000aa-00000000
+  --timeline 00000000000000aa-00000000
       machines    kv4
       time span   1970-01-01T00:10:00.000Z to 1970-01-01T00:14:00.000Z
       keys        14
       last write  1970-01-01T00:14:00.000Z (revision 14)
 
-  --history 00000000000000aa-00000007
+  --timeline 00000000000000aa-00000007
       machines    kv5
       time span   1970-01-01T00:10:00.000Z to 1970-01-01T00:21:00.000Z
       keys        12

@@ -286,7 +286,7 @@ impl StatusRecord {
 #[serde(default)]
 pub struct BackupStatus {
     pub to: String,
-    /// The value of `--history` for these backups.
+    /// The value of `--timeline` for these backups.
     #[serde(rename = "history")]
     pub timeline: Option<ClusterTimeline>,
     pub interval_seconds: u64,

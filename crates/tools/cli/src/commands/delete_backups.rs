@@ -21,7 +21,7 @@ the backups, so first check that `raftkv status` shows a different timeline.
 
 Examples:
   raftkv list-backups s3://backups/prod
-  raftkv delete-backups s3://backups/prod --history 5f0c2a9be1d34c77-00000000";
+  raftkv delete-backups s3://backups/prod --timeline 5f0c2a9be1d34c77-00000000";
 
 /// Delete the backups of a former cluster, a clone or a rollback
 #[derive(Debug, Args)]
@@ -31,7 +31,7 @@ pub struct DeleteBackups {
     url: OsString,
 
     /// The backup timeline to delete, from the first column of `raftkv list-backups`
-    #[arg(long = "history", value_name = "TIMELINE")]
+    #[arg(long, alias = "history", value_name = "TIMELINE")]
     timeline: ClusterTimeline,
 
     #[command(flatten)]

@@ -12,14 +12,14 @@ use crate::client::{Local, block_on};
 use crate::error::warn;
 
 const EXAMPLES: &str = "\
-Each line shows a full backup: its timeline (the ID for --history), the time span that it can restore, its size and its
+Each line shows a full backup: its timeline (the ID for --timeline), the time span that it can restore, its size and its
 URL. The command reads only file names and sizes, so it needs no private key. `raftkv inspect` verifies the contents.
 
 Examples:
   raftkv list-backups s3://backups/prod
   raftkv list-backups /var/backups/raftkv -o table";
 
-const COLUMNS: &[&str] = &["history", "from", "to", "from_revision", "to_revision", "bytes", "encrypted"];
+const COLUMNS: &[&str] = &["timeline", "from", "to", "from_revision", "to_revision", "bytes", "encrypted"];
 
 /// List backups with the time spans that they cover
 #[derive(Debug, Args)]
@@ -69,6 +69,8 @@ fn print(target: &Target, catalog: &Catalog<'_>, out: &mut Printer) -> Result<()
         let url = target.url_of(*name);
         let span = format!("{} to {}\trevision {} to {}", name.time, end.time, name.revision, end.revision);
         let json = json!({
+            "timeline": id,
+            // The field's name up to version 0.6.
             "history": id,
             "from": name.time,
             "to": end.time,

@@ -151,7 +151,7 @@ pub struct BackupAccess {
     /// Each new, restored, cloned or rolled-back cluster starts its own timeline. If the backups
     /// have several, this flag is required, except that `revert` and `undo` default to the running
     /// cluster's. A cluster ID is enough if that cluster has only one timeline.
-    #[arg(long = "history", value_name = "TIMELINE")]
+    #[arg(long, alias = "history", value_name = "TIMELINE")]
     timeline: Option<ClusterTimeline>,
 
     // The keys in `identity`. That file may be a pipe, which can be read only once.
@@ -319,7 +319,7 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// Selects the running cluster's own backups, unless `--history` names others.
+    /// Selects the running cluster's own backups, unless `--timeline` names others.
     pub async fn select_own_backups(&mut self, client: &Client) -> Result<()> {
         let (Some(url), None) = (&self.from, self.access.timeline) else { return Ok(()) };
         self.access.timeline = Some(own_timeline(client).await?);
