@@ -152,7 +152,7 @@ impl Method {
                 caller
             }
             Rule::User => client.authorize(authorization, Requirement::User).await,
-            Rule::Root => client.authorize(authorization, Requirement::Root).await,
+            Rule::Root => client.authorize(authorization, Requirement::RootTo(&format!("call {}", self.name()))).await,
         };
         Ok(EtcdServices::new(client, caller.map_err(error::status)?.into_owned()))
     }

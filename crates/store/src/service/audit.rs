@@ -344,6 +344,7 @@ impl Display for AuditAction<'_> {
         match self.0 {
             Requirement::User | Requirement::Writer => f.write_str("send a request"),
             Requirement::Root => f.write_str("act as root"),
+            Requirement::RootTo(action) => f.write_str(action),
             Requirement::OwnUser(_) | Requirement::OwnRole(_) => f.write_str("read a user or a role"),
             Requirement::Read(keys) => write!(f, "read {keys}"),
             Requirement::Write(keys) => write!(f, "write {keys}"),

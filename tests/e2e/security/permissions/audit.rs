@@ -21,6 +21,11 @@ fn events_have_user_address_and_outcome() {
     let (node, root, app) = (&secured.cluster.nodes[0], secured.client(0, ROOT), secured.client(0, APP));
     assert_eq!(secured.client(0, User::Password("app", "wrong")).request("GET", "/m", "").status, 401);
     assert_eq!(app.request("GET", "/forged%0Aline", "").status, 403);
+    for (method, path) in [("GET", "/v1/backup"), ("POST", "/v3/maintenance/defragment"), ("POST", "/v3/auth/disable")]
+    {
+        assert_eq!(app.request(method, path, "").status, 403, "{path}");
+    }
+    assert_eq!(app.request("DELETE", "/v1/users/root", "").status, 403);
     app.must("PUT", "/w/k", "v");
     app.must("DELETE", "/v1/kv?prefix=w/", "");
     assert_eq!(root.request("DELETE", "/v1/users/nobody", "").status, 404);
@@ -29,6 +34,10 @@ fn events_have_user_address_and_outcome() {
         ["login", "denied", "app", "wrong user name or password"],
         ["login", "ok", "app", "log in"],
         ["access", "denied", "app", r#"read the key "forged\nline""#],
+        ["access", "denied", "app", "download a backup"],
+        ["access", "denied", "app", "call Defragment"],
+        ["access", "denied", "app", "call AuthDisable"],
+        ["access", "denied", "app", r#"delete user "root""#],
         ["delete", "ok", "app", r#"delete the prefix "w/": 1 key was deleted"#],
         ["auth", "failed", "root", "there is no such user"],
         ["backup", "ok", "root", "download"],

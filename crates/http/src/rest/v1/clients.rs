@@ -11,7 +11,7 @@ const CLIENTS_MAX: usize = 256;
 
 pub async fn get(request: ApiRequest<'_>) -> HandlerResult {
     request.reject_unused()?;
-    request.kv.authorize(Requirement::Root).await.map_err(ApiError::read)?;
+    request.kv.authorize(Requirement::RootTo("list the clients")).await.map_err(ApiError::read)?;
 
     let (activities, covered) = request.api.limits.net.budget.clients();
     // Just after the start, a single request would otherwise look like a high rate.

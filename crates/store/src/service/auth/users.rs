@@ -42,7 +42,7 @@ impl Session<'_> {
     }
 
     async fn read_auth<T: Send + 'static>(&self, read: fn(&Auth) -> T) -> Result<T> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("list the users or the roles")).await?;
         self.wait_for(Consistency::Linearizable).await?;
         self.read_long(move |state: Guarded<'_>, _: &WorkLimit| Ok(read(state.require(Requirement::Root)?.auth())))
             .await
@@ -66,7 +66,7 @@ impl Session<'_> {
 
     /// Hashes a new password of 1 to 1024 bytes, or to 72 with bcrypt, for an [`AuthChange`].
     pub async fn hash_password(&self, password: &str) -> Result<PasswordHash> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("set a password")).await?;
         let max = self.service.logins.passwords.hasher.password_bytes_max();
         if !(1..=max).contains(&password.len()) {
             return Err(self.reject(Error::InvalidPassword { max }));
@@ -77,7 +77,7 @@ impl Session<'_> {
 
     /// Changes users or roles.
     pub async fn change_auth(&self, change: AuthChange) -> Result<()> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo(&change.to_string())).await?;
         validate(&change).map_err(|error| self.reject(error))?;
         Ok(self.write(Command::Auth(change.into()), None).await?.map(drop))
     }

@@ -66,11 +66,11 @@ impl Session<'_> {
         &self,
         begin: impl Future<Output = std::result::Result<Revisioned<Backup>, Error>>,
     ) -> Result<Backup> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("download a backup")).await?;
         let _turn = self.service.downloads.clone().acquire_owned().await.expect("the semaphore is never closed");
         let mut backup = begin.await.map_err(|error| self.reject(error))?;
         // The member may have applied a revocation meanwhile.
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("download a backup")).await?;
 
         self.record(AuditEvent::Backup, AuditOutcome::Ok, format_args!("download a backup"));
         backup.value.download = Some(Download { service: self.service.clone(), caller: self.caller.clone(), _turn });

@@ -26,7 +26,7 @@ impl Session<'_> {
     /// Takes an ordinary snapshot if the caller has the role `root`, unless the newest one has all
     /// changes of keys and all compactions. It needs no quorum.
     pub async fn take_snapshot(&self) -> Result<()> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("defragment")).await?;
         let log = &self.service.log;
         let index = log.read_stale(|store| store.last_change.index);
         self.now(internal::take_snapshot(log, index).await.map_err(Error::NotApplied)).split()
@@ -35,7 +35,7 @@ impl Session<'_> {
     /// Erases the values that any member has deleted and compacted so far, if the caller has the
     /// role `root`. The result lists what remains.
     pub async fn erase(&self) -> Result<Erasure> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("erase deleted data")).await?;
         let mut remaining = Vec::new();
         if !self.wait_for_older_copies().await?.value {
             remaining.push(STATE_REMAINS.to_owned());

@@ -71,7 +71,7 @@ impl<'a> Session<'a> {
     /// Makes all members verify their memory and files, if the caller has the role `root`. It needs
     /// no quorum, and takes as long as reading all files.
     pub async fn verify(&self) -> Result<Verification> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("verify the members")).await?;
         self.now(self.service.log.verify().await.map_err(Error::NotApplied)).split()
     }
 
@@ -87,7 +87,7 @@ impl<'a> Session<'a> {
     /// state.
     pub async fn membership(self) -> std::result::Result<Membership<'a>, Revisioned<Error>> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("change the members or the leader")).await?;
         Ok(Membership(self))
     }
 }

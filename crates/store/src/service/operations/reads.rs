@@ -62,7 +62,7 @@ impl Session<'_> {
 
     /// Returns a hash of all keys at a revision. Members with the same history have the same hash.
     pub async fn hash(&self, revision: Option<u64>) -> Result<u64> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("hash the store")).await?;
         self.read_long(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(Requirement::Root)?;
             let revision = revision.unwrap_or(state.revision());

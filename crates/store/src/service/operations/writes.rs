@@ -86,14 +86,14 @@ impl Session<'_> {
 
     /// Discards the history before `revision`.
     pub async fn compact(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("compact the history")).await?;
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, all
     /// members reject writes that take space.
     pub async fn set_alarm(&self, member: Option<MemberId>) -> Result<()> {
-        self.authorize(Requirement::Root).await?;
+        self.authorize(Requirement::RootTo("change an alarm")).await?;
         self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
     }
 

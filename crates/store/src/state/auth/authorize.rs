@@ -24,6 +24,8 @@ pub enum Requirement<'a> {
     Writer,
     /// The role `root`.
     Root,
+    /// The role `root`, for an action that the audit log names if it is denied.
+    RootTo(&'a str),
     /// To be this user.
     OwnUser(&'a str),
     /// To have this role.
@@ -112,7 +114,7 @@ impl Rights<'_> {
         match requirement {
             Requirement::User => Ok(()),
             Requirement::Writer => require(self.may_write_some_key(), Lack::AnyWrite),
-            Requirement::Root => Err(Lack::Root),
+            Requirement::Root | Requirement::RootTo(_) => Err(Lack::Root),
             Requirement::OwnUser(name) => require(name == self.name, Lack::Root),
             Requirement::OwnRole(name) => require(self.user.roles.contains(name), Lack::Root),
             Requirement::Read(keys) => self.permit_read(keys),
