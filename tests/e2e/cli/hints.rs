@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
+use raftkv_test_support::shell::Shell;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, KillOnDrop, raftkv, run, wait_for};
@@ -38,6 +39,34 @@ fn forgotten_prefix_gets_a_hint() {
     let mut watch = KillOnDrop(watch.stderr(Stdio::piped()).spawn().unwrap());
     let warning = BufReader::new(watch.0.stderr.take().unwrap()).lines().next().unwrap().unwrap();
     assert!(warning.contains("add --prefix"), "{warning}");
+}
+
+#[test]
+fn hint_fits_the_command_and_the_key() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    for line in ["put config/db one", "put config/db/port 1", "put other 1", "compact 4", "role add app"] {
+        shell.must_run(line);
+    }
+    assert!(shell.run("list config/*").2.ends_with("* is not a wildcard, so omit it\n"));
+    assert!(shell.run("role grant app read q/*").2.ends_with("so omit it and add --prefix\n"));
+    let (_, _, compacted) = shell.run("history config/db");
+    assert!(compacted.contains("the history begins at") && !compacted.contains("--prefix"), "{compacted}");
+    assert!(cluster.nodes[0].get("v1/kv/?recurse").unwrap().text().contains("/v1/kv?prefix="));
+}
+
+#[test]
+fn sizes_add_up_to_the_store_and_go_down_a_level() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    for (key, value_bytes) in [("/registry/pods/a", 500), ("/registry/pods/b", 1), ("/registry/x", 2), ("job:1", 1000)]
+    {
+        shell.must_run(&format!("put {key} {}", "v".repeat(value_bytes)));
+    }
+    assert_eq!(shell.must_run("list --sizes"), "1093\tjob:\n810\t/registry/\n");
+    assert!(cluster.nodes[0].get("metrics").unwrap().text().contains("\nraftkv_store_size_bytes 1903\n"));
+    assert_eq!(shell.must_run("list --sizes --limit 1"), "1093\tjob:\n");
+    assert_eq!(shell.must_run("list --sizes /registry/"), "709\t/registry/pods/\n101\t/registry/x\n");
 }
 
 #[test]

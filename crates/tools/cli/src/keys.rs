@@ -9,7 +9,7 @@ use crate::error::{CommandError, Result, warn};
 use crate::printer::escape_line;
 
 pub const PREFIX_HINT: &str = "; to select the keys that start with it, add --prefix";
-const WILDCARD_HINT: &str = "; * is not a wildcard, so omit it, and add --prefix or use `raftkv list`";
+const WILDCARD_HINT: &str = "; * is not a wildcard, so omit it and add --prefix";
 
 /// How long a request may take that only decides about a warning.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,7 +105,13 @@ pub fn suggest_narrowing(error: impl Into<CommandError>, prefix: Option<&str>) -
     CommandError::advise_if_forbidden(error, advice)
 }
 
-/// Says that a selection is empty. `is_prefix` means that it would match with `--prefix`.
+/// Says that no key starts with a prefix.
+pub fn warn_empty_prefix(prefix: &[u8]) {
+    let hint = if prefix.ends_with(b"*") { "; * is not a wildcard, so omit it" } else { "" };
+    warn(format_args!("no key matches \"{}\"{hint}", escape_line(prefix)));
+}
+
+/// Says that a single key does not exist. `is_prefix` means that it would match with `--prefix`.
 pub fn warn_no_match(name: &[u8], is_prefix: bool) {
     warn(format_args!("no key matches \"{}\"{}", escape_line(name), hint(name, is_prefix)));
 }

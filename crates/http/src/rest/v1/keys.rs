@@ -22,6 +22,9 @@ pub async fn all(request: ApiRequest<'_>) -> HandlerResult {
 }
 
 pub async fn respond(request: ApiRequest<'_>, path: &str) -> HandlerResult {
+    if path.is_empty() {
+        return Err(ApiError::bad_request("the key is empty; to select several keys, use /v1/kv?prefix=PREFIX"));
+    }
     let key = target::decode_key(path)?;
     match *request.method {
         Method::GET | Method::HEAD => get(request, &key).await,

@@ -54,8 +54,7 @@ impl ClientCommand for Del {
             }
         };
         if deleted == 0 {
-            let suggests_prefix = false;
-            keys::warn_no_match(self.key.unwrap_or_default().as_bytes(), suggests_prefix);
+            keys::warn_empty_prefix(self.key.unwrap_or_default().as_bytes());
         }
         out.result(&json!({ "deleted": deleted }), &deleted.to_string())
     }

@@ -37,7 +37,7 @@ impl ClientCommand for Get {
             let ranges = [Range::Prefix(self.key.clone().into())];
             let contents = self.source.read(client, self.at.as_ref(), &ranges).await?.reject_incomplete()?;
             if contents.entries.is_empty() {
-                keys::warn_no_match(self.key.as_bytes(), false);
+                keys::warn_empty_prefix(self.key.as_bytes());
             }
             return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));
         }

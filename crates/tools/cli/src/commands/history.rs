@@ -104,6 +104,8 @@ async fn print_history(
         if page.cursor.is_none() {
             if page.changes.is_empty() && cursor.is_none() {
                 let hint = match range {
+                    // The key has not changed within the history.
+                    Range::Key(_) if client.count(range).await.is_ok_and(|count| count > 0) => "",
                     // All keys under the prefix may have been deleted.
                     Range::Key(key) => {
                         keys::hint(key, keys::looks_like_prefix(key) || keys::is_prefix(client, key).await)

@@ -1,9 +1,13 @@
 //! `raftkv list`.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use clap::Args;
 use indicatif::ProgressBar;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Range};
+use raftkv_store::state::KEY_OVERHEAD_BYTES;
 use serde_json::json;
 
 use super::{ClientCommand, Printer, Result};
@@ -33,7 +37,13 @@ pub struct List {
     #[arg(long, conflicts_with_all = ["count", "limit", "at"])]
     shallow: bool,
 
-    /// Print at most this many keys
+    /// Print the bytes that each group of keys takes of the quota, the largest first
+    ///
+    /// A group shares the prefix up to the next / or :. This reads all values under the prefix.
+    #[arg(long, conflicts_with_all = ["count", "keys_only", "shallow"])]
+    sizes: bool,
+
+    /// Print at most this many keys, or groups with --sizes
     #[arg(long, value_name = "N", conflicts_with = "count")]
     limit: Option<usize>,
 
@@ -62,16 +72,23 @@ impl ClientCommand for List {
         let at = self.at.as_ref().map(|at| at.text.as_str());
         let mut page = client.list(&range, self.keys_only, at, PAGE_KEYS.get(), None).await?;
         if page.count == 0 && !self.prefix.is_empty() {
-            keys::warn_no_match(self.prefix.as_bytes(), false);
+            keys::warn_empty_prefix(self.prefix.as_bytes());
         }
 
         // Show progress only for several pages, and only if it does not mix with the output.
         let is_hidden = page.cursor.is_none() || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
-        let mut left = self.limit.unwrap_or(usize::MAX);
+        let limit = self.limit.unwrap_or(usize::MAX);
+        let mut left = if self.sizes { usize::MAX } else { limit };
+        let mut sizes = BTreeMap::<Vec<u8>, u64>::new();
         loop {
             for entry in page.kvs.iter().take(left) {
-                out.entry(entry, self.keys_only)?;
+                if self.sizes {
+                    let bytes = (entry.key.len() + entry.value.len()) as u64 + KEY_OVERHEAD_BYTES;
+                    *sizes.entry(group(&entry.key, self.prefix.len()).to_vec()).or_default() += bytes;
+                } else {
+                    out.entry(entry, self.keys_only)?;
+                }
             }
             left = left.saturating_sub(page.kvs.len());
             // One table per page keeps memory bounded.
@@ -84,8 +101,26 @@ impl ClientCommand for List {
             page = client.list(&range, self.keys_only, None, PAGE_KEYS.get(), page.cursor.as_deref()).await?;
         }
         progress.finish_and_clear();
-        Ok(())
+        print_sizes(sizes, limit, out)
     }
+}
+
+/// Returns a key up to the first separator after the prefix. The first byte does not count, so
+/// `/registry/pods/a` belongs to `/registry/`.
+fn group(key: &[u8], prefix_len: usize) -> &[u8] {
+    let separator = (prefix_len.max(1)..key.len()).find(|at| matches!(key[*at], b'/' | b':'));
+    separator.map_or(key, |at| &key[..=at])
+}
+
+fn print_sizes(sizes: BTreeMap<Vec<u8>, u64>, limit: usize, out: &mut Printer) -> Result<()> {
+    let mut sizes = Vec::from_iter(sizes);
+    sizes.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    for (name, bytes) in sizes.into_iter().take(limit) {
+        let mut row = describe_name(&name);
+        row["bytes"] = json!(bytes);
+        out.row(&row, &["bytes", "key"], &format!("{bytes}\t{}", escape_line(&name)))?;
+    }
+    Ok(())
 }
 
 /// Prints the names for `--shallow`. The keys `a`, `b/1` and `b/2` appear as `a` and `b/`.
@@ -96,7 +131,7 @@ async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result
         let mut names = Vec::from_iter(level.prefixes.iter().map(|group| &group.key));
         names.extend(level.kvs.iter().map(|listed| &listed.entry.key));
         if names.is_empty() && cursor.is_none() && !prefix.is_empty() {
-            keys::warn_no_match(prefix, false);
+            keys::warn_empty_prefix(prefix);
         }
         names.sort();
         for name in names {

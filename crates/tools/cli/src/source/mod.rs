@@ -352,7 +352,7 @@ impl SourceArgs {
                     let is_prefix = self.from.is_none() && keys::is_prefix(client, key).await;
                     keys::warn_no_match(key, was_prefix || is_prefix);
                 }
-                Range::Prefix(prefix) if !prefix.is_empty() => keys::warn_no_match(prefix, false),
+                Range::Prefix(prefix) if !prefix.is_empty() => keys::warn_empty_prefix(prefix),
                 // An empty store is not a mistake in the selection.
                 Range::Prefix(_) | Range::Between { .. } => return Ok(()),
             }
