@@ -10,8 +10,10 @@ use futures_util::future::OptionFuture;
 use raftkv_config::Config;
 use raftkv_front_end::Api;
 use raftkv_front_end::http::options::Options;
+use raftkv_http::Starting;
+use raftkv_log::internal::WaitReason;
 use raftkv_log::{PeerUrl, Startup};
-use raftkv_net::{Listener, Tls, duplicate};
+use raftkv_net::{Listener, Port, Tls, duplicate};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -34,13 +36,22 @@ pub struct StartingPorts<'a> {
     bound: Option<Ports>,
     /// Keeps the task alive that rejects clients during a slow start.
     rejecting: Option<DropGuard>,
+    pub wait_reason: WaitReason,
 }
 
 impl<'a> StartingPorts<'a> {
     pub fn new(config: &'a Config, tls: &'a Tls, startup: &Startup) -> Self {
         let expects_local = is_local(&startup.advertise.clone().unwrap_or_else(|| startup.seeds()));
         let slow_at = Instant::now() + config.request_timeout;
-        StartingPorts { config, tls, expects_local, slow_at, bound: None, rejecting: None }
+        StartingPorts {
+            config,
+            tls,
+            expects_local,
+            slow_at,
+            bound: None,
+            rejecting: None,
+            wait_reason: WaitReason::default(),
+        }
     }
 
     /// Binds the ports, unless they are bound.
@@ -64,8 +75,13 @@ impl<'a> StartingPorts<'a> {
             }
             info!("still {doing} after {:?}; rejecting clients until startup completes", self.config.request_timeout);
             let tls = self.tls.clone();
+            let starting = Starting {
+                wait_reason: self.wait_reason.subscribe(),
+                has_tls: tls.secures(Port::Client),
+                allows_certificate_login: self.config.tls.tls_cert_login,
+            };
             let ports = self.bind().await?;
-            self.rejecting = Some(ports.reject(tls).map_err(Error::Runtime)?);
+            self.rejecting = Some(ports.reject(tls, starting).map_err(Error::Runtime)?);
         }
         Ok(step.await)
     }
@@ -120,12 +136,14 @@ impl Ports {
     }
 
     /// Rejects HTTP requests until the guard is dropped.
-    fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
-        let mut plain = duplicate(&self.plain)?;
-        plain.extend(duplicate(&self.metrics)?);
-        let listeners = listeners(duplicate(&self.http)?, plain);
+    fn reject(&self, tls: Tls, starting: Starting) -> io::Result<DropGuard> {
+        let listeners = listeners(duplicate(&self.http)?, duplicate(&self.plain)?);
         let stop = CancellationToken::new();
-        tokio::spawn(raftkv_http::serve_while_starting(listeners, tls, stop.clone()));
+        tokio::spawn(starting.serve_until(listeners, tls, stop.clone()));
+        // The metrics port is open to anyone even in a secured cluster, so it gives no reason.
+        if !self.metrics.is_empty() {
+            tokio::spawn(Starting::default().serve_until(duplicate(&self.metrics)?, Tls::default(), stop.clone()));
+        }
         Ok(stop.drop_guard())
     }
 

@@ -18,7 +18,8 @@ use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_process::MemoryLimit;
 use raftkv_store::{HEADROOM_DIVISOR, Service, Store, settings};
 use tokio::runtime;
-use tracing::{debug, info};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, info, warn};
 
 use super::advertise::Advertised;
 use super::certificates::Reloader;
@@ -93,11 +94,13 @@ impl Setup {
         let directory = self.prepare_data_dir(&mut options, &mut ports).await?;
         let protections = ports.try_during(READING, Protections::check(config, &options.data_dir, tls)).await?;
 
+        let _naming_task = tls.secures(Port::Client).then(|| self.name_local_hosts());
         let _warning_task = self.meter.clone().map(memory::warn_during_start);
         let replay_hook = self.meter.clone().map(memory::defragment_during_replay);
         // Open the log on the raft runtime. Raft and the peer connections stay on whichever runtime
         // opened it.
-        let opening = self.raft_runtime.spawn(internal::prepare(options, self.metrics.log.clone(), replay_hook));
+        let opening = internal::prepare(options, self.metrics.log.clone(), replay_hook, ports.wait_reason.clone());
+        let opening = self.raft_runtime.spawn(opening);
         let mut log =
             ports.try_during("opening the WAL or waiting for the cluster", blocking::finished(opening)).await?;
         ports.try_during(WRITING, protections.record(&mut log)).await?;
@@ -108,6 +111,19 @@ impl Setup {
         advertised.describe(&mut log);
         self.certificates.add_hosts(advertised.hosts.clone()).await?;
         Ok((log, ports, advertised))
+    }
+
+    /// Adds the hosts in `--cluster` that lead to this machine to the derived certificate. A client can
+    /// then ask why the member waits, before the member knows its own entry.
+    fn name_local_hosts(&self) -> AbortOnDropHandle<()> {
+        let urls = self.config.cluster.iter().flat_map(|member| member.urls.clone()).collect();
+        let certificates = self.certificates.clone();
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            let hosts = internal::local_urls(urls).await.iter().map(|url| url.host().to_owned()).collect();
+            if let Err(error) = certificates.add_hosts(hosts).await {
+                warn!(%error, "cannot add this machine's hosts to its certificate");
+            }
+        }))
     }
 
     /// Checks that this member may use its data directory, and points `options` at the store in it.

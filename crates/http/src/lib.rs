@@ -19,4 +19,4 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use self::port::{serve, serve_metrics, serve_while_starting};
+pub use self::port::{Starting, serve, serve_metrics};

@@ -278,7 +278,8 @@ impl<S: StateMachine> Handle<S> {
     pub async fn reconfigure(&self, change: ClusterChange) -> Result<MemberId, ChangeFailure> {
         let (reply, response) = oneshot::channel();
         self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
-        response.await.unwrap_or(Err(ChangeFailure::Unknown))
+        let result = response.await.unwrap_or(Err(ChangeFailure::Unknown));
+        result.map_err(|failure| failure.with_https(self.tls.secures(Port::Peer)))
     }
 
     /// Adds a learner, which becomes a voter once it has started and caught up. Returns its ID.

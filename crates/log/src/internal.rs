@@ -18,9 +18,12 @@ pub use crate::data_dir::ReplayHook;
 use crate::handle::Handle;
 use crate::options::{Options, StartError};
 use crate::prepared::Prepared;
+pub use crate::startup::environment::WaitReason;
+pub use crate::startup::local_urls;
 use crate::state_machine::StateMachine;
 
-/// Like [`Prepared::new`], with a hook that runs while the log is replayed.
+/// Like [`Prepared::new`], with a hook that runs while the log is replayed, and a channel for the
+/// reason why the member waits.
 ///
 /// # Errors
 ///
@@ -29,8 +32,9 @@ pub async fn prepare<S: StateMachine>(
     options: Options,
     metrics: Arc<Metrics>,
     replay_hook: Option<ReplayHook>,
+    wait_reason: WaitReason,
 ) -> Result<Prepared<S>, StartError> {
-    Prepared::open(options, metrics, replay_hook).await
+    Prepared::open(options, metrics, replay_hook, wait_reason).await
 }
 
 /// Returns whether this member has started in an existing cluster, without that cluster's state.

@@ -146,7 +146,7 @@ pub use raftkv_channels::{
     LeaderPriority, Leadership, Rejection, ServiceGone, Space, WriteSnapshot,
 };
 pub use raftkv_cluster::{
-    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, MemberId, PeerUrl, Profile,
+    BOOTSTRAP, ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, MemberId, PeerUrl, Profile,
     ReplacedMember, URLS_MAX, discovery, health, metrics, quorum, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources, resolve};

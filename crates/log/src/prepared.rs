@@ -16,7 +16,7 @@ use tokio::runtime;
 
 use crate::data_dir::{DataDir, ReplayHook};
 use crate::options::{Options, StartError};
-use crate::startup::environment::RealEnvironment;
+use crate::startup::environment::{RealEnvironment, WaitReason};
 use crate::startup::{self, Started};
 use crate::state_machine::StateMachine;
 
@@ -54,13 +54,14 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime with I/O and timers enabled.
     pub async fn new(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
-        Prepared::open(options, metrics, None).await
+        Prepared::open(options, metrics, None, WaitReason::default()).await
     }
 
     pub(crate) async fn open(
         mut options: Options,
         metrics: Arc<Metrics>,
         replay_hook: Option<ReplayHook>,
+        wait_reason: WaitReason,
     ) -> Result<Self, StartError> {
         options.validate()?;
         let election_ticks = u32::try_from(options.election_ticks).unwrap_or(u32::MAX);
@@ -76,13 +77,19 @@ impl<S: StateMachine> Prepared<S> {
             metrics,
         };
 
-        let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
+        let environment = RealEnvironment::new(
+            &options.startup,
+            options.tls.clone(),
+            options.peer_listener.take(),
+            wait_reason.clone(),
+        );
         let started: Started<S> = tokio::select! {
             biased;
             started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
             // Stop waiting for a cluster if the volume with the real data is mounted late.
             error = data_dir.clone().watch(DataDir::check_path_at_startup) => return Err(error.into()),
         };
+        wait_reason.send_replace(None);
         let checked = data_dir.clone();
         blocking::run(move || checked.check_path_at_startup()).await?;
 

@@ -88,6 +88,8 @@ pub fn peer_status(id: u64) -> PeerStatus {
         snapshot: None,
         last_error: None,
         is_rejected: false,
+        is_starting: false,
+        is_reversed: false,
         secrets: Vec::new(),
     }
 }

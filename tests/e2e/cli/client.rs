@@ -174,7 +174,7 @@ fn status_fails_unless_endpoints_form_one_cluster() {
     waiting.nodes[0].start();
     waiting.nodes[0].wait_logged("waiting to start", 1);
     let (code, _, why) = run(&["status", "--output=plain", &endpoints(&[&one.nodes[0], &waiting.nodes[0]])]);
-    assert!(code == Some(1) && why.contains("waiting to bootstrap or join"), "{why}");
+    assert!(code == Some(1) && why.contains("waiting to start: a new cluster needs"), "{why}");
 }
 
 #[test]

@@ -100,9 +100,9 @@ fn paused_leader_is_named_by_the_follower() {
     wait_for_line(follower, &[&format!("member {} was paused", leader.id), r#"Slowest: get "orders/*""#]);
     wait_for_line(leader, &["this member was paused"]);
 
-    let (code, _, stderr) = run(&["status", "-o", "plain", "--endpoints", &follower.endpoint()]);
-    let note = stderr.lines().find(|line| line.starts_with("note: requests may be slow: ")).expect(&stderr);
-    assert!(code == Some(0) && note.contains(&format!("member {} was paused", leader.id)), "{stderr}");
+    let (code, stdout, _) = run(&["status", "-o", "plain", "--endpoints", &follower.endpoint()]);
+    let note = stdout.lines().find(|line| line.starts_with("Requests may be slow: ")).expect(&stdout);
+    assert!(code == Some(0) && note.contains(&format!("member {} was paused", leader.id)), "{stdout}");
 }
 
 #[test]

@@ -6,3 +6,4 @@ mod memory;
 mod monitoring;
 mod shared_settings;
 mod supervisors;
+mod waiting;

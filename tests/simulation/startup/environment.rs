@@ -201,7 +201,7 @@ impl Environment for SimulatedEnvironment {
         send_back(world, to, self.host, response).await
     }
 
-    fn record_wait(&self, what: WaitsFor) {
+    fn record_wait(&self, what: WaitsFor, _: &str) {
         let (mut world, host) = (lock(&self.world), self.host);
         if world.host(host).starting.as_mut().expect("the startup runs").waits_for.replace(what) != Some(what) {
             count_row(row_of_wait(what));

@@ -383,6 +383,8 @@ impl Peers for SimulatedPeers {
             snapshot: None,
             last_error: None,
             is_rejected: false,
+            is_starting: false,
+            is_reversed: false,
             secrets: Vec::new(),
         };
         peers.into_iter().map(status).collect()

@@ -41,7 +41,8 @@ pub enum Part {
     Queue(MemberId, MemberId),
     /// A voter whose delays are unknown.
     Silent(MemberId),
-    Election,
+    /// A time without a leader: an election, or a broken link to the leader.
+    NoLeader,
 }
 
 /// The parts that were slow, each with its longest delay in milliseconds.
@@ -55,7 +56,7 @@ pub struct Causes {
 pub struct DelayEvidence {
     pub id: MemberId,
     pub leader: Option<MemberId>,
-    /// Whether an election has overlapped the slowest request.
+    /// Whether this member had no leader at some time during the slowest request.
     pub has_lacked_leader: bool,
     pub voters: Vec<MemberId>,
     /// The delays of this member, and of each peer that has reported them.
@@ -103,7 +104,7 @@ impl DelayEvidence {
             found.extend(slow_voters.into_iter().flatten());
         }
         if self.has_lacked_leader {
-            found.insert(Part::Election, 0);
+            found.insert(Part::NoLeader, 0);
         }
         Causes { id: Some(self.id), millis: found }
     }
@@ -188,7 +189,7 @@ impl Causes {
                 name(id)
             ),
             Part::Silent(id) => format!("{} did not report its delays", name(id)),
-            Part::Election => "the cluster was electing a leader".to_owned(),
+            Part::NoLeader => "this member had no leader".to_owned(),
         }
     }
 }
@@ -204,7 +205,7 @@ impl fmt::Display for Causes {
 
 #[cfg(test)]
 mod tests {
-    use super::Part::{Disk, Election, Link, Process, Queue, Silent};
+    use super::Part::{Disk, Link, NoLeader, Process, Queue, Silent};
     use super::*;
 
     const LEADER: MemberId = MemberId(1);
@@ -230,10 +231,10 @@ mod tests {
                 Link(id, peer) => delays.get_mut(&id).unwrap().round_trips.extend([(peer, delay)]),
                 Queue(id, peer) => delays.get_mut(&id).unwrap().acknowledgements.extend([(peer, delay)]),
                 Silent(id) => delays.retain(|other, _| *other != id),
-                Election => {}
+                NoLeader => {}
             }
         }
-        let has_lacked_leader = parts.iter().any(|(part, _)| *part == Election);
+        let has_lacked_leader = parts.iter().any(|(part, _)| *part == NoLeader);
         DelayEvidence {
             id,
             leader: Some(LEADER),
@@ -305,7 +306,7 @@ mod tests {
     fn short_stall_does_not_explain_a_long_request() {
         assert_eq!(explain(LEADER, &[(Disk(LEADER), once(200))]), []);
         assert_eq!(explain(LEADER, &[(Disk(LEADER), once(201))]), [Disk(LEADER)]);
-        assert_eq!(explain(LEADER, &[(Election, once(0))]), [Election]);
+        assert_eq!(explain(LEADER, &[(NoLeader, once(0))]), [NoLeader]);
     }
 
     #[test]

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 pub use self::metrics::serve_metrics;
-pub use self::starting::serve_while_starting;
+pub use self::starting::Starting;
 use super::rest::SharedEvents;
 
 /// Memory for an HTTP/1 connection: its task and hyper's initial buffers.

@@ -6,6 +6,8 @@ use hyper::StatusCode;
 use raftkv_front_end::http::error::{ApiError, PROBLEM};
 use raftkv_front_end::http::response::RECONNECT;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
+use raftkv_store::command::ROOT;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -22,14 +24,38 @@ const CONNECTIONS_MAX: usize = 1024;
 const WAITING: &str =
     "not applied: this member is loading its data, or waiting to bootstrap or join a cluster; its log says why";
 
-/// Rejects every request except `/livez`, until `started`.
-pub async fn serve_while_starting(listeners: Vec<impl Into<Listener>>, tls: Tls, started: CancellationToken) {
-    let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
-    raftkv_net::serve(listeners, tls, Starting, limits, Default::default(), started).await;
+/// The client port of a member that is starting.
+#[derive(Clone)]
+pub struct Starting {
+    /// Why the member waits, or `None` while it does not.
+    pub wait_reason: watch::Receiver<Option<String>>,
+    /// Whether the client port has TLS.
+    pub has_tls: bool,
+    /// Whether a client certificate identifies a user.
+    pub allows_certificate_login: bool,
 }
 
-#[derive(Clone)]
-struct Starting;
+impl Default for Starting {
+    /// Returns a port that never gives a reason.
+    fn default() -> Self {
+        Starting { wait_reason: watch::channel(None).1, has_tls: false, allows_certificate_login: false }
+    }
+}
+
+impl Starting {
+    /// Rejects every request except `/livez`, until `started`.
+    pub async fn serve_until(self, listeners: Vec<impl Into<Listener>>, tls: Tls, started: CancellationToken) {
+        let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
+        raftkv_net::serve(listeners, tls, self, limits, Default::default(), started).await;
+    }
+
+    /// Returns why this member waits, if the client may know that. The reason names peers and
+    /// files. The users are not loaded yet, so with TLS only a certificate can prove the right.
+    fn reason_for(&self, connection: &Connection) -> Option<String> {
+        let is_root = self.allows_certificate_login && connection.client_name() == Some(ROOT);
+        if is_root || !self.has_tls || connection.is_exempt() { self.wait_reason.borrow().clone() } else { None }
+    }
+}
 
 impl Protocol for Starting {
     const PORT: Port = Port::Client;
@@ -51,7 +77,9 @@ impl Protocol for Starting {
                 connection.finish([head, RECONNECT].concat().as_bytes()).await;
             }
             request => {
-                let response = unavailable(request.ok().and_then(Result::ok).unwrap_or_default());
+                let request =
+                    String::from_utf8_lossy(request.ok().and_then(Result::ok).unwrap_or_default()).into_owned();
+                let response = unavailable(&request, self.reason_for(&connection));
                 connection.finish(response.as_bytes()).await;
             }
         }
@@ -68,9 +96,15 @@ impl Protocol for Starting {
 }
 
 /// Returns the 503 for the first bytes of a request, in the error format of its path.
-fn unavailable(request: &[u8]) -> String {
-    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, WAITING).retry();
-    match String::from_utf8_lossy(request).split_once(' ') {
+fn unavailable(request: &str, wait_reason: Option<String>) -> String {
+    // A joining member quotes this response in its own reason. Two members that wait for each other
+    // would otherwise nest their reasons, and log a new one after each attempt.
+    let message = match wait_reason.filter(|_| !request.starts_with("GET /v1/discovery")) {
+        Some(reason) => format!("not applied: this member is waiting to start: {reason}"),
+        None => WAITING.to_owned(),
+    };
+    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message).retry();
+    match request.split_once(' ') {
         Some((method, target)) if target.starts_with(V1_PREFIX) => {
             let writes = !matches!(method, "GET" | "HEAD");
             error.raw_with(PROBLEM, &error.problem(writes, false))

@@ -452,7 +452,7 @@ async fn watch_on_starting_member_is_told_to_reconnect() {
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let mut watcher = Client { stream, read: Vec::new() };
     watcher.send(request_with("GET", "watch", "accept: text/event-stream\r\n", "")).await;
-    tokio::spawn(port::serve_while_starting(vec![listener], Default::default(), CancellationToken::new()));
+    tokio::spawn(port::Starting::default().serve_until(vec![listener], Default::default(), CancellationToken::new()));
     let head = watcher.head().await;
     assert_eq!((head.status, head.header("content-type")), (200, Some("text/event-stream; charset=utf-8")));
     watcher.read_until("retry: 1000\n\n").await;
@@ -464,7 +464,7 @@ async fn write_on_starting_member_gets_a_json_error() {
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let mut client = Client { stream, read: Vec::new() };
     client.send(request_with("PUT", "kv/a", "", "1")).await;
-    tokio::spawn(port::serve_while_starting(vec![listener], Default::default(), CancellationToken::new()));
+    tokio::spawn(port::Starting::default().serve_until(vec![listener], Default::default(), CancellationToken::new()));
     let response = client.receive().await;
     assert_eq!((response.status, response.header("content-type")), (503, Some("application/problem+json")));
     assert!(response.text().contains(r#""outcome":"not_applied","retryable":true"#), "{}", response.text());

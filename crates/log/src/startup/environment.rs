@@ -12,18 +12,23 @@ use parking_lot::Mutex;
 use raftkv_channels::{ChangeFailure, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, MemberId, PeerUrl};
-use raftkv_net::{Listener, Tls};
+use raftkv_net::{Listener, Port, Tls};
 use raftkv_transport as transport;
 use raftkv_transport::{InboundPeers, StartupPort};
+use tokio::sync::watch;
 use tracing::debug;
 
 use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
+use super::survey::Survey;
 use crate::options::{StartError, Startup};
 
 /// How long a member listens for former peers. By default, they reconnect at least every 2 s.
 pub const LISTEN_PERIOD: Duration = Duration::from_secs(3);
+
+/// Publishes why a member waits to start. The value is `None` before and after the wait.
+pub type WaitReason = watch::Sender<Option<String>>;
 
 /// What startup needs besides the disk. The simulation has its own implementation.
 pub trait Environment: Clone + Send + Sync + 'static {
@@ -47,6 +52,11 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// Requests the report of the process at `url`.
     fn discover(self, url: PeerUrl) -> impl Future<Output = Result<Report, DiscoveryError>> + Send + 'static;
 
+    /// Collects the reports at `urls`, and of the peers that they name. Skips `own_urls`.
+    fn survey(&self, urls: BTreeSet<PeerUrl>, own_urls: &[PeerUrl]) -> impl Future<Output = Survey> + Send {
+        Survey::take(urls, own_urls, self.is_https(), |url| self.clone().discover(url))
+    }
+
     /// Connects to the process at `url`, so that it finds this member among its inbound peers.
     fn invite(self, url: PeerUrl, own: ClusterView) -> impl Future<Output = ()> + Send + 'static;
 
@@ -60,13 +70,18 @@ pub trait Environment: Clone + Send + Sync + 'static {
         request: &JoinRequest,
     ) -> impl Future<Output = Result<Result<MemberId, ChangeFailure>, DiscoveryError>> + Send;
 
+    /// Returns whether the peer port has TLS. Messages then show all peer URLs with `https://`.
+    fn is_https(&self) -> bool {
+        false
+    }
+
     /// Returns how long an empty member listens for former peers.
     fn listen_period(&self) -> Duration {
         LISTEN_PERIOD
     }
 
-    /// Tells the simulation which row of the startup decision applies.
-    fn record_wait(&self, _: WaitsFor) {}
+    /// Records why this member waits: the row of the startup decision, and the message in its log.
+    fn record_wait(&self, what: WaitsFor, reason: &str);
 
     /// Returns the wall-clock time in microseconds since 1970.
     fn now_micros(&self) -> u64;
@@ -89,10 +104,16 @@ pub struct RealEnvironment {
     /// Whether the peer port stays the same when this member's URLs change.
     has_fixed_port: bool,
     bound: Arc<Mutex<Option<Bound>>>,
+    wait_reason: WaitReason,
 }
 
 impl RealEnvironment {
-    pub fn new(flags: &Startup, tls: Tls, listener: Option<Arc<std::net::TcpListener>>) -> Self {
+    pub fn new(
+        flags: &Startup,
+        tls: Tls,
+        listener: Option<Arc<std::net::TcpListener>>,
+        wait_reason: WaitReason,
+    ) -> Self {
         // etcd's flags may not name the member that has the data. So until raft starts, this member
         // accepts every host that the peer CA has signed for, as etcd always does.
         tls.peer_names.set_accepts_all(flags.replaces_etcd);
@@ -103,6 +124,7 @@ impl RealEnvironment {
             has_fixed_port: flags.listen.is_some() || listener.is_some(),
             given: Arc::new(Mutex::new(listener)),
             bound: Arc::default(),
+            wait_reason,
         }
     }
 
@@ -135,7 +157,8 @@ impl Environment for RealEnvironment {
 
     async fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> Machine {
         let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        Machine { host_name, local_urls: local_urls(urls).await, routed_url: routed_url(join).await }
+        let routed_url = routed_url(join).await.map(|url| url.with_https(self.is_https()));
+        Machine { host_name, local_urls: local_urls(urls).await, routed_url }
     }
 
     async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {
@@ -164,7 +187,7 @@ impl Environment for RealEnvironment {
         {
             peers.extend(PeerUrl::parse(&format!("https://{host}:{}", own_urls[0].port())));
         }
-        peers
+        peers.iter().map(|url| url.with_https(self.is_https())).collect()
     }
 
     fn trust_hosts(&self, members: &[Member]) {
@@ -194,6 +217,14 @@ impl Environment for RealEnvironment {
         request: &JoinRequest,
     ) -> Result<Result<MemberId, ChangeFailure>, DiscoveryError> {
         transport::join(&self.tls, url, request).await
+    }
+
+    fn is_https(&self) -> bool {
+        self.tls.secures(Port::Peer)
+    }
+
+    fn record_wait(&self, _: WaitsFor, reason: &str) {
+        self.wait_reason.send_replace(Some(reason.to_owned()));
     }
 
     fn now_micros(&self) -> u64 {

@@ -26,7 +26,7 @@ use raftkv_base::{Backoff, blocking};
 use raftkv_channels::{ChangeFailure, Conflict, JoinRequest, JoinerDirectory};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::settings::MemberSettings;
-use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
+use raftkv_cluster::{Member, PeerUrl, bootstrap_hash, set_https};
 use raftkv_transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use raftkv_wal as wal;
 use raftkv_wal::identity::DirectoryIdentity;
@@ -38,6 +38,7 @@ use tracing::{debug, info, warn};
 use self::address::{Machine, StoredMember};
 use self::decision::{Blocked, StartupStep, UnsafeDirectory, WaitsFor};
 use self::environment::Environment;
+pub use self::listen::local_urls;
 use self::monitor::{DirectoryOrigin, Monitor};
 use self::survey::Survey;
 use crate::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
@@ -69,7 +70,7 @@ pub async fn open<S: StateMachine>(
 ) -> Result<Started<S>, StartError> {
     environment.trust_hosts(&[]);
     let mut opener = Opener::new(flags, settings, data_dir, environment);
-    let OpenedMember { mut opened, members, own_urls } = match opener.open::<S>().await {
+    let OpenedMember { mut opened, members, mut own_urls } = match opener.open::<S>().await {
         Ok(opened) => opened,
         Err(error) => {
             if let Some(mark) = error.mark() {
@@ -78,6 +79,7 @@ pub async fn open<S: StateMachine>(
             return Err(error);
         }
     };
+    set_https(&mut own_urls, environment.is_https());
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
 
     let monitor = new_monitor(flags, &opened, &own_urls);
@@ -244,7 +246,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         let boot = opened.recovered.boot;
         let is_restored = opened.is_restored();
         let initial_members = opened.recovered.initial_members.clone();
-        let known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
+        let mut known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
+        set_https(known.members.iter_mut().flat_map(|member| &mut member.urls), environment.is_https());
         environment.trust_hosts(&known.members);
 
         let logged = known.members.iter().find(|member| member.id == id).map_or(&[][..], |own| &own.urls);
@@ -277,7 +280,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         // members have not seen the new settings yet, so refusing to start does not affect them.
         if let Some(local) = opened.requirements_if_lowered(self.settings) {
             let urls = known.members.iter().flat_map(|member| member.urls.clone()).collect();
-            let survey = Survey::take(urls, &own_urls, |url| environment.clone().discover(url)).await;
+            let survey = environment.survey(urls, &own_urls).await;
             // The data may have grown or shrunk while this member was down.
             let newer = survey.newest_view(opened.replay.cluster_id(), opened.replay.applied());
             newer.map_or(&local, |view| &view.requirements).check_restart(self.settings)?;
@@ -467,7 +470,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let mut urls = BTreeSet::from_iter(self.collect_former_peers());
         urls.extend(seeds);
         urls.extend(self.healing.peers.iter().flat_map(|peer| peer.urls.clone()));
-        let survey = Survey::take(urls, own_urls, |url| self.environment.clone().discover(url)).await;
+        let survey = self.environment.survey(urls, own_urls).await;
         Survey { has_listened, former_cluster: self.healing.cluster_id, ..survey }
     }
 
@@ -499,6 +502,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             }
             Ok(Err(failure @ ChangeFailure::Invalid(_))) => return StartError::JoinRejected { url, failure }.into(),
             Ok(Err(ChangeFailure::Conflict(Conflict::AddressInUse { url, id }))) => {
+                let url = url.with_https(self.environment.is_https());
                 format!(
                     "{url} is the address of member {id}, which the leader will replace once it finds that member \
                      unreachable"
@@ -515,7 +519,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         match blocked {
             Blocked::Fail(error) => Err(error),
             Blocked::Wait(what, reason) => {
-                self.environment.record_wait(what);
+                self.environment.record_wait(what, &reason);
                 self.retry.after(reason).await;
                 Ok(())
             }

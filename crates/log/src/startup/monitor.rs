@@ -104,7 +104,7 @@ impl Monitor {
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
             // Skip this member's own IP addresses, but not its names: stale DNS may lead to a peer.
             let skipped = Vec::from_iter(own.urls.iter().filter(|url| !url.has_name()).cloned());
-            let survey = Survey::take(urls, &skipped, |url| environment.clone().discover(url)).await;
+            let survey = environment.survey(urls, &skipped).await;
             last_survey = Some(LastSurvey::new(started, &own, &survey));
             ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| own.is_same_cluster(view)).collect();
             self.trust_members(&environment, &own, &mut ahead);

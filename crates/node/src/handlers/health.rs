@@ -52,6 +52,14 @@ impl<A: Send + 'static> Node<A> {
             sheds_writes: self.requests.sheds_writes(self.now),
             lags: self.network.lags(&self.core, &self.members, self.now),
             connection_errors: self.network.connection_errors(),
+            reverse_peers: self
+                .network
+                .peers
+                .status()
+                .iter()
+                .filter(|peer| peer.is_reversed)
+                .map(|peer| peer.id)
+                .collect(),
             problems: self.service.advisor.problems(self.symptoms()),
             delays: Some(self.service.usage.delays.lock().clone()),
         }

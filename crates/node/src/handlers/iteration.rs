@@ -188,7 +188,7 @@ impl<A: Send + 'static> Node<A> {
         if was_joining && !self.members.is_joining() {
             self.service.commits.note_joined();
         }
-        info!(id = change.member().0, "members changed: {change}");
+        info!(id = change.member().0, "members changed: {}", change.with_https(self.members.is_https()));
         // A joining member also applies old replacements, which deserve no new warning.
         if let ClusterChange::Join(JoinRequest { id, replaces: Some(old), .. }) = change
             && !was_joining

@@ -133,7 +133,10 @@ impl Network {
         let mut errors = BTreeMap::new();
         for peer in self.peers.status().into_iter().filter(|peer| !peer.stream_in) {
             let message = peer.last_error.unwrap_or_else(|| "not connected yet".to_owned());
-            errors.insert(peer.id, ConnectionError { message, is_rejection: peer.is_rejected });
+            errors.insert(
+                peer.id,
+                ConnectionError { message, is_rejection: peer.is_rejected, is_starting: peer.is_starting },
+            );
         }
         errors
     }

@@ -16,10 +16,14 @@ pub use raftkv_json_types::{MemberVerdict, Verdict};
 pub use raftkv_log::health::{ClusterProblem, Severity};
 use raftkv_log::health::{HealthReport, HealthReports};
 use raftkv_log::status::{Lag, MemberHealth, MemberStatus, Trend};
-use raftkv_log::{MemberId, quorum};
+use raftkv_log::{BOOTSTRAP, MemberId, quorum};
 
 pub(crate) use self::advice::advise;
 pub use self::problem::ProblemKind;
+
+/// The action for a member that is running, but is cut off from others.
+const REPAIR_LINKS: &str = "check the firewalls and the routes between these members, in both directions. If the link \
+                            is up, it may be saturated, or lose large packets; test that with `ping -M do -s 1472`";
 
 /// Computes the verdict as seen by member `id`. `members` is its local member list.
 ///
@@ -169,12 +173,33 @@ impl<'a> Evidence<'a> {
             votes,
             health,
             is_impaired: health != MemberHealth::Healthy || writes_fail || is_cut_off_from_leader,
+            is_running: self.is_running(id),
+            reverse_peers: report.map(|report| report.reverse_peers.clone()).unwrap_or_default(),
             unreachable_followers: self.unreachable_followers(id),
             role: report.map(|report| report.role),
             term: report.map(|report| report.term),
             applied: report.map(|report| report.applied),
             version: report.map(|report| report.version.clone()),
         }
+    }
+
+    /// Returns the ID and the report of the member whose connections explain an unreachable member.
+    fn observer(&self) -> (MemberId, &HealthReport) {
+        self.leader.unwrap_or((self.id, &self.reports[&self.id]))
+    }
+
+    /// Whether member `id` responds to any member, if only with an error.
+    fn is_running(&self, id: MemberId) -> bool {
+        if self.reports.contains_key(&id) {
+            return true;
+        }
+        // The connections to a dead machine stay open for some seconds. They prove nothing until the
+        // observer has lost its own.
+        let Some(error) = self.observer().1.connection_errors.get(&id) else { return false };
+        // A member measures round trips only to the peers that it knows.
+        let knows = |report: &HealthReport| report.delays.as_ref().is_some_and(|own| own.round_trips.contains_key(&id));
+        let is_connected = |report: &HealthReport| knows(report) && !report.connection_errors.contains_key(&id);
+        error.is_rejection || error.is_starting || self.reports.values().any(is_connected)
     }
 
     /// Returns the healthy followers that member `id` cannot reach, if it is one itself.
@@ -198,8 +223,8 @@ impl<'a> Evidence<'a> {
     /// Returns each kind of problem once per member, the most urgent one first.
     fn problems(&self, members: &[MemberVerdict]) -> Vec<ClusterProblem> {
         let mut problems = self.leadership_problems(members);
-        let may_remove = self.leader.is_some() && !ProblemKind::NoQuorum.is_in(&problems);
-        problems.extend(members.iter().filter_map(|member| self.health_problem(member, may_remove)));
+        let has_quorum = self.leader.is_some() && !ProblemKind::NoQuorum.is_in(&problems);
+        problems.extend(members.iter().filter_map(|member| self.health_problem(member, has_quorum)));
         for member in members {
             problems.extend(member.unreachable_followers.iter().map(|peer| self.link_problem(member.id, *peer)));
         }
@@ -225,7 +250,8 @@ impl<'a> Evidence<'a> {
                 voters.clone().filter(|voter| responds(voter)).count(),
                 counted(voters.count(), "voter")
             );
-            let action = "bring the unreachable members back. If their disks are lost, see `raftkv help recover`";
+            let action = "bring the unreachable members back, or repair the links to them. If their disks are lost, \
+                          see `raftkv help recover`";
             return vec![ProblemKind::NoQuorum.problem(Some(self.id), cause, action)];
         }
         if self.leader.is_none() {
@@ -259,7 +285,7 @@ impl<'a> Evidence<'a> {
         ProblemKind::MemberUnreachable.problem(Some(peer), cause, action)
     }
 
-    fn health_problem(&self, member: &MemberVerdict, may_remove: bool) -> Option<ClusterProblem> {
+    fn health_problem(&self, member: &MemberVerdict, has_quorum: bool) -> Option<ClusterProblem> {
         let MemberVerdict { id, name, health, .. } = member;
         let subject = if name.is_empty() { format!("member {id}") } else { format!("member {id} ({name})") };
         let problem = |kind: ProblemKind, detail: &str, action: &str| {
@@ -268,8 +294,8 @@ impl<'a> Evidence<'a> {
         match health {
             MemberHealth::Healthy => None,
             MemberHealth::Unreachable => {
-                let (detail, action) = self.explain_unreachable(*id, may_remove);
-                problem(ProblemKind::MemberUnreachable, &detail, &action)
+                let (state, action) = self.explain_unreachable(member, has_quorum);
+                Some(ProblemKind::MemberUnreachable.problem(Some(*id), format!("{subject} {state}"), action))
             }
             MemberHealth::HungDisk => {
                 problem(ProblemKind::DiskHung, "", "read `dmesg` on its machine, and check the storage system")
@@ -303,25 +329,32 @@ impl<'a> Evidence<'a> {
         (format!("{}{trend}", if is_receiving { " until it has received a snapshot" } else { "" }), action)
     }
 
-    /// Returns the details of why a member is unreachable, and the action for the operator.
-    /// `may_remove` says whether the cluster has the leader and the quorum to remove that member.
-    fn explain_unreachable(&self, id: MemberId, may_remove: bool) -> (String, String) {
-        let (observer, report) = self.leader.unwrap_or((self.id, &self.reports[&self.id]));
+    /// Returns why a member is unreachable, without the subject, and the action for the operator.
+    /// `has_quorum` says whether the cluster has the leader and the quorum to change its members.
+    fn explain_unreachable(&self, member: &MemberVerdict, has_quorum: bool) -> (String, String) {
+        let id = member.id;
+        let (observer, report) = self.observer();
         let error = report.connection_errors.get(&id);
         let detail = match error {
-            Some(error) => format!(" to member {observer}: {}", error.message),
-            None => format!(" to member {observer}, although its connection is open"),
+            Some(error) => format!(": {}", error.message),
+            None => ", although its connection is open".to_owned(),
         };
+        if error.is_some_and(|error| error.is_starting) {
+            // Before the first election, there is no data that a member could have lost.
+            let action = if has_quorum || report.term <= BOOTSTRAP.term {
+                "if this lasts, run `raftkv status` against that member, which says why it waits"
+            } else {
+                "if it is loading its data, wait. If it has none, it cannot rejoin without a quorum, so check that its \
+                 volume is mounted. Only if a majority of the disks is lost, see `raftkv help recover`"
+            };
+            return (format!("is running, but is not in service yet{detail}"), action.to_owned());
+        }
+
         let action = if error.is_some_and(|error| error.is_rejection) {
-            "it is running, but the TLS connection fails; correct the secret, the certificate or the flag that the \
-             error names"
-                .to_owned()
-        } else if self.reports.contains_key(&id) {
-            format!(
-                "it is running, so check whether its link to member {observer} is saturated, and test for MTU \
-                 problems with `ping -M do -s 1472`"
-            )
-        } else if may_remove {
+            "correct the secret, the certificate or the flag that the error names".to_owned()
+        } else if member.is_running {
+            REPAIR_LINKS.to_owned()
+        } else if has_quorum {
             format!(
                 "read its log, and start it, or check for a broken or saturated link. If it is gone for good, run \
                  `raftkv member remove {id}`"
@@ -329,6 +362,43 @@ impl<'a> Evidence<'a> {
         } else {
             "start it, or repair the network, which may be broken or saturated".to_owned()
         };
-        (detail, action)
+        if !member.is_running || error.is_none() {
+            let state = if member.is_running { "is running, but " } else { "" };
+            return (format!("{state}does not respond to member {observer}{detail}"), action);
+        }
+        let has_lost_it = |peer: &MemberId| *peer == observer || self.reports[peer].connection_errors.contains_key(&id);
+        let peers = list_members(self.reports.keys().copied().filter(has_lost_it));
+        (format!("is running, but is cut off from {peers}{detail}"), action)
     }
+}
+
+fn list_members(ids: impl Iterator<Item = MemberId>) -> String {
+    Vec::from_iter(ids.map(|id| format!("member {id}"))).join(" and ")
+}
+
+/// Completes a verdict with the `own` verdict of another member, which a client may reach even if
+/// no member does.
+pub fn complete(verdict: &mut Verdict, own: &Verdict) {
+    let id = own.seen_by;
+    let Some(member) = verdict.members.iter_mut().find(|member| member.id == id && member.role.is_none()) else {
+        return;
+    };
+    let Some(reported) = own.members.iter().find(|member| member.id == id) else { return };
+    let is_about_member = |problem: &&mut ClusterProblem| {
+        problem.member == Some(id) && problem.name == ProblemKind::MemberUnreachable.name()
+    };
+    if let Some(problem) = verdict.problems.iter_mut().find(is_about_member)
+        && !member.is_running
+    {
+        let silent = list_members(own.members.iter().filter(|peer| peer.role.is_none()).map(|peer| peer.id));
+        let links = if silent.is_empty() { String::new() } else { format!(", but cannot reach {silent}") };
+        problem.cause += &format!(". It is running and responds to clients{links}");
+        REPAIR_LINKS.clone_into(&mut problem.action);
+    }
+    *member = MemberVerdict {
+        votes: member.votes,
+        health: member.health,
+        is_impaired: member.is_impaired,
+        ..reported.clone()
+    };
 }

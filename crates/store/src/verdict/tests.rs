@@ -34,6 +34,7 @@ fn follower(leader: u64) -> HealthReport {
         sheds_writes: false,
         lags: None,
         connection_errors: Default::default(),
+        reverse_peers: Vec::new(),
         problems: Vec::new(),
         delays: None,
     }
@@ -48,6 +49,18 @@ fn reports(health: &[MemberHealth]) -> HealthReports {
     let mut reports = HealthReports::from_iter(responding.map(|(id, _)| (MemberId(id), follower(1))));
     reports.insert(MemberId(1), HealthReport { role: RaftRole::Leader, lags: Some(lags), ..follower(1) });
     reports
+}
+
+/// Gives member `id` an error for its connection to `peer`.
+fn disconnect(reports: &mut HealthReports, id: u64, peer: u64) -> &mut ConnectionError {
+    let error = ConnectionError { message: "the cause".to_owned(), is_rejection: false, is_starting: false };
+    reports.get_mut(&MemberId(id)).unwrap().connection_errors.entry(MemberId(peer)).or_insert(error)
+}
+
+/// Makes member `id` know `peer`, so that the lack of a connection error means an open connection.
+fn introduce(reports: &mut HealthReports, id: u64, peer: u64) {
+    let delays = reports.get_mut(&MemberId(id)).unwrap().delays.get_or_insert_default();
+    delays.round_trips.insert(MemberId(peer), Default::default());
 }
 
 fn names(verdict: &Verdict) -> String {
@@ -87,8 +100,7 @@ fn broken_links_between_followers_lower_tolerance() {
     ] {
         let mut reports = reports(health);
         for (id, peer) in links {
-            let error = ConnectionError { message: "the cause".to_owned(), is_rejection: false };
-            reports.get_mut(&MemberId(*id)).unwrap().connection_errors.insert(MemberId(*peer), error);
+            disconnect(&mut reports, *id, *peer);
         }
         let verdict = judge(MemberId(1), &members(health.len() as u64), &reports);
         let actual = (verdict.accepts_writes, verdict.tolerated_failures, names(&verdict));
@@ -119,16 +131,76 @@ fn own_report_explains_an_unreachable_member() {
 
 #[test]
 fn removal_is_advised_only_for_a_dead_member() {
-    for (is_rejection, responds, advises_removal) in [(false, false, true), (true, false, false), (false, true, false)]
-    {
+    const SILENT: &str = "does not respond to member 1";
+    const CUT_OFF: &str = "is running, but is cut off from member 1";
+    let cases: [(fn(&mut HealthReports), _); 6] = [
+        // Member 2 has no error for member 3 only because it does not know that member yet.
+        (|_| {}, SILENT),
+        (
+            |reports| {
+                introduce(reports, 2, 3);
+                disconnect(reports, 2, 3);
+            },
+            SILENT,
+        ),
+        (|reports| introduce(reports, 2, 3), CUT_OFF),
+        (|reports| reports.extend([(MemberId(3), follower(0))]), CUT_OFF),
+        (|reports| disconnect(reports, 1, 3).is_rejection = true, CUT_OFF),
+        (|reports| disconnect(reports, 1, 3).is_starting = true, "is running, but is not in service yet"),
+    ];
+    for (observe, state) in cases {
         let mut reports = reports(&[Healthy, Healthy, Unreachable]);
-        let error = ConnectionError { message: "the cause".to_owned(), is_rejection };
-        reports.get_mut(&MemberId(1)).unwrap().connection_errors.insert(MemberId(3), error);
-        reports.extend(responds.then(|| (MemberId(3), follower(0))));
+        disconnect(&mut reports, 1, 3);
+        observe(&mut reports);
         let ClusterProblem { cause, action, .. } = judge(MemberId(2), &members(3), &reports).problems.remove(0);
-        assert_eq!(cause, "member 3 (kv3) does not respond to member 1: the cause");
-        assert_eq!(action.contains("`raftkv member remove 3`"), advises_removal, "{action}");
+        assert_eq!(cause, format!("member 3 (kv3) {state}: the cause"));
+        for advice in ["start it", "`raftkv member remove 3`"] {
+            assert_eq!(action.contains(advice), state == SILENT, "{cause}: {action}");
+        }
     }
+}
+
+#[test]
+fn cut_off_member_is_listed_with_each_broken_link() {
+    let mut reports = reports(&[Healthy, Healthy, Healthy, Healthy, Unreachable]);
+    introduce(&mut reports, 2, 5);
+    disconnect(&mut reports, 1, 5);
+    disconnect(&mut reports, 4, 5);
+    let cause = judge(MemberId(1), &members(5), &reports).problems.remove(0).cause;
+    assert_eq!(cause, "member 5 (kv5) is running, but is cut off from member 1 and member 4: the cause");
+}
+
+/// The machine of member 3 has just lost its power, so no connection to it has timed out yet.
+#[test]
+fn open_connections_do_not_prove_that_a_member_runs() {
+    let mut reports = reports(&[Healthy, Healthy, Unreachable]);
+    introduce(&mut reports, 2, 3);
+    assert!(!judge(MemberId(1), &members(3), &reports).members[2].is_running);
+}
+
+/// In term 1, member 1 has bootstrapped, and the others have not.
+#[test]
+fn waiting_majority_lost_data_only_after_an_election() {
+    for (term, mentions_disks) in [(1, false), (2, true)] {
+        let mut reports = HealthReports::from([(MemberId(1), HealthReport { term, ..follower(0) })]);
+        [2, 3].into_iter().for_each(|peer| disconnect(&mut reports, 1, peer).is_starting = true);
+        let action = judge(MemberId(1), &members(3), &reports).problems.remove(1).action;
+        assert_eq!(action.contains("`raftkv help recover`"), mentions_disks, "{action}");
+    }
+}
+
+#[test]
+fn isolated_member_completes_the_leaders_verdict() {
+    let mut verdict = judge(MemberId(1), &members(3), &reports(&[Healthy, Healthy, Unreachable]));
+    complete(&mut verdict, &judge(MemberId(3), &members(3), &[(MemberId(3), follower(0))].into()));
+    let ClusterProblem { cause, action, .. } = &verdict.problems[0];
+    assert!(
+        cause.ends_with("It is running and responds to clients, but cannot reach member 1 and member 2"),
+        "{cause}"
+    );
+    assert!(action.starts_with("check the firewalls"), "{action}");
+    let MemberVerdict { role, health, is_impaired, .. } = verdict.members[2];
+    assert_eq!((role, health, is_impaired), (Some(RaftRole::Follower), Unreachable, true));
 }
 
 #[test]

@@ -41,6 +41,10 @@ pub struct HealthReport {
     pub lags: Option<Lags>,
     /// Why it receives no messages from a peer, by the peer's ID.
     pub connection_errors: BTreeMap<MemberId, ConnectionError>,
+    /// The peers that it cannot dial, and reaches through connections that they open. Version 0.6
+    /// does not report this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reverse_peers: Vec<MemberId>,
     /// The problems that it has found, other than unhealthy members.
     pub problems: Vec<ClusterProblem>,
     /// Its recent delays.
@@ -78,6 +82,10 @@ pub struct ConnectionError {
     pub message: String,
     /// Whether a process has responded, but one side has rejected the other.
     pub is_rejection: bool,
+    /// Whether a process has responded that it has not started raft yet. Version 0.6 does not report
+    /// this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_starting: bool,
 }
 
 /// A lasting fault that the node has observed. It concerns this member, unless the variant names

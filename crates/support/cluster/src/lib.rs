@@ -116,6 +116,13 @@ pub struct LogSummary {
     pub last_hash: u64,
 }
 
+/// Sets the scheme with which URLs are displayed. Those from the disk or a peer have `http://`.
+pub fn set_https<'a>(urls: impl IntoIterator<Item = &'a mut PeerUrl>, is_https: bool) {
+    for url in urls {
+        url.is_https = Ignored(is_https);
+    }
+}
+
 /// Formats the URLs of one member, separated by `+`.
 pub fn format_urls(urls: &[PeerUrl]) -> String {
     urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+")
@@ -459,8 +466,9 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
     if !is_local(local) || !is_remote(remote) {
         return None;
     }
-    let local_url = local.urls.first()?;
-    let remote_url = remote.urls.first()?;
+    let is_https = one.urls.iter().chain(&other.urls).any(PeerUrl::is_https);
+    let local_url = local.urls.first()?.with_https(is_https);
+    let remote_url = remote.urls.first()?.with_https(is_https);
     Some(format!(
         "member {} has the loopback URL {local_url}, which member {} at {remote_url} cannot reach",
         local.id, remote.id

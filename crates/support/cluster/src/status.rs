@@ -398,6 +398,12 @@ pub struct PeerStatus {
     /// Whether the stream is closed because one side has rejected the other.
     #[serde(skip)]
     pub is_rejected: bool,
+    /// Whether the stream is closed because the peer runs, but has not started raft yet.
+    #[serde(skip)]
+    pub is_starting: bool,
+    /// Whether the stream uses a connection that the peer has opened, because dialing it fails.
+    #[serde(skip)]
+    pub is_reversed: bool,
     /// The fingerprints in the last ping. [`MemberStatus::secrets`] reports them.
     #[serde(skip)]
     pub secrets: Vec<String>,

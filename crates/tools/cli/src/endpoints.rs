@@ -63,3 +63,9 @@ pub async fn ask_all<T>(
     let both = async |index| tokio::try_join!(response(index), verdict(index));
     join_all((0..client.endpoints().len()).map(both)).await
 }
+
+/// Returns the reason in the error of a probe, without the outcome and the endpoint that precede it.
+pub fn reason<'a>(endpoint: &str, error: &'a str) -> &'a str {
+    let error = error.trim_start_matches("not read: ").trim_start_matches("not applied: ");
+    error.trim_start_matches(&format!("{endpoint}: "))
+}

@@ -10,7 +10,7 @@ use http_body_util::Full;
 use hyper::{Request, Response, StatusCode};
 use raftkv_channels::{ChangeFailure, ClusterChange, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
-use raftkv_cluster::{Member, MemberId, PeerUrl};
+use raftkv_cluster::{Member, MemberId, PeerUrl, set_https};
 use raftkv_net::{DialError, Port, Tls, explain, is_other_protocol};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -31,8 +31,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Fails if the connection fails, or if no valid report arrives in time, by default 2 s.
 pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
+    let is_https = tls.secures(Port::Peer);
+    let url = &url.with_https(is_https);
     let response = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
-    parse_report(url, response.headers(), parse_response(tls, url, &response)?)
+    let mut report = parse_report(url, response.headers(), parse_response(tls, url, &response)?)?;
+    set_https(report.urls_mut(), is_https);
+    Ok(report)
 }
 
 /// Tells a process that is starting at `url` where this member's cluster is.
@@ -83,7 +87,7 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
             Ok(Report::Member(found)) if directory_id == Some(found.directory_id()) && found.is_same_cluster(view) => {
                 return Ok(ClusterChange::Move(Member { id: found.id, urls: found.urls }));
             }
-            Ok(_) => format!("another process listens at {url}"),
+            Ok(_) => format!("another process listens at {}", url.authority()),
             Err(error) => error.to_string(),
         };
     }

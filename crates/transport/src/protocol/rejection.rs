@@ -25,6 +25,20 @@ pub fn needs_tls(headers: &HeaderMap) -> bool {
     headers.get(REJECTION).is_some_and(|code| code == "needs-tls")
 }
 
+/// The code of a process that is reading its data directory, or checking that it may use it.
+pub const LOADING: &str = "loading";
+/// The code of a process without data, which waits to bootstrap or join a cluster.
+pub const EMPTY: &str = "empty";
+
+/// Describes a responder that has not started raft yet. Returns `None` for any other response.
+pub fn describe_starting(headers: &HeaderMap) -> Option<&'static str> {
+    match headers.get(REJECTION)?.to_str().ok()? {
+        LOADING => Some("it is loading its data, or waiting until it is safe to start"),
+        EMPTY => Some("it has no usable data, and is waiting to bootstrap or join a cluster"),
+        _ => None,
+    }
+}
+
 /// Why a member rejects another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, VariantArray)]
 pub enum PeerRejection {

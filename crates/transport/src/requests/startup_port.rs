@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
+use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
@@ -23,7 +24,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::IO_TIMEOUT;
 use crate::protocol::handshake::{DISCOVERY, insert_versions};
-use crate::protocol::rejection::NEEDS_TLS_RESPONSE;
+use crate::protocol::rejection::{EMPTY, LOADING, NEEDS_TLS_RESPONSE, REJECTION};
 use crate::protocol::versioned_report::VersionedReport;
 use crate::state::inbound_peers::InboundPeers;
 
@@ -84,6 +85,8 @@ impl Reporter {
             let report = VersionedReport::from(self.report.borrow().clone());
             *response.body_mut() = serde_json::to_vec(&report).expect("a report is plain data").into();
         } else {
+            let code = if matches!(*self.report.borrow(), Report::Empty(_)) { EMPTY } else { LOADING };
+            response.headers_mut().insert(REJECTION, HeaderValue::from_static(code));
             *response.body_mut() = "this member is starting\n".into();
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }

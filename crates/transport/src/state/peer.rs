@@ -156,6 +156,8 @@ struct ConnectionHealth {
 pub enum StreamState {
     Open,
     Unreachable,
+    /// A process listens, but has not started raft yet.
+    Starting,
     /// A process listens, but the two sides cannot agree on TLS.
     TlsFailed,
     Rejected(PeerRejection),
@@ -451,7 +453,8 @@ impl Peer {
 
         // Members that start together find each other's ports closed, or not ready yet.
         let is_new = health.first_attempt.get_or_insert_with(Instant::now).elapsed() < START_GRACE;
-        let may_be_starting = is_new && health.logged.is_none() && stream == StreamState::Unreachable;
+        let may_be_starting =
+            is_new && health.logged.is_none() && matches!(stream, StreamState::Unreachable | StreamState::Starting);
         if may_be_starting || health.logged == Some(stream) {
             return;
         }
@@ -466,6 +469,7 @@ impl Peer {
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
             StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable; retrying"),
+            StreamState::Starting => tracing::warn!(peer, error, "peer has not started yet; retrying"),
             StreamState::TlsFailed => tracing::warn!(peer, error, "cannot establish TLS with peer; retrying"),
             StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer rejected this member: {rejection}"),
         }
@@ -508,6 +512,7 @@ impl Peer {
 
     pub fn status(&self) -> PeerStatus {
         let (queued_messages, queued_bytes) = self.outbox.queued();
+        let is_reversed = matches!(self.route(), Some(PeerRoute::Reverse));
         let health = self.health.lock();
         PeerStatus {
             id: self.id,
@@ -522,6 +527,8 @@ impl Peer {
             snapshot: self.snapshots.progress(),
             last_error: health.last_error.clone(),
             is_rejected: matches!(health.stream, Some(StreamState::TlsFailed | StreamState::Rejected(_))),
+            is_starting: health.stream == Some(StreamState::Starting),
+            is_reversed,
             secrets: health.secrets.clone(),
         }
     }

@@ -53,7 +53,8 @@ fn waiting_member_answers_probes_over_tls() {
     let node = &mut secured.cluster.nodes[0];
     node.start();
     secured.root.get(node, "livez");
-    assert!(secured.root.until(node, "GET /readyz", "", 503).contains("waiting to bootstrap"));
+    node.wait_logged("waiting to start", 1);
+    assert!(secured.root.until(node, "GET /readyz", "", 503).contains("waiting to start"));
     if require_program("curl") {
         let url = format!("https://localhost:{}/livez", node.port);
         assert_eq!(stdout_of(command("curl").args(["-sSk", "-w", "%{http_version}", &url])), "ok\n1.1");

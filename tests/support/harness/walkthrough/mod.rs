@@ -66,6 +66,9 @@ pub fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
             checkout.wait_ready(machines);
         }
         if let Some(output) = output {
+            // On a busy machine, `raftkv status` has a further paragraph.
+            let paragraphs = printed.split("\n\n").filter(|text| !text.starts_with("Requests may be slow: "));
+            let printed = Vec::from_iter(paragraphs).join("\n\n");
             let output = checkout.map_ports(&localize(output, ""));
             assert!(prints(&printed, &output), "{page}:\n{commands}should print\n{output}but prints\n{printed}");
         }

@@ -244,6 +244,11 @@ impl Members {
         Some(Member { id: self.id, urls: urls.to_vec() })
     }
 
+    /// Whether messages show peer URLs with `https://`, as this member's own URLs have it.
+    pub fn is_https(&self) -> bool {
+        self.address_book.advertised.iter().any(PeerUrl::is_https)
+    }
+
     /// Whether this learner waits until an operator promotes it.
     pub fn awaits_operator(&self, id: MemberId) -> bool {
         self.learner_reasons.get(&id) == Some(&LearnerReason::AwaitsOperator)

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::{ClientCommand, CommandError, Printer, Result};
 use crate::client::DEFAULT_ENDPOINT;
+use crate::endpoints::reason;
 use crate::error::warn;
 use crate::etcd::container::EtcdProcess;
 
@@ -59,7 +60,7 @@ impl ClientCommand for Health {
         let outcomes = join_all((0..client.endpoints().len()).map(|index| client.ready(index))).await;
         let mut problems = Vec::new();
         for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
-            let error = outcome.err().map(|error| CommandError::from(error).to_string());
+            let error = outcome.err().map(|error| reason(endpoint, &CommandError::from(error).to_string()).to_owned());
             let row = json!({ "endpoint": endpoint, "ready": error.is_none(), "error": error });
             let plain = format!("{endpoint}\t{}", error.as_deref().unwrap_or("ready"));
             out.row(&row, &["endpoint", "ready", "error"], &plain)?;

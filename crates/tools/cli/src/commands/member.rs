@@ -142,7 +142,7 @@ async fn list(client: &Client, out: &mut Printer) -> Result<()> {
             (false, false) => "learner",
         };
         let lag = match (up, behind) {
-            (Some(false), _) => "down".to_owned(),
+            (Some(false), _) => "unreachable".to_owned(),
             (_, Some(entries)) => format!("{entries} behind"),
             (_, None) => "no leader".to_owned(),
         };

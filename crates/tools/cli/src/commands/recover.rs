@@ -140,7 +140,8 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
     )
 }
 
+/// Omits the schemes, because the log does not say whether the members use TLS.
 fn describe(member: &raftkv_log::Member) -> String {
-    let urls: Vec<String> = member.urls.iter().map(ToString::to_string).collect();
+    let urls: Vec<String> = member.urls.iter().map(raftkv_log::PeerUrl::authority).collect();
     format!("member {} at {}", member.id, urls.join(" and "))
 }

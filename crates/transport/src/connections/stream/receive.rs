@@ -31,7 +31,7 @@ use crate::events::PeerEvent;
 use crate::protocol::codec::FrameDecoder;
 use crate::protocol::frame::FrameError;
 use crate::protocol::handshake::{is_other_version, set_host};
-use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, needs_tls};
+use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, describe_starting, needs_tls};
 use crate::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
 use crate::state::peer::{Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
@@ -62,6 +62,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         let ended = ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned()));
         let (state, error) = match ended {
             Ended::NotOpened(error) => (StreamState::Unreachable, error),
+            Ended::Starting(error) => (StreamState::Starting, error.to_owned()),
             Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
             Ended::ConnectionRefused(error) => {
                 shared.events.send(PeerEvent::ConnectionRefused { peer: peer.id }).await;
@@ -98,6 +99,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
 /// How an attempt to open and read a stream ended.
 enum Ended {
     NotOpened(String),
+    Starting(&'static str),
     TlsFailed(String),
     ConnectionRefused(String),
     Rejected(PeerRejection),
@@ -111,7 +113,7 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     let has_reached_peer = match &ended {
         Ended::Broken(_) => true,
         Ended::Rejected(rejection) => rejection.is_from_peer(),
-        Ended::NotOpened(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
+        Ended::NotOpened(_) | Ended::Starting(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
     };
     peer.set_urls_fail(!has_reached_peer);
     if has_reached_peer {
@@ -270,6 +272,9 @@ async fn check_stream_response<T>(
     // raftkv 0.5 rejects the request's `Host` before it looks at the version.
     if is_other_version(response.headers()) {
         return Err(Ended::Rejected(PeerRejection::Version));
+    }
+    if let Some(state) = describe_starting(response.headers()) {
+        return Err(Ended::Starting(state));
     }
     if response.status() != StatusCode::OK {
         return Err(match trusted_rejection(shared, peer, response).await {

@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use clap::Args;
 use raftkv_base::counted;
 use raftkv_client::{Client, Status};
-use raftkv_store::verdict::{ClusterProblem, Verdict};
+use raftkv_store::verdict::{ClusterProblem, Verdict, complete};
 use serde_json::{Value, json};
 
 use self::wrap::wrap;
 use super::{ClientCommand, CommandError, OutputFormat, Printer, Result};
-use crate::endpoints::ask_all;
+use crate::endpoints::{ask_all, reason};
 use crate::error::{FAILED, print_to_stderr};
 
 /// The width of the output in the table format.
@@ -27,14 +27,14 @@ const COLUMNS: &[&str] = &["id", "name", "role", "health", "term", "applied", "v
 /// Check the cluster's health, and list its problems and members
 ///
 /// The output says whether the cluster accepts writes, and how many more failures it tolerates.
-/// Each problem comes with its cause and the next step. One endpoint is enough, and it needs no
-/// quorum.
+/// Each problem comes with its cause and the next step. The output also says why requests may be
+/// slow, and which peer ports are blocked. One endpoint is enough, and it needs no quorum.
 ///
 /// Exits with 1 if the cluster has a problem, if an endpoint does not respond, or if the endpoints
 /// belong to different clusters. Without --timeout, it waits only 2s for a frozen member.
 ///
-/// On stderr, it reports why requests may be slow, each endpoint's memory breakdown, how far back the
-/// history goes, what the backups can restore, and the cluster-wide settings. It also lists corruption
+/// On stderr, it reports why an endpoint waits to start, each endpoint's memory breakdown, how far back
+/// the history goes, what the backups can restore, and the cluster-wide settings. It also lists corruption
 /// that was repaired in the last day, leftover data files, and members that are not upgraded yet.
 #[derive(Debug, Args)]
 pub struct ShowStatus {
@@ -79,10 +79,10 @@ impl ClientCommand for ShowStatus {
             ));
         } else if let Some(response) = response_to_show(&responses) {
             if out.output() != OutputFormat::Json {
-                print_verdict(response, out)?;
+                let slow_parts =
+                    [response].into_iter().chain(&responses).find_map(|one| one.verdict.slow_parts.clone());
+                print_verdict(&response.status, &Verdict { slow_parts, ..response.verdict.clone() }, out)?;
             }
-            let slow_parts = [response].into_iter().chain(&responses).find_map(|one| one.verdict.slow_parts.as_ref());
-            notes.extend(slow_parts.map(|parts| format!("requests may be slow: {parts}")));
             notes.extend(notes::collect(&statuses));
         }
 
@@ -107,18 +107,26 @@ async fn ask_endpoints(
     errors: &mut Vec<String>,
 ) -> Result<Vec<EndpointResponse>> {
     let outcomes = ask_all(client, has_set_timeout, async |index| client.status_at(index).await).await;
+    let answered = Vec::from_iter(
+        outcomes
+            .iter()
+            .flatten()
+            .filter_map(|(status, verdict)| Some((status.node.cluster_id.clone(), verdict.as_ref().ok()?.clone()))),
+    );
     let mut responses = Vec::new();
     for (endpoint, outcome) in client.endpoints().iter().zip(outcomes) {
         let json = match outcome.and_then(|(status, verdict)| verdict.map(|verdict| (status, verdict))) {
-            Ok((status, verdict)) => {
+            Ok((status, mut verdict)) => {
+                for (_, other) in answered.iter().filter(|(cluster_id, _)| *cluster_id == status.node.cluster_id) {
+                    complete(&mut verdict, other);
+                }
                 let json = json!({ "endpoint": endpoint, "verdict": verdict, "status": status });
                 responses.push(EndpointResponse { status, verdict });
                 json
             }
             Err(error) => {
                 let error = CommandError::from(error).to_string();
-                let why = error.trim_start_matches("not read: ").trim_start_matches(&format!("{endpoint}: "));
-                errors.push(format!("{endpoint} is unavailable: {why}"));
+                errors.push(format!("{endpoint} is unavailable: {}", reason(endpoint, &error)));
                 json!({ "endpoint": endpoint, "error": error })
             }
         };
@@ -139,13 +147,27 @@ fn response_to_show(responses: &[EndpointResponse]) -> Option<&EndpointResponse>
     })
 }
 
-fn print_verdict(EndpointResponse { status, verdict }: &EndpointResponse, out: &mut Printer) -> Result<()> {
+fn print_verdict(status: &Status, verdict: &Verdict, out: &mut Printer) -> Result<()> {
     let is_table = out.output() == OutputFormat::Table;
     let fit = |text: &str| if is_table { wrap(text, LINE_CHARS_MAX) } else { text.to_owned() };
     out.line(&fit(&verdict.summary))?;
     for ClusterProblem { name, cause, action, link, .. } in &verdict.problems {
         let lines = [format!("{name}: {cause}."), format!("  Next: {action}."), format!("  See {link}")];
         out.line(&format!("\n{}", lines.map(|line| fit(&line)).join("\n")))?;
+    }
+    if let Some(parts) = &verdict.slow_parts {
+        out.line(&format!("\n{}", fit(&format!("Requests may be slow: {parts}."))))?;
+    }
+    for member in &verdict.members {
+        for peer in &member.reverse_peers {
+            let note = format!(
+                "Member {} could not connect to the peer port of member {peer}, so it uses connections that member \
+                 {peer} opens. Check the firewall and the peer URL of member {peer}. After a repair, this note stays \
+                 until one of the two restarts.",
+                member.id
+            );
+            out.line(&format!("\n{}", fit(&note)))?;
+        }
     }
 
     let cluster = status.node.cluster_id.as_deref().unwrap_or("without an ID");
@@ -156,6 +178,8 @@ fn print_verdict(EndpointResponse { status, verdict }: &EndpointResponse, out: &
         // A member that stores entries may still fail its clients.
         if member.is_impaired && row["health"] == "healthy" {
             row["health"] = json!("impaired");
+        } else if member.is_running && row["health"] == "unreachable" {
+            row["health"] = json!("disconnected");
         }
         out.row(&row, COLUMNS, &describe(&row))?;
     }
