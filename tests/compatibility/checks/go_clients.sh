@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs etcdctl and etcd's Go client against a secured cluster.
+# Runs etcdctl and programs that use etcd's Go client.
 
 check_etcdctl() {
     build_go_clients
@@ -48,4 +48,44 @@ check_clientv3() {
     export -f cluster
     export repository peers endpoints
     clientv3 "${endpoints%%,*}" "raftkv auth enable" "cluster kill 1; cluster start 1" "raftkv user passwd go"
+}
+
+# Runs the lock of docs/etcd.md with a competitor, for longer than its TTL of 10 s.
+check_go_example() {
+    sed -n '/^package main$/,/^}$/p' "$repository/docs/etcd.md" | sed -E 's/:([123])2380/:1710\1/g' >example.go
+    # The example holds its lock until it has read a line.
+    sed -i 's/fmt.Println("lock acquired")/&; fmt.Scanln()/' example.go
+    go build -C "$repository/tests/compatibility/clientv3" -o "$PWD/example" "$PWD/example.go"
+    export RAFTKV_ENDPOINTS=${endpoints//https/http}
+    "$repository/scripts/cluster" --dir . --cluster "${peers//https/http}" --endpoints "$RAFTKV_ENDPOINTS" start
+
+    mkfifo input
+    exec 3<>input
+    start holder sh -c 'exec ./example <input'
+    wait_until grep -q "lock acquired" holder.log
+    start competitor ./example
+    wait_until prints 2 raftkv list jobs/ --count
+    raftkv put timer running --ttl 12s
+    wait_until fails_with "does not exist" raftkv get timer
+    fails_with 0 grep --count "lock acquired" competitor.log
+    echo >&3
+    wait_until grep -q "lock acquired" competitor.log
+}
+
+# Shows that etcd has the faults that docs/comparison.md lists, and that raftkv does not.
+check_complaints() {
+    go build -C "$repository/tests/compatibility/clientv3" -o "$RAFTKV_TOOLS/go/" ./complaints
+    build_etcd
+    reproduce_complaints etcd affected "$RAFTKV_TOOLS/go/etcd"
+    reproduce_complaints raftkv unaffected raftkv etcd
+}
+
+# `reproduce_complaints NAME RESULT COMMAND...` starts a server, and expects this result from it.
+reproduce_complaints() {
+    echo "$1:"
+    start "$1" "${@:3}" --data-dir "$1.data" --listen-client-urls "$etcd_url" --advertise-client-urls "$etcd_url" \
+        --listen-peer-urls http://127.0.0.1:17380 --auto-compaction-retention 10s --auth-token-ttl 35
+    wait_until grep -q "ready to serve client requests" "$1.log"
+    complaints "$etcd_url" "$2"
+    stop "$1"
 }
