@@ -1,5 +1,5 @@
-//! Keeps local copies of a prefix with the tutorial's two programs, the command line and the Rust
-//! client.
+//! Keeps local copies of a prefix with the tutorial's program, `examples/follow.js`, the command
+//! line and the Rust client.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -8,7 +8,7 @@ use raftkv_client::Range;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, DEADLINE, KillOnDrop, Node, agent, block_on, command, raftkv, wait_for, wait_for_or};
-use crate::pages::code_blocks;
+use crate::pages::{code_blocks, read};
 use crate::requirements::{require, require_program, succeeds};
 
 /// What the tutorial's programs publish after each step of [`follow_through_faults`].
@@ -79,7 +79,7 @@ fn python_copy_survives_failover_and_compaction() {
 fn js_copy_survives_failover_and_compaction() {
     if require("Node.js 20.18 or later", succeeds("node --experimental-eventsource -e EventSource")) {
         let main = "follow('k/', (keys) => console.log(...[...keys].map((pair) => pair.join('=')).sort()));";
-        let arguments = ["--experimental-eventsource", "--no-warnings", "-e", &(program("js", "follow.js") + main)];
+        let arguments = ["--experimental-eventsource", "--no-warnings", "-e", &(read("examples/follow.js") + main)];
         follow_through_faults(command("node").args(arguments), COPIES);
     }
 }

@@ -2,6 +2,7 @@
 //! tests `scripts/cluster` and the Procfile.
 
 mod any_order;
+mod claims;
 mod examples;
 mod first_run;
 mod leader_election;
