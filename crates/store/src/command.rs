@@ -5,18 +5,20 @@
 //!
 //! A member stops at a command that it does not know, because a newer version wrote it. If it
 //! skipped the command, its state would differ from that of the other members. Therefore variants
-//! are only appended, never changed or removed.
+//! are only appended, never changed or removed. The compiler then asks for the new variant's
+//! properties in `properties.rs`, and for its format in `format.rs`.
 
 mod auth;
 mod codec;
 mod envelope;
 pub(crate) mod format;
 mod journal;
+mod properties;
 mod range;
 
 use std::borrow::Cow;
 
-use raftkv_log::{MemberId, Space, Timestamp};
+use raftkv_log::{MemberId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 pub use self::auth::{
@@ -245,38 +247,6 @@ pub enum Op<'a> {
     Step(u32),
 }
 
-impl Op<'_> {
-    /// Returns the keys that this operation reads or writes.
-    pub fn keys(&self) -> Option<KeyRange<'_>> {
-        match self {
-            Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. } => Some(KeyRange::One(key[..].into())),
-            Op::Delete { keys, .. } | Op::Get(Query { keys, .. }) => Some(keys.clone()),
-            Op::Txn(_) | Op::Step(_) => None,
-        }
-    }
-
-    /// Returns whether this operation may change a key.
-    pub fn is_write(&self) -> bool {
-        match self {
-            Op::Put { .. } | Op::Delete { .. } | Op::Add { .. } | Op::Append { .. } => true,
-            Op::Get(_) | Op::Txn(_) | Op::Step(_) => false,
-        }
-    }
-
-    /// Returns the index of the nested block that this operation runs, if any.
-    pub fn block(&self) -> Option<usize> {
-        match self {
-            Op::Txn(later) | Op::Step(later) => Some(*later as usize),
-            Op::Put { .. } | Op::Delete { .. } | Op::Get(_) | Op::Add { .. } | Op::Append { .. } => None,
-        }
-    }
-
-    /// Returns the ID of the existing lease to which this operation attaches a key, if any.
-    pub(crate) fn attached_lease(&self) -> Option<u64> {
-        if let Op::Put { lease: LeaseOption::Lease(lease), .. } = self { Some(*lease) } else { None }
-    }
-}
-
 /// The lease of a key that is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
@@ -346,111 +316,6 @@ fn is_well_nested(blocks: &[Block<'_>]) -> bool {
         }
     }
     !depths.contains(&0)
-}
-
-impl<'a> Command<'a> {
-    /// Returns the blocks of a transaction or a script. Other commands have none.
-    pub fn blocks(&self) -> &[Block<'a>] {
-        match self {
-            Command::Txn(blocks) => blocks,
-            Command::Script(script) => std::slice::from_ref(&script.block),
-            Command::Put { .. }
-            | Command::Compact { .. }
-            | Command::Grant { .. }
-            | Command::Revoke { .. }
-            | Command::Renew { .. }
-            | Command::OpenLeases { .. }
-            | Command::CloseLeases(_)
-            | Command::Settings { .. }
-            | Command::Alarm { .. }
-            | Command::Auth(_)
-            | Command::IssueToken(_)
-            | Command::RenewTokens(_)
-            | Command::RecordBackup { .. }
-            | Command::RevokeToken(_) => &[],
-        }
-    }
-
-    /// Returns the keys and ranges that the command may write. The keys that a `Revoke` deletes are
-    /// not included.
-    pub fn written_keys(&self) -> impl Iterator<Item = KeyRange<'_>> {
-        let put = if let Command::Put { key, .. } = *self { Some(KeyRange::One(key.into())) } else { None };
-        let writes = self.blocks().iter().flat_map(Block::ops).filter(|op| op.is_write());
-        put.into_iter().chain(writes.filter_map(Op::keys))
-    }
-
-    /// Returns whether every member can apply the command in bounded time.
-    fn is_valid(&self) -> bool {
-        match self {
-            Command::Txn(_) | Command::Script(_) => is_valid_txn(self.blocks()),
-            Command::Put { .. }
-            | Command::Compact { .. }
-            | Command::Grant { .. }
-            | Command::Revoke { .. }
-            | Command::Renew { .. }
-            | Command::OpenLeases { .. }
-            | Command::CloseLeases(_)
-            | Command::Settings { .. }
-            | Command::Alarm { .. }
-            | Command::Auth(_)
-            | Command::IssueToken(_)
-            | Command::RenewTokens(_)
-            | Command::RecordBackup { .. }
-            | Command::RevokeToken(_) => true,
-        }
-    }
-
-    /// Returns what the command does to the size of the store. A full store or disk rejects
-    /// `Takes`, and the last of the log space is reserved for `Frees`.
-    pub fn space(&self) -> Space {
-        match self {
-            Command::Put { .. } | Command::Grant { .. } => Space::Takes,
-            Command::Txn(_) | Command::Script(_) => {
-                let has = |kind: fn(&Op<'_>) -> bool| self.blocks().iter().flat_map(Block::ops).any(kind);
-                if has(|op| matches!(op, Op::Put { .. } | Op::Add { .. } | Op::Append { .. })) {
-                    Space::Takes
-                } else if has(|op| matches!(op, Op::Delete { .. })) {
-                    Space::Frees
-                } else {
-                    Space::Keeps
-                }
-            }
-            Command::Compact { .. } | Command::Revoke { .. } => Space::Frees,
-            Command::Renew { .. }
-            | Command::OpenLeases { .. }
-            | Command::CloseLeases(_)
-            | Command::Settings { .. }
-            | Command::Alarm { .. }
-            | Command::RecordBackup { .. } => Space::Keeps,
-            // These may free nothing, but need the same priority. An operator must be able to log
-            // in to free space, and to lock out the user that has taken it.
-            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
-                Space::Frees
-            }
-        }
-    }
-
-    /// Returns the number of conditions and operations that may run.
-    pub fn operations(&self) -> usize {
-        match self {
-            Command::Txn(_) | Command::Script(_) => {
-                self.blocks().iter().map(|block| block.when.len() + block.then.len().max(block.or_else.len())).sum()
-            }
-            Command::Renew { leases } | Command::OpenLeases { leases } => leases.len(),
-            Command::CloseLeases(closings) => closings.len(),
-            Command::RenewTokens(tokens) => tokens.len(),
-            Command::Put { .. }
-            | Command::Compact { .. }
-            | Command::Grant { .. }
-            | Command::Revoke { .. }
-            | Command::Settings { .. }
-            | Command::Alarm { .. }
-            | Command::Auth(_)
-            | Command::IssueToken(_)
-            | Command::RecordBackup { .. }
-            | Command::RevokeToken(_) => 1,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::env;
 use std::sync::LazyLock;
 
-use super::{Command, Op};
+use super::{AuthChange, Block, Command, Op};
 
 /// The format of version 0.3. Lower formats were never released.
 pub const FORMAT: u8 = 13;
@@ -24,11 +24,62 @@ pub fn newest() -> u8 {
 /// Returns the oldest format that has all of these commands.
 pub fn required_by(commands: &[Command<'_>]) -> u8 {
     if newest() > OPEN_LEASES_FORMAT && commands.iter().any(is_test_command) {
-        newest()
-    } else if commands.iter().any(|command| matches!(command, Command::OpenLeases { .. } | Command::CloseLeases(_))) {
-        OPEN_LEASES_FORMAT
-    } else {
-        FORMAT
+        return newest();
+    }
+    commands.iter().map(format_of_command).fold(FORMAT, u8::max)
+}
+
+/// Returns the format that has introduced a command.
+///
+/// These matches have no default. If a new variant got an old format, the leader would accept it
+/// during an upgrade, and the members that are not upgraded yet would stop.
+fn format_of_command(command: &Command<'_>) -> u8 {
+    match command {
+        Command::Txn(_) | Command::Script(_) => {
+            command.blocks().iter().flat_map(Block::ops).map(format_of_op).fold(FORMAT, u8::max)
+        }
+        Command::Put { .. }
+        | Command::Compact { .. }
+        | Command::Grant { .. }
+        | Command::Revoke { .. }
+        | Command::Renew { .. }
+        | Command::Settings { .. }
+        | Command::Alarm { .. }
+        | Command::IssueToken(_)
+        | Command::RenewTokens(_)
+        | Command::RecordBackup { .. }
+        | Command::RevokeToken(_) => FORMAT,
+        Command::Auth(change) => format_of_auth_change(change),
+        Command::OpenLeases { .. } | Command::CloseLeases(_) => OPEN_LEASES_FORMAT,
+    }
+}
+
+fn format_of_op(op: &Op<'_>) -> u8 {
+    match op {
+        Op::Put { .. }
+        | Op::Delete { .. }
+        | Op::Get(_)
+        | Op::Add { .. }
+        | Op::Append { .. }
+        | Op::Txn(_)
+        | Op::Step(_) => FORMAT,
+    }
+}
+
+fn format_of_auth_change(change: &AuthChange) -> u8 {
+    match change {
+        AuthChange::Bootstrap
+        | AuthChange::Enable
+        | AuthChange::Disable
+        | AuthChange::AddUser { .. }
+        | AuthChange::DeleteUser { .. }
+        | AuthChange::SetPassword { .. }
+        | AuthChange::GrantRole { .. }
+        | AuthChange::RevokeRole { .. }
+        | AuthChange::AddRole { .. }
+        | AuthChange::DeleteRole { .. }
+        | AuthChange::GrantPermission { .. }
+        | AuthChange::RevokePermission { .. } => FORMAT,
     }
 }
 

@@ -167,7 +167,7 @@ impl State {
         }
 
         for command in &envelope.commands {
-            add_named_leases(command, &mut leases);
+            command.add_named_leases(&mut leases);
         }
         for lease in leases {
             // The first round may only add a grace period, which may have passed as well.
@@ -209,27 +209,6 @@ impl State {
         }
         self.journal_changes(None, vec![JournalRecord::LeaseEnd(lease)]);
         keys
-    }
-}
-
-fn add_named_leases(command: &Command<'_>, leases: &mut Vec<u64>) {
-    match command {
-        Command::Grant { lease, .. } | Command::Revoke { lease } => leases.push(*lease),
-        Command::Renew { leases: renewed } | Command::OpenLeases { leases: renewed } => leases.extend(renewed),
-        Command::Txn(_) | Command::Script(_) => {
-            let ops = command.blocks().iter().flat_map(Block::ops);
-            leases.extend(ops.filter_map(Op::attached_lease));
-        }
-        Command::Put { .. }
-        | Command::Compact { .. }
-        | Command::CloseLeases(_)
-        | Command::Settings { .. }
-        | Command::Alarm { .. }
-        | Command::Auth(_)
-        | Command::IssueToken(_)
-        | Command::RenewTokens(_)
-        | Command::RecordBackup { .. }
-        | Command::RevokeToken(_) => {}
     }
 }
 
