@@ -44,7 +44,7 @@ pub enum CommandError {
     Reported(u8),
     #[error("the lock was lost while the command ran: {0}")]
     LockLost(Error),
-    #[error("the cluster is unhealthy: {}", .0.join("; "))]
+    #[error("the check has failed: {}", .0.join("; "))]
     Unhealthy(Vec<String>),
     /// A file or an S3 object cannot be accessed. Nothing was changed in the cluster.
     #[error("{0}")]
