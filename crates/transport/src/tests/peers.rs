@@ -222,8 +222,8 @@ async fn connections_to_a_peers_old_url_are_closed() {
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &old_url)]);
     let head = format!("HTTP/1.1 200 OK\r\n{}", response_headers(2));
     let mut connections = Vec::new();
-    // The stream, and the first ping, which waits for the rest of its response.
-    for _ in 0..2 {
+    // Both streams, and the first ping, which waits for the rest of its response.
+    for _ in 0..3 {
         let (mut stream, _) = timeout(DEADLINE, old.accept()).await.unwrap().unwrap();
         read_head(&mut stream).await;
         stream.write_all(head.as_bytes()).await.unwrap();
