@@ -6,6 +6,7 @@
 //! - [`KeyedLocks`] serializes the tasks that have the same key.
 //! - [`LogThrottle`] limits the rate of a log message.
 //! - [`Preemptible`] lets a test switch threads before each access to a value.
+//! - [`WRITE_AGE_MAX`] limits how late a write may take effect.
 //! - [`hex()`] encodes bytes as text.
 //! - [`blocking`] keeps blocking work off the async threads.
 //! - [`rare_paths`] lets the simulation reach code that a real workload seldom runs.
@@ -21,6 +22,7 @@ mod log_throttle;
 pub mod preemptible;
 pub mod rare_paths;
 pub mod window;
+mod write_age;
 
 pub use self::backoff::Backoff;
 pub use self::counted::counted;
@@ -29,3 +31,4 @@ pub use self::hex::hex;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::log_throttle::LogThrottle;
 pub use self::preemptible::Preemptible;
+pub use self::write_age::WRITE_AGE_MAX;

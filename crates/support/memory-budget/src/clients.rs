@@ -112,6 +112,8 @@ pub(super) struct ConnectionCounters {
     new_leases: AtomicU64,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
+    /// When the socket last returned bytes.
+    received_at: Mutex<Option<Instant>>,
     /// Whether `recent_request` is from that time, too.
     has_sample: AtomicBool,
     recent_request: Mutex<Option<Arc<str>>>,
@@ -263,9 +265,16 @@ impl Account {
         self.0.counters.new_leases.fetch_add(1, Relaxed);
     }
 
+    /// Counts bytes that the socket has returned at the time `now`.
     #[inline]
-    pub fn count_received(&self, bytes: usize) {
+    pub fn count_received(&self, bytes: usize, now: Instant) {
         self.0.counters.received_bytes.fetch_add(bytes as u64, Relaxed);
+        *self.0.counters.received_at.lock() = Some(now);
+    }
+
+    /// Returns when the socket last returned bytes, even if TLS cannot decrypt them yet.
+    pub fn received_at(&self) -> Option<Instant> {
+        *self.0.counters.received_at.lock()
     }
 
     #[inline]

@@ -421,7 +421,7 @@ fn flood_of_addresses_hides_no_busy_client() {
     let budget = Budget::unlimited();
     let busy = 7777;
     for ip in 0..20_000 {
-        connect(&budget, ip, "").count_received(if ip == busy { MIB } else { 2000 });
+        connect(&budget, ip, "").count_received(if ip == busy { MIB } else { 2000 }, Instant::now());
     }
     assert!(budget.clients().0.len() < 2 * KEPT_CLIENTS);
     assert_eq!(activity(&budget, busy, "").unwrap().received_bytes, MIB as u64);

@@ -12,6 +12,7 @@ mod encrypted;
 mod limits;
 mod listener;
 mod open_connections;
+mod pause;
 mod peer_address;
 mod protocol;
 mod resolve;

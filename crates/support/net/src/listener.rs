@@ -9,7 +9,8 @@ use std::ops::Deref;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use rustix::net::{Shutdown, shutdown};
+use rustix::io::Errno;
+use rustix::net::{Shutdown, accept, shutdown};
 use tokio::net::TcpListener;
 
 /// A listening socket of a port.
@@ -33,6 +34,19 @@ impl Listener {
     pub fn exempt_from_tls(mut self) -> Self {
         self.is_exempt = true;
         self
+    }
+
+    /// Closes the connections that wait in the listen queue.
+    ///
+    /// It asks the kernel directly, because tokio may not have noticed them yet.
+    pub(crate) fn close_queued(&self) -> io::Result<()> {
+        loop {
+            match accept(&self.socket) {
+                Ok(_) | Err(Errno::CONNABORTED | Errno::INTR) => {}
+                Err(Errno::AGAIN) => return Ok(()),
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 }
 

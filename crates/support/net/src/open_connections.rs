@@ -51,6 +51,10 @@ impl OpenConnections {
         }
     }
 
+    pub fn evict_all(&mut self) {
+        std::mem::take(&mut self.accounts).values().for_each(Account::evict);
+    }
+
     fn evict(&mut self, id: u64) {
         self.accounts.remove(&id).expect("the victim is an open connection").evict();
     }

@@ -9,9 +9,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_base::WRITE_AGE_MAX;
 use tokio::net::TcpStream;
 use tokio::task::{JoinError, JoinSet, yield_now};
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -19,6 +20,7 @@ use super::acceptor::Acceptor;
 use super::limits::PortLimits;
 use super::listener::Listener;
 use super::open_connections::OpenConnections;
+use super::pause::{HEARTBEAT_INTERVAL, Heartbeat};
 use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
 use super::tls::Tls;
@@ -33,6 +35,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
 /// finish, and returns when the last connection has ended. Dropping the future ends all connections
 /// immediately. The gauge `open` counts the connections.
+///
+/// After a pause of the process of more than [`WRITE_AGE_MAX`], it closes all connections unread.
 pub async fn serve<P: Protocol>(
     listeners: Vec<impl Into<Listener>>,
     tls: Tls,
@@ -48,10 +52,13 @@ pub async fn serve<P: Protocol>(
         acceptor,
         limits,
         shutdown: shutdown.clone(),
+        heartbeat: Heartbeat::start(),
         tasks: JoinSet::new(),
         served: OpenConnections::default(),
         rejected: OpenConnections::default(),
     };
+    let mut beats = interval(HEARTBEAT_INTERVAL);
+    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // False while accepts fail, so that a series of failures is logged only once.
     let mut accepting = true;
     loop {
@@ -59,6 +66,10 @@ pub async fn serve<P: Protocol>(
         let accepted = tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
+            _ = beats.tick() => {
+                connections.beat(&listeners);
+                continue;
+            }
             Some(ended) = connections.tasks.join_next() => {
                 connections.remove(ended);
                 continue;
@@ -92,8 +103,12 @@ pub async fn serve<P: Protocol>(
         }
     }
     drop(listeners);
-    while let Some(ended) = connections.tasks.join_next().await {
-        connections.remove(ended);
+    while !connections.tasks.is_empty() {
+        tokio::select! {
+            biased;
+            _ = beats.tick() => connections.beat(&[]),
+            Some(ended) = connections.tasks.join_next() => connections.remove(ended),
+        }
         open.set(connections.tasks.len() as i64);
     }
 }
@@ -104,6 +119,7 @@ struct Connections<P> {
     acceptor: Arc<Acceptor>,
     limits: PortLimits,
     shutdown: CancellationToken,
+    heartbeat: Heartbeat,
     /// The tasks of served and of rejected connections.
     /// Each task returns the ID of its connection's account.
     tasks: JoinSet<u64>,
@@ -115,6 +131,30 @@ struct Connections<P> {
 impl<P: Protocol> Connections<P> {
     fn is_full(&self) -> bool {
         self.tasks.len() >= self.limits.connections_max
+    }
+
+    /// Records the heartbeat. After a long pause, closes every connection that may hold a request
+    /// from that time, including those that are not accepted yet.
+    fn beat(&mut self, listeners: &[Listener]) {
+        if self.heartbeat.beat() {
+            return;
+        }
+        // It starts first, so that it also notices another pause during the next steps.
+        let next = Heartbeat::start();
+        self.served.evict_all();
+        self.rejected.evict_all();
+        match listeners.iter().try_for_each(Listener::close_queued) {
+            Ok(()) => {
+                warn!(
+                    "closed all connections to the {} port, because this process was paused for more than {} s; \
+                     their clients may have retried their writes elsewhere",
+                    P::PORT.name(),
+                    WRITE_AGE_MAX.as_secs()
+                );
+                self.heartbeat = next;
+            }
+            Err(error) => warn!(%error, "cannot close the waiting connections after a pause; retrying"),
+        }
     }
 
     /// Serves a new connection. A full port evicts another connection for it, or else rejects it.
@@ -140,7 +180,8 @@ impl<P: Protocol> Connections<P> {
         }
 
         // Count the socket now, because its receive buffer fills even before its task runs.
-        let socket = Socket::new(stream, self.limits.write_timeout, account);
+        let mut socket = Socket::new(stream, self.limits.write_timeout, account);
+        socket.heartbeat = Some(self.heartbeat.clone());
         self.limits.budget.record_unmeasured(socket.account.socket_buffers().sizes().receive_bytes);
         self.spawn(socket, is_exempt, is_served);
     }
@@ -221,7 +262,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::connection::{Connection, Secured, dial};
+    use crate::connection::{Connection, Plain, Secured, dial};
     use crate::encrypted::Encrypted;
 
     async fn connect_tls(address: SocketAddr, host: &str, config: Arc<ClientConfig>) -> io::Result<Connection> {
@@ -254,6 +295,53 @@ mod tests {
     async fn echo(connection: &mut Connection, byte: u8) -> Option<u8> {
         connection.write_u8(byte).await.ok()?;
         connection.read_u8().await.ok()
+    }
+
+    /// Counts the requests that it executes, and echoes them. Each byte is a request.
+    #[derive(Clone, Default)]
+    struct Counting(Gauge);
+
+    impl Protocol for Counting {
+        const PORT: Port = Port::Client;
+
+        async fn serve(self, mut connection: Connection, _: CancellationToken) {
+            while let Ok(byte) = connection.read_u8().await {
+                self.0.inc();
+                connection.write_u8(byte).await.unwrap();
+            }
+        }
+
+        async fn reject(self, _: Connection, _: ConnectionRejection) {}
+    }
+
+    /// The test shares the server's thread, so the server is paused until the test awaits.
+    #[tokio::test]
+    async fn only_a_long_pause_discards_waiting_requests() {
+        for (seconds, is_served) in [(29, true), (31, false)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let (address, protocol) = (listener.local_addr().unwrap(), Counting::default());
+            let (limits, stop) = (PortLimits::default(), CancellationToken::new());
+            tokio::spawn(serve(vec![listener], Tls::default(), protocol.clone(), limits, Gauge::default(), stop));
+            let connect = async || Connection::dialed(Plain(dial(address, None).await.unwrap()));
+            let (mut accepted, mut idle) = (connect().await, connect().await);
+            assert_eq!([echo(&mut accepted, 1).await, echo(&mut idle, 1).await], [Some(1); 2]);
+
+            accepted.write_u8(2).await.unwrap();
+            let mut queued = std::net::TcpStream::connect(address).unwrap();
+            io::Write::write_all(&mut queued, &[3]).unwrap();
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            tokio::time::resume();
+
+            queued.set_nonblocking(true).unwrap();
+            assert_eq!(accepted.read_u8().await.is_ok(), is_served);
+            assert_eq!(TcpStream::from_std(queued).unwrap().read_u8().await.is_ok(), is_served);
+            if !is_served {
+                assert!(idle.read_u8().await.is_err(), "an idle client learns of it before its next request");
+            }
+            assert_eq!(echo(&mut connect().await, 4).await, Some(4));
+            assert_eq!(protocol.0.get(), if is_served { 5 } else { 3 });
+        }
     }
 
     #[tokio::test]

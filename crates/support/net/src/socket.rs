@@ -14,8 +14,10 @@ use raftkv_memory_budget::socket_buffers::reset;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 use tracing::debug;
+
+use super::pause::Heartbeat;
 
 /// Writes block while the kernel holds this many unsent bytes. Unlike the size of the send buffer,
 /// this does not limit the bytes in flight, so a link with high latency keeps its throughput.
@@ -36,6 +38,8 @@ pub struct Socket {
     pub write_timeout: Duration,
     /// Measures the peer's transfer rate.
     pub account: Account,
+    /// The heartbeat of the port that has accepted the socket. Reads fail once it has stopped.
+    pub heartbeat: Option<Heartbeat>,
     /// The timer of the write timeout. It exists only while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
     /// Written bytes that the budget does not know of yet. They may still occupy the send buffer.
@@ -48,7 +52,7 @@ impl Socket {
             debug!(%error, "cannot set a socket option");
         }
         account.socket_buffers().track(&stream);
-        Socket { stream, write_timeout, account, stalled: None, unreported_bytes: 0 }
+        Socket { stream, write_timeout, account, heartbeat: None, stalled: None, unreported_bytes: 0 }
     }
 
     fn record_write(&mut self, bytes: usize) {
@@ -93,10 +97,19 @@ impl Drop for Socket {
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        // The check follows the read, because a pause can begin between the two.
+        let now = Instant::now();
+        if self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.has_stopped(now)) {
+            buffer.set_filled(filled);
+            return Poll::Ready(Err(io::Error::other("the connection is from before a long pause of this process")));
+        }
+        ready!(read)?;
         let bytes = buffer.filled().len() - filled;
-        self.account.record_transfer(bytes);
-        self.account.count_received(bytes);
+        if bytes > 0 {
+            self.account.record_transfer(bytes);
+            self.account.count_received(bytes, now);
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -1,0 +1,45 @@
+//! Detects a long pause of the process, after which a port must not read its old connections.
+//!
+//! A member cannot tell how long a request has waited in a socket. For example, a container is
+//! paused, and a client sends a write, gives up, and retries it at another member. If the container
+//! resumed minutes later and read that request, it would apply the write a second time.
+//!
+//! So the accept loop records a [`Heartbeat`] several times per second, and each socket checks it
+//! after every read. After a pause, whichever task runs first finds the heartbeat too old. The
+//! accept loop then closes all connections, and starts a new heartbeat for the later ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raftkv_base::WRITE_AGE_MAX;
+use tokio::time::Instant;
+
+/// The interval of the heartbeat. A pause can seem longer than it was by up to this time.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The last time at which the accept loop of a port was running. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Heartbeat(Arc<Mutex<Instant>>);
+
+impl Heartbeat {
+    pub fn start() -> Self {
+        Heartbeat(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    /// Records that the process is running. Returns false if this heartbeat has stopped.
+    pub fn beat(&self) -> bool {
+        let now = Instant::now();
+        let is_alive = !self.has_stopped(now);
+        if is_alive {
+            *self.0.lock() = now;
+        }
+        is_alive
+    }
+
+    /// Returns whether the process was paused for longer than [`WRITE_AGE_MAX`]. A heartbeat that
+    /// has stopped never resumes.
+    pub fn has_stopped(&self, now: Instant) -> bool {
+        now.saturating_duration_since(*self.0.lock()) > WRITE_AGE_MAX
+    }
+}
