@@ -25,6 +25,7 @@ mod tests;
 mod timeout_scale;
 mod tls;
 
+pub use raftkv_memory_budget::Account;
 pub use raftkv_tls::{
     Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, TlsSources, explain, is_other_protocol,
 };

@@ -71,9 +71,8 @@ async fn stalled_stream_stops_the_other() {
         let (sender, progress) = (quiet_peer(1), StreamProgress::new(STREAM_SILENCE_MAX));
         let (mut slow_link, slow_body) = http_body_util::Channel::<Bytes>::new(1);
         let (mut fast_link, fast_body) = http_body_util::Channel::<Bytes>::new(1);
-        let read = async |kind, body| {
-            let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
-            stream::receive::read_frames(&reader, &sender, kind, &progress, body, connection).await
+        let read = async |kind, body: http_body_util::Channel<Bytes>| {
+            stream::receive::read_frames(&reader, &sender, kind, &progress, body.into_data_stream()).await
         };
         let encode = |encoder: &mut FrameEncoder, sequence, other_sequence| {
             let (mut bytes, packet) = (bytes::BytesMut::new(), append(1, 2, sequence, 100).into());
@@ -227,9 +226,8 @@ async fn read_alone(
     peer: &peer::Peer,
     body: impl hyper::body::Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 ) -> String {
-    let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
     let progress = StreamProgress::new(STREAM_SILENCE_MAX);
-    stream::receive::read_frames(reader, peer, Control, &progress, body, connection).await
+    stream::receive::read_frames(reader, peer, Control, &progress, body.into_data_stream()).await
 }
 
 fn quiet_peer(id: u64) -> Arc<peer::Peer> {
@@ -362,4 +360,41 @@ async fn stream_opens_for_any_range_with_version_8() {
         decoder.push(timeout(DEADLINE, response.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap());
         assert_eq!(decoder.next().unwrap().unwrap().packet.message, heartbeat(1, 2, boot));
     }
+}
+
+/// A proxy passes only the first part of a TLS record, as a slow link does for a while.
+#[tokio::test]
+async fn incomplete_tls_record_counts_as_progress() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, raftkv_tls::Secret::generate().unwrap().to_string()).unwrap();
+    let secret = Some(raftkv_net::SecretSource::File(file.path().into()));
+    let tls = Tls::load(raftkv_net::TlsSources { secret, ..Default::default() }).unwrap();
+    let ((one, one_url), (two, two_url), (proxy, proxy_url)) = (listen(), listen(), listen());
+    let start = |id, listener, url: &PeerUrl, peer| {
+        let settings = Settings { tls: tls.clone(), ..settings(id, 1, url, Arc::new(NoSnapshots)) };
+        Node::start_from(settings, listener, vec![peer])
+    };
+    let mut one = start(1, one, &one_url, member(2, &two_url));
+    let mut two = start(2, two, &two_url, member(1, &proxy_url));
+    tokio::spawn(async move {
+        loop {
+            let (mut client, _) = proxy.accept().await.unwrap();
+            let (from_server, mut to_server) = TcpStream::connect(one_url.authority()).await.unwrap().into_split();
+            tokio::spawn(async move {
+                let (mut from_client, mut to_client) = client.split();
+                let mut first_part = from_server.take(8000);
+                let upstream = tokio::io::copy(&mut from_client, &mut to_server);
+                drop(tokio::join!(upstream, tokio::io::copy(&mut first_part, &mut to_client)));
+            });
+        }
+    });
+    one.connected(2).await;
+    two.connected(1).await;
+
+    // A stream reports no progress in its first 50 ms.
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_millis(50)).await;
+    tokio::time::resume();
+    one.send(vec![append(1, 2, 7, 12_000)]);
+    two.event("a report", |event| matches!(event, PeerEvent::PartialMessage { peer: MemberId(1) }).then_some(())).await;
 }

@@ -109,7 +109,11 @@ impl Node {
         peers: Vec<Member>,
         snapshots: Arc<dyn SnapshotFiles>,
     ) -> Node {
-        let settings = settings(id, boot, url, snapshots);
+        Node::start_from(settings(id, boot, url, snapshots), listener, peers)
+    }
+
+    fn start_from(settings: Settings, listener: Listener, peers: Vec<Member>) -> Node {
+        let (id, url) = (settings.id.0, settings.urls[0].clone());
         let metrics = settings.metrics.clone();
         let (sender, mut receiver) = mpsc::channel(64);
         let (passed, events) = mpsc::unbounded_channel();
@@ -127,7 +131,7 @@ impl Node {
             }
         });
         let transport = Transport::start(settings, vec![listener], peers, sender, CancellationToken::new());
-        Node { id, url: url.clone(), transport, metrics, events, peer_checks, checked_peers, event_loop }
+        Node { id, url, transport, metrics, events, peer_checks, checked_peers, event_loop }
     }
 
     fn alone(id: u64) -> Node {

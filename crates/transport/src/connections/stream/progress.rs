@@ -6,7 +6,7 @@
 //!
 //! For example, the leader sends append 7 on the entry stream, and then heartbeat 8 on the control
 //! stream. The heartbeat's frame names 7 as the last message on the other stream. If 7 has arrived,
-//! or if the entry stream has delivered a byte in the last 100 ms, the node gets the heartbeat at
+//! or if the entry stream has received a byte in the last 100 ms, the node gets the heartbeat at
 //! once. Otherwise the heartbeat waits for the next byte.
 //!
 //! A frame names only an earlier one, so the two streams never wait for each other.

@@ -5,19 +5,21 @@
 
 use std::fmt::Display;
 use std::future::{self, Future};
+use std::mem;
 use std::pin::{Pin, pin};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::{Fuse, FutureExt, TryFutureExt, select};
+use futures_util::{Stream, StreamExt, stream};
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Incoming};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::{Method, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raftkv_cluster::MemberId;
-use raftkv_net::{Connection, Port};
+use raftkv_net::{Account, Connection, Port};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::progress::StreamProgress;
@@ -164,13 +166,38 @@ struct OpenStream {
     /// The reading task drives the connection itself. With a task for the connection, each message
     /// would wake two tasks.
     connection: Pin<Box<Fuse<HttpConnection>>>,
+    /// Tells when the socket last received bytes.
+    account: Account,
     /// The peer's leader, if it knows one.
     leader: Option<MemberId>,
+}
+
+impl OpenStream {
+    /// Drives the connection, and returns the chunks of the body.
+    ///
+    /// An empty chunk means that bytes have arrived which TLS cannot decrypt yet. A TLS record has
+    /// up to 16 KiB, so on a slow link the stream would otherwise seem stalled between two records.
+    fn into_chunks(mut self) -> impl Stream<Item = hyper::Result<Bytes>> + Unpin {
+        let mut chunks = self.body.into_data_stream();
+        let mut reported = self.account.received_at();
+        stream::poll_fn(move |context| {
+            let mut chunk = chunks.poll_next_unpin(context);
+            if chunk.is_pending() {
+                // The body reports the end of the connection, after the bytes that were read before.
+                drop(self.connection.as_mut().poll(context));
+                chunk = chunks.poll_next_unpin(context);
+            }
+            let received_at = self.account.received_at();
+            let has_received = mem::replace(&mut reported, received_at) != received_at;
+            if chunk.is_pending() && has_received { Poll::Ready(Some(Ok(Bytes::new()))) } else { chunk }
+        })
+    }
 }
 
 /// Requests one of the peer's streams on `connection`.
 async fn open(shared: &Shared, peer: &Peer, kind: StreamKind, connection: Connection) -> Result<OpenStream, Ended> {
     let not_opened = |error: &str| Ended::NotOpened(format!("cannot open the raft stream: {error}"));
+    let account = connection.account().clone();
     let (mut sender, connection) = handshake(connection).await.map_err(|error| not_opened(&error.to_string()))?;
     let mut connection = Box::pin(connection.fuse());
     let mut request = shared.identity.request(Method::GET, kind.path(), peer.id, Bytes::new());
@@ -185,7 +212,7 @@ async fn open(shared: &Shared, peer: &Peer, kind: StreamKind, connection: Connec
 
     let leader = check_stream_response(shared, peer, &response).await?;
     shared.address_hints.record_header(peer.id, response.headers());
-    Ok(OpenStream { body: response.into_body(), connection, leader })
+    Ok(OpenStream { body: response.into_body(), connection, account, leader })
 }
 
 /// Opens the control stream on `connection`, and then the entry stream on the same route.
@@ -243,9 +270,7 @@ async fn read(shared: &Shared, peer: &Peer, (control, entries): (OpenStream, Ope
 async fn read_both(shared: &Shared, peer: &Peer, control: OpenStream, entries: OpenStream) -> String {
     let silence_max = shared.tls.timeout_scale.apply(STREAM_SILENCE_MAX);
     let progress = &StreamProgress::new(silence_max);
-    let read = |kind, OpenStream { body, mut connection, .. }| async move {
-        read_frames(shared, peer, kind, progress, body, connection.as_mut()).await
-    };
+    let read = |kind, stream: OpenStream| read_frames(shared, peer, kind, progress, stream.into_chunks());
     let control = pin!(read(StreamKind::Control, control));
     let entries = pin!(read(StreamKind::Entries, entries));
     let (why, other) = select(control, entries).await.factor_first();
@@ -297,16 +322,14 @@ async fn check_stream_response<T>(
     }
 }
 
-/// Delivers all frames of an open stream, and drives its connection. Returns why it ended.
+/// Delivers all frames of an open stream. Returns why it ended.
 pub async fn read_frames(
     shared: &Shared,
     peer: &Peer,
     kind: StreamKind,
     progress: &StreamProgress,
-    body: impl Body<Data = Bytes, Error: Display> + Unpin,
-    mut connection: Pin<&mut Fuse<impl Future>>,
+    mut chunks: impl Stream<Item = Result<Bytes, impl Display>> + Unpin,
 ) -> String {
-    let mut chunks = body.into_data_stream();
     let mut decoder = FrameDecoder::default();
     let io_timeout = shared.io_timeout();
     let mut last_read = Instant::now();
@@ -317,8 +340,6 @@ pub async fn read_frames(
         let part = tokio::select! {
             biased;
             part = chunks.next() => part,
-            // The body still contains what the connection read before it ended.
-            _ = &mut connection => continue,
             () = &mut deadline => {
                 // Reads do not reset the timer, so it also fires on a busy stream.
                 if last_read.elapsed() >= io_timeout {
@@ -335,6 +356,7 @@ pub async fn read_frames(
             None => return format!("the peer closed the raft stream: {}", FrameError::Truncated),
         };
 
+        let is_partial_record = chunk.is_empty();
         peer.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);
         progress.record(kind, sequence);
@@ -359,7 +381,7 @@ pub async fn read_frames(
             }
         }
 
-        if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
+        if (is_partial_record || !decoder.is_empty()) && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
             shared.events.send(PeerEvent::PartialMessage { peer: peer.id }).await;
             last_event = Instant::now();
         }
