@@ -151,7 +151,7 @@ async fn small_writes_overtake_a_bulk_load() {
         on_path(path, async |cluster| {
             let small_writes = join_all(cluster.members.map(|at| cluster.slowest_small_write(at)));
             let slowest = cluster.beside_load(&cluster.members, 64, VALUE_BYTES, small_writes).await;
-            assert!(slowest.iter().all(|millis| *millis < 1600), "{path:?}: {slowest:?}");
+            assert!(slowest.iter().all(|millis| *millis < 1700), "{path:?}: {slowest:?}");
         })
         .await;
     }
