@@ -44,6 +44,8 @@ mod gray;
 mod lab;
 #[cfg(test)]
 mod latency;
+#[cfg(test)]
+mod long_faults;
 mod models;
 #[cfg(test)]
 mod overload;

@@ -15,9 +15,10 @@ use raftkv_store::testing::caller;
 use raftkv_store::{Block, Error, KeyRange, Op, Rejection};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::disk_stalls::{leader, open_lease, renew};
+use crate::disk_stalls::{leader, open_lease, renew, set_hung};
 use crate::latency::round_trips::{check_cluster_with, service};
 use crate::world::settings::Settings;
+use crate::world::shared_link::SharedLink;
 use crate::world::slow_link::SlowLink;
 use crate::world::{Millis, Shared, lock};
 
@@ -64,6 +65,25 @@ impl Cluster<'_> {
             world.host(id).sync_millis = path.fsync;
             world.host(id).disk_bytes_per_second = Some(path.disk);
         }
+    }
+
+    /// Lets the followers share the leader's link. The first one gets this percentage of it.
+    fn share_link(self, bytes_per_second: u64, percent: u64) {
+        let [leader, first, second] = self.members;
+        let mut world = lock(self.world);
+        let link = SharedLink::new(bytes_per_second, &[(first, percent), (second, 100 - percent)], world.now());
+        world.net.shared_outbound.insert(leader, link);
+    }
+
+    /// Sends writes at random times, whatever becomes of the earlier ones. Returns their errors.
+    async fn arrivals(self, members: &[u64], writes: usize, time: Duration, bytes: usize) -> Vec<Error> {
+        let write = async |at: u64, delay: Duration| {
+            sleep(delay).await;
+            self.put(at, bytes).await.err()
+        };
+        let mut rng = Rng::with_seed(1);
+        let writes = members.iter().cycle().take(writes).map(|at| write(*at, time.mul_f64(rng.f64())));
+        join_all(writes).await.into_iter().flatten().collect()
     }
 
     async fn put(self, at: u64, bytes: usize) -> Result<(), Error> {
@@ -137,7 +157,8 @@ async fn on_path_with(settings: Settings, path: Path, check: impl AsyncFnOnce(Cl
         let cluster = Cluster { world, members: [leader, leader % 3 + 1, (leader + 1) % 3 + 1] };
         cluster.set_path(path);
         cluster.put(leader, 10).await.unwrap();
-        sleep(Duration::from_secs(5)).await;
+        // A member believes a longer round trip only after it has lasted for 10 s.
+        sleep(Duration::from_secs(if path.round_trip > FAST.round_trip { 12 } else { 5 })).await;
         check(cluster).await;
         Vec::new()
     };
@@ -313,9 +334,9 @@ async fn large_deletion_ends_before_its_key_expires() {
     let settings = Settings { request_timeout: Duration::from_secs(600), ..Settings::default() };
     on_path_with(settings, Path { link: 75_000, ..FAST }, async |cluster| {
         let deletions = join_all((0..20).map(|_| cluster.delete(cluster.members[0], 300_000)));
-        let outcomes = timeout(Duration::from_secs(30), deletions).await.unwrap();
+        let outcomes = timeout(Duration::from_secs(35), deletions).await.unwrap();
         let rejected = outcomes.iter().filter(|outcome| **outcome == Err(BUSY)).count();
-        assert_eq!(rejected, 16, "four start within 15 s: {outcomes:?}");
+        assert_eq!(rejected, 12, "eight start within 30 s: {outcomes:?}");
         assert_eq!(cluster.delete(cluster.members[0], 300_000).await, Ok(()));
     })
     .await;
@@ -360,6 +381,119 @@ async fn flood_at_the_leader_leaves_followers_a_share() {
     .await;
 }
 
+/// The load is a small part of the capacity, but fills the window during the stall.
+#[tokio::test(start_paused = true)]
+async fn short_stall_rejects_no_write() {
+    for (stalled, writes, bytes) in [(0..3, 450, 5000), (0..3, 50, VALUE_BYTES), (1..2, 450, 5000)] {
+        on_path(FAST, async |cluster| {
+            let stall = async {
+                for (millis, is_hung) in [(1570, true), (2800, false)] {
+                    sleep(Duration::from_millis(millis)).await;
+                    cluster.members[stalled.clone()].iter().for_each(|id| set_hung(cluster.world, *id, is_hung));
+                }
+            };
+            let (errors, ()) =
+                join(cluster.arrivals(&cluster.members, writes, Duration::from_secs(5), bytes), stall).await;
+            assert_eq!(errors, [], "members {stalled:?}, {bytes} bytes");
+        })
+        .await;
+    }
+}
+
+/// Retransmissions lengthen single round trips, which must not pass for a distant, wide link.
+#[tokio::test(start_paused = true)]
+async fn retransmissions_do_not_open_the_window() {
+    on_path(Path { link: 300_000, round_trip: 2, ..FAST }, async |cluster| {
+        let leader = cluster.members[0];
+        let hiccups = async {
+            for millis in (300..700).step_by(50) {
+                sleep(Duration::from_millis(2170)).await;
+                let mut world = lock(cluster.world);
+                let until = world.now() + millis;
+                world.net.delayed_until.insert(leader, until);
+            }
+        };
+        let deletions = async {
+            loop {
+                let deleted = timeout(Duration::from_millis(1800), cluster.delete(leader, 1)).await;
+                assert_eq!(deleted, Ok(Ok(())), "the log holds half a second, and a hiccup adds its own length");
+            }
+        };
+        let story = async {
+            tokio::select! {
+                biased;
+                () = hiccups => {}
+                () = deletions => {}
+            }
+        };
+        cluster.beside_load(cluster.leader(), 256, 10_000, story).await;
+    })
+    .await;
+}
+
+/// An import at the leader fills its link, of which one follower gets only 40 %.
+#[tokio::test(start_paused = true)]
+async fn small_writes_succeed_at_a_crowded_out_follower() {
+    on_path(FAST, async |cluster| {
+        cluster.share_link(250_000, 40);
+        let small_writes = cluster.arrivals(&cluster.members, 90, Duration::from_secs(30), 10);
+        assert_eq!(cluster.beside_load(cluster.leader(), 64, 20_000, small_writes).await, []);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_follower_catches_up_on_a_full_link() {
+    on_path(FAST, async |cluster| {
+        cluster.share_link(250_000, 50);
+        let follower = cluster.members[1];
+        let restart = async {
+            lock(cluster.world).kill(follower);
+            sleep(Duration::from_secs(3)).await;
+            lock(cluster.world).start(follower);
+            sleep(Duration::from_secs(25)).await;
+            cluster.slowest_small_write(follower).await
+        };
+        let slowest = cluster.beside_load(cluster.leader(), 64, 20_000, restart).await;
+        assert!(slowest < 2500, "{slowest}");
+    })
+    .await;
+}
+
+/// The follower's own link carries a fifth of the load, so it falls further and further behind.
+#[tokio::test(start_paused = true)]
+async fn follower_far_behind_rejects_writes() {
+    on_path(FAST, async |cluster| {
+        let slow = cluster.members[1];
+        lock(cluster.world).net.slow.insert(slow, SlowLink::unbounded(20_000));
+        let load = cluster.arrivals(cluster.leader(), 150, Duration::from_secs(15), 10_000);
+        let late_write = async {
+            sleep(Duration::from_secs(6)).await;
+            cluster.put(slow, 10).await
+        };
+        assert_eq!(join(load, late_write).await, (Vec::new(), Err(Error::NotApplied(Rejection::Behind))));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn patient_leader_admits_a_follower_in_a_hurry() {
+    let settings = Settings { request_timeout: Duration::from_secs(30), ..Settings::default() };
+    on_path_with(settings, NARROW_LINK, async |cluster| {
+        let follower = cluster.members[1];
+        lock(cluster.world).kill(follower);
+        lock(cluster.world).host(follower).settings.request_timeout = Duration::from_secs(5);
+        lock(cluster.world).start(follower);
+        sleep(Duration::from_secs(2)).await;
+        let writes = async {
+            sleep(Duration::from_secs(2)).await;
+            cluster.burst(&[follower], 3, VALUE_BYTES).await
+        };
+        assert_eq!(cluster.beside_load(cluster.leader(), 20, VALUE_BYTES, writes).await, 0);
+    })
+    .await;
+}
+
 /// The outcomes of 25 s at twice the capacity.
 #[derive(Debug, Default)]
 struct Overload {
@@ -384,7 +518,7 @@ async fn overload(cluster: Cluster<'_>, bytes_per_second: u64, bytes: usize) -> 
         match cluster.put(at, bytes).await {
             Ok(()) => result.borrow_mut().goodput_percent += 100 * u64::from((warm_up..end).contains(&began.elapsed())),
             Err(Error::Unknown) => result.borrow_mut().unknown += 1,
-            Err(error) => assert_eq!(error, BUSY),
+            Err(error) => assert!(matches!(error, BUSY | Error::NotApplied(Rejection::Behind)), "{error:?}"),
         }
     };
     let members = cluster.members.into_iter().cycle().take(2 * fitting(end) as usize);
@@ -428,6 +562,26 @@ async fn check_overload(path: Path, bytes: usize) -> bool {
 #[tokio::test(start_paused = true)]
 async fn overload_of_small_writes_works_at_capacity() {
     assert!(check_overload(Path { link: 20_000, ..FAST }, 1000).await);
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "a long run, for scripts/check"]
+async fn long_overload_of_a_shared_link_works_at_capacity() {
+    let mut failures = Vec::new();
+    for (link, bytes) in [(1_250_000, 50_000), (250_000, 10_000), (60_000, 1000)] {
+        for percent in [50, 45, 40, 35] {
+            on_path(Path { round_trip: 2, ..FAST }, async |cluster| {
+                cluster.share_link(link, percent);
+                let result = overload(cluster, link / 2, bytes).await;
+                println!("{link} bytes per second, {percent} % for one follower, {bytes} bytes: {result:?}");
+                if result.goodput_percent < 80 || 100 * result.unknown > result.writes {
+                    failures.push((link, percent));
+                }
+            })
+            .await;
+        }
+    }
+    assert_eq!(failures, []);
 }
 
 #[tokio::test(start_paused = true)]

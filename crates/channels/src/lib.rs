@@ -34,6 +34,7 @@ use raftkv_cluster::health::HealthReports;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
 use raftkv_cluster::{ClusterId, LogPosition, Member, MemberId};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 pub use self::change::{
     ChangeFailure, ChangeReply, ClusterChange, Conflict, JoinRequest, JoinerDirectory, LeaderPriority,
@@ -101,8 +102,9 @@ pub enum Space {
 /// A client's request to the node.
 #[derive(Debug)]
 pub enum Request<A> {
-    /// Replicates `command`. Completes when this node has applied it, or when it fails.
-    Write { command: Bytes, reply: WriteReply<A> },
+    /// Replicates `command`. Completes when this node has applied it, or when it fails. The
+    /// write's age counts from `received_at`.
+    Write { command: Bytes, received_at: Instant, reply: WriteReply<A> },
     /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },

@@ -21,7 +21,7 @@ use raftkv_cluster::status::{NodeStatus, Verification};
 use raftkv_cluster::{ClusterId, Member, MemberId, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 use crate::apply::View;
@@ -82,7 +82,8 @@ impl<S: StateMachine> Handle<S> {
     /// [`Typed`](crate::Typed) state, call [`Handle::propose`] instead.
     ///
     /// Concurrent commands are applied in any order. If the caller drops the future, the command
-    /// may still be applied, even after later ones.
+    /// may still be applied, even after later ones. A command that has reached no log after 30 s is
+    /// rejected, whatever the request timeout is.
     ///
     /// # Errors
     ///
@@ -90,11 +91,18 @@ impl<S: StateMachine> Handle<S> {
     /// may still be applied, so retry it only if it is idempotent.
     /// A command above [`COMMAND_BYTES_MAX`] gets [`Rejection::TooLarge`].
     pub async fn write(&self, command: Bytes) -> Result<Applied<S::Output>, Failure> {
+        self.write_received_at(command, Instant::now()).await
+    }
+
+    /// Like [`Handle::write`], for a command that has already waited since `received_at`.
+    #[doc(hidden)]
+    pub async fn write_received_at(&self, command: Bytes, received_at: Instant) -> Result<Applied<S::Output>, Failure> {
         if command.len() > COMMAND_BYTES_MAX {
             return Err(Failure::Rejected(Rejection::TooLarge));
         }
         let (reply, response) = oneshot::channel();
-        let _in_flight = self.send_batched(Request::Write { command, reply }).map_err(Failure::Rejected)?;
+        let request = Request::Write { command, received_at, reply };
+        let _in_flight = self.send_batched(request).map_err(Failure::Rejected)?;
         // If the member stops first, the write may already be in a log.
         response.await.unwrap_or(Err(Failure::Unknown))
     }

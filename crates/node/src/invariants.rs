@@ -20,7 +20,7 @@ impl<A> Node<A> {
         self.core.check_invariants();
         self.disk.wal.check_invariants();
         self.service.commits.check_invariants(&self.core);
-        self.requests.proposals.pending.check_invariants(self.now);
+        self.requests.proposals.check_invariants(self.now);
         self.changes.check_invariants(&self.core, self.now);
         self.snapshotter.check_invariants(&self.core, self.service.commits.published());
         self.integrity.check_invariants();

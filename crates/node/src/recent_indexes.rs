@@ -32,6 +32,11 @@ impl RecentIndexes {
         self.samples.front().copied().unwrap_or(0)
     }
 
+    /// Returns for how many of the last ticks the samples have been above `index`.
+    pub fn ticks_above(&self, index: u64) -> u64 {
+        self.samples.iter().rev().take_while(|sample| **sample > index).count() as u64
+    }
+
     pub fn clear(&mut self) {
         self.samples.clear();
     }

@@ -5,15 +5,12 @@ use raftkv_channels::{ProposeReceiver, Rejection, Request};
 use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
 
+use crate::core::Core;
 use crate::leader_requests::LeaderRequests;
 use crate::reads::Reads;
 use crate::timer::Tick;
 use crate::writes::backlog::UncommittedBacklog;
 use crate::writes::proposals::Proposals;
-
-/// How long a timed-out write is reported, in request timeouts. A later successful write ends that
-/// early.
-const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
 
 /// The propose channel, and the requests of each kind that have no outcome yet.
 pub struct Requests<A> {
@@ -33,7 +30,7 @@ impl<A> Requests<A> {
         tokio::select! {
             biased;
             () = self.leader_requests.forward_response(own_id) => None,
-            () = self.proposals.group_commit.due() => None,
+            () = self.proposals.own.group_commit.due() => None,
             () = self.reads.due() => None,
             Some(request) = self.channel.recv() => Some(request),
         }
@@ -68,22 +65,12 @@ impl<A> Requests<A> {
 
     /// Fails the requests that have reached their deadline. `why` is the reason for the writes that
     /// were never proposed.
-    pub fn expire(&mut self, now: Tick, why: Rejection, metrics: &Metrics) {
+    pub fn expire(&mut self, core: &Core, now: Tick, why: Rejection, metrics: &Metrics) {
         self.leader_requests.tick(now);
-        self.proposals.expire(now, why);
+        self.proposals.expire(core, now, why);
         let reads = self.reads.expire(now);
         if reads > 0 {
             metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason: "read" }).inc_by(reads);
         }
-    }
-
-    /// Whether a write was rejected as busy within the last request timeout.
-    pub fn sheds_writes(&self, now: Tick) -> bool {
-        self.proposals.shed_at.is_some_and(|tick| now - tick <= self.timeout_ticks)
-    }
-
-    /// Whether a write has timed out recently, and none has succeeded since.
-    pub fn are_writes_timing_out(&self, now: Tick) -> bool {
-        self.proposals.timed_out_at.is_some_and(|tick| now - tick <= FAILURE_WINDOW_TIMEOUTS * self.timeout_ticks)
     }
 }

@@ -30,7 +30,8 @@ use crate::service::Service;
 use crate::snapshots::Snapshotter;
 use crate::timer::Tick;
 use crate::writes::backlog::UncommittedBacklog;
-use crate::writes::proposals::{Proposals, WriteLimits};
+use crate::writes::own_writes::WriteLimits;
+use crate::writes::proposals::Proposals;
 use crate::{Node, NodeIo, Replay, Settings, Stopped};
 
 impl<A: Send + 'static> Node<A> {

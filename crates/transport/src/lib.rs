@@ -76,6 +76,7 @@ pub use self::protocol::versioned_report::VersionedReport;
 pub use self::requests::startup_port::{StartupPort, record_inbound_peer};
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
 pub use self::state::inbound_peers::InboundPeers;
+pub use self::state::outbox::deduct_wait;
 use self::state::shared::Shared;
 use self::supervisor::PeerSupervisor;
 

@@ -259,6 +259,11 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         // It must outlast the wait before a transfer to a higher-priority voter.
         Fault::Link(_) => world.rng.u64(500..20_000),
         Fault::Replace => world.rng.u64(3000..15_000),
+        // One in ten outlasts the result that the store keeps for an idempotency key.
+        Fault::Freeze | Fault::Partition => match world.rng.u64(100..10_000) {
+            millis if millis.is_multiple_of(10) => millis + 60_000,
+            millis => millis,
+        },
         _ => world.rng.u64(100..10_000),
     };
     world.note(format_args!("fault {fault:?}: host {id}, {duration} ms"));
@@ -271,7 +276,7 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         }
         Fault::Freeze => {
             world.freeze(id);
-            world.after(duration, move |world| world.thaw(id));
+            world.during_faults(duration, move |world| world.thaw(id));
         }
         Fault::FreezeAll => {
             world.freeze_all();
@@ -398,7 +403,7 @@ fn cut_power_soon(world: &mut World, id: u64) {
 
 pub fn cut(world: &mut World, links: Vec<Link>, duration: Millis) {
     world.net.cut.extend(links.iter().copied());
-    world.after(duration, move |world| world.net.cut.retain(|link| !links.contains(link)));
+    world.during_faults(duration, move |world| world.net.cut.retain(|link| !links.contains(link)));
 }
 
 fn break_link(world: &mut World, id: u64, hosts: &[u64], fault: LinkFault, duration: Millis) {

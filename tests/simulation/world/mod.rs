@@ -29,6 +29,7 @@ pub mod observer;
 pub mod panics;
 pub mod process;
 pub mod settings;
+pub mod shared_link;
 pub mod slow_link;
 
 use std::collections::{BTreeMap, BTreeSet};

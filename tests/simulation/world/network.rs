@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use protobuf::Message as _;
@@ -21,7 +22,7 @@ use raftkv_log::status::PeerStatus;
 use raftkv_transport::frame::PeerFrame;
 use raftkv_transport::{
     ForwardError, ForwardFuture, FrameDecoder, FrameEncoder, OutgoingSnapshot, Packet, PeerEvent, PeerRejection, Peers,
-    STREAM_SILENCE_MAX, StreamKind, find_duplicate, possible_urls,
+    STREAM_SILENCE_MAX, StreamKind, deduct_wait, find_duplicate, possible_urls,
 };
 use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
@@ -29,7 +30,8 @@ use tokio::sync::oneshot;
 
 use crate::startup;
 use crate::world::observer::Observation;
-use crate::world::slow_link::SlowLink;
+use crate::world::shared_link::{Position, SharedLink};
+use crate::world::slow_link::{ROUTER_QUEUE_MILLIS, SlowLink};
 use crate::world::{Millis, Shared, World, lock};
 
 /// Size of the deduplication window for reordered frames.
@@ -42,6 +44,8 @@ pub const FORWARD_TIMEOUT_MILLIS: Millis = 5000;
 const QUEUE_RETRY_MILLIS: Millis = 1;
 /// A connection without progress is closed after this time.
 const STALLED_MILLIS: Millis = 5000;
+/// The interval at which a control stream measures its round trip.
+const TIMING_MILLIS: Millis = 1000;
 /// Heartbeats, votes and appends of one small write are below this size.
 const LARGE_BYTES: usize = 200;
 
@@ -100,6 +104,16 @@ struct Queued {
     kind: StreamKind,
 }
 
+/// The timing frame that a process has last sent to a peer.
+#[derive(Default)]
+struct Timing {
+    echoed_at: Millis,
+    round_trip: Millis,
+    next_at: Millis,
+    /// The last round trip whose echo has arrived.
+    measured: Option<Millis>,
+}
+
 /// A stream that is stuck behind a lost message.
 #[derive(Debug, Clone, Copy)]
 struct Stall {
@@ -123,6 +137,10 @@ pub struct Network {
     pub slow: BTreeMap<u64, SlowLink>,
     /// Hosts with limited outbound bandwidth.
     pub slow_outbound: BTreeMap<u64, SlowLink>,
+    /// Hosts whose outbound bandwidth their peers share unevenly.
+    pub shared_outbound: BTreeMap<u64, SharedLink>,
+    /// Hosts that receive nothing until this time, when TCP's retransmissions arrive.
+    pub delayed_until: BTreeMap<u64, Millis>,
     /// Open streams.
     streams: BTreeMap<Link, Generations>,
     /// The streams that are stuck behind a lost message, until the transport closes them.
@@ -151,6 +169,8 @@ impl Default for Network {
             faulty: BTreeMap::new(),
             slow: BTreeMap::new(),
             slow_outbound: BTreeMap::new(),
+            shared_outbound: BTreeMap::new(),
+            delayed_until: BTreeMap::new(),
             streams: BTreeMap::new(),
             stalled: BTreeMap::new(),
             advanced_at: BTreeMap::new(),
@@ -198,6 +218,37 @@ impl Network {
         self.slow.contains_key(&host) || self.slow_outbound.contains_key(&host)
     }
 
+    fn slow_links(&self, link: Link) -> impl Iterator<Item = &SlowLink> {
+        self.slow_outbound.get(&link.from).into_iter().chain(self.slow.get(&link.to))
+    }
+
+    /// Returns how long a message waits in the router's queue of a shared link.
+    fn shared_router_millis(&mut self, from: u64, now: Millis) -> Millis {
+        self.shared_outbound.get_mut(&from).map_or(0, |link| link.backlog_millis(now).min(ROUTER_QUEUE_MILLIS))
+    }
+
+    /// Returns when a message arrives at a host, if it would arrive at `time` without retransmissions.
+    fn arrival(&self, host: u64, time: Millis) -> Millis {
+        self.delayed_until.get(&host).map_or(time, |until| time.max(*until))
+    }
+
+    /// Returns the round trip that a control stream measures now, with the queues on its way.
+    fn round_trip(&mut self, one: u64, other: u64, now: Millis) -> Millis {
+        let mut time = now;
+        for link in [Link { from: one, to: other }, Link { from: other, to: one }] {
+            time += self.latency + self.shared_router_millis(link.from, now);
+            time += self.slow_links(link).map(|link| link.router_millis(now)).sum::<Millis>();
+            time = self.arrival(link.to, time);
+        }
+        time - now
+    }
+
+    /// Returns the bytes that wait in the outbox of a link.
+    fn outbox_bytes(&mut self, link: Link, now: Millis) -> u64 {
+        let shared = self.shared_outbound.get_mut(&link.from).map_or(0, |shared| shared.backlog_bytes(link.to, now));
+        shared + self.slow_links(link).map(|link| link.outbox_millis(now) * link.bytes_per_second / 1000).sum::<u64>()
+    }
+
     /// Blocks both directions between a host and each of the others.
     pub fn separate(&mut self, host: u64, others: &[u64]) {
         for other in others {
@@ -234,6 +285,7 @@ pub struct PeerTable {
     codecs: BTreeMap<(u64, StreamKind), (FrameEncoder, FrameDecoder)>,
     /// The number of frames sent to each peer.
     sent: BTreeMap<u64, u64>,
+    timings: BTreeMap<u64, Timing>,
     /// The outboxes of all peers.
     outbox: Vec<Queued>,
     /// Events that do not fit into the queue of the node yet, and when they arrived.
@@ -360,34 +412,13 @@ impl Peers for SimulatedPeers {
     }
 
     fn status(&self) -> Vec<PeerStatus> {
-        let mut peers = BTreeMap::new();
-        let mut connected = BTreeSet::new();
-        let mut round_trip_millis = 0;
+        let mut statuses = Vec::new();
         self.with(|world| {
-            round_trip_millis = 2 * world.net.latency;
-            peers.clone_from(&world.peer_table(self.id).peers);
-            let sends =
-                |peer: &u64| world.connected(self.id, *peer).is_some_and(|peer| world.has_stream(peer.host, self.id));
-            connected.extend(peers.keys().copied().filter(sends));
+            for (peer, urls) in world.peer_table(self.id).peers.clone() {
+                statuses.push(world.peer_status(self.id, peer, urls));
+            }
         });
-        let status = |(id, urls)| PeerStatus {
-            id: MemberId(id),
-            urls,
-            stream_in: connected.contains(&id),
-            stream_out: false,
-            round_trip_count: 0,
-            round_trip_seconds: Some(round_trip_millis as f64 / 1000.0),
-            clock_drift_seconds: None,
-            queued_messages: 0,
-            queued_bytes: 0,
-            snapshot: None,
-            last_error: None,
-            is_rejected: false,
-            is_starting: false,
-            is_reversed: false,
-            secrets: Vec::new(),
-        };
-        peers.into_iter().map(status).collect()
+        statuses
     }
 
     fn system_clocks(&self) -> Vec<u64> {
@@ -413,6 +444,38 @@ fn no_response() -> ForwardError {
 impl World {
     fn peer_table(&mut self, id: u64) -> &mut PeerTable {
         &mut self.process_mut(id).peer_table
+    }
+
+    fn peer_status(&mut self, id: u64, peer: u64, urls: Vec<PeerUrl>) -> PeerStatus {
+        let now = self.now();
+        let other = self.connected(id, peer).map(|other| other.host);
+        let round_trip = other.map(|other| self.net.round_trip(id, other, now));
+        let timing = self.peer_table(id).timings.entry(peer).or_default();
+        if timing.next_at > 0 && timing.echoed_at <= now {
+            timing.measured = Some(timing.round_trip);
+        }
+        if let Some(round_trip) = round_trip.filter(|_| timing.next_at <= now) {
+            let next_at = now + round_trip.max(TIMING_MILLIS);
+            *timing = Timing { echoed_at: now + round_trip, round_trip, next_at, ..*timing };
+        }
+        let round_trip_seconds = timing.measured.map(|millis| millis as f64 / 1000.0);
+        PeerStatus {
+            id: MemberId(peer),
+            urls,
+            stream_in: other.is_some_and(|other| self.has_stream(other, id)),
+            stream_out: false,
+            round_trip_count: 0,
+            round_trip_seconds,
+            clock_drift_seconds: None,
+            queued_messages: 0,
+            queued_bytes: other.map_or(0, |to| self.net.outbox_bytes(Link { from: id, to }, now) as usize),
+            snapshot: None,
+            last_error: None,
+            is_rejected: false,
+            is_starting: false,
+            is_reversed: false,
+            secrets: Vec::new(),
+        }
     }
 
     /// Drops the selected messages of a host, unless they have left its outboxes.
@@ -569,7 +632,12 @@ impl World {
         }
     }
 
-    fn transmit(&mut self, from: u64, generation: u64, packet: Packet) {
+    fn transmit(&mut self, from: u64, generation: u64, mut packet: Packet) {
+        let (link, now) = (Link { from, to: packet.message.to }, self.now());
+        let waited = || Duration::from_millis(self.net.slow_links(link).map(|link| link.outbox_millis(now)).sum());
+        if !deduct_wait(&mut packet.message, waited) {
+            return;
+        }
         let message = &packet.message;
         self.show_to_oracle(from, message);
         self.messages += 1;
@@ -585,7 +653,6 @@ impl World {
             return self.trace(message, true);
         }
         let lost = self.is_lost(from, to, size_bytes) || self.message_rules.loses_kind(message);
-        let now = self.now();
         let slow_links = self.net.slow_outbound.get_mut(&from).into_iter().chain(self.net.slow.get_mut(&to));
         let sends: Option<Millis> = slow_links.map(|link| link.queue(message, now)).sum();
         self.trace(message, lost || receiver.is_none() || sends.is_none());
@@ -607,8 +674,42 @@ impl World {
         let duplicates = self.net.duplicates;
         let twice = self.chance(duplicates);
         for copy in if twice { vec![packet.clone(), packet] } else { vec![packet] } {
-            let delay = sends + self.delay();
-            self.after(delay, move |world| world.deliver(sender, boot, receiver, frame, copy));
+            let deliver = move |world: &mut World| world.deliver(sender, boot, receiver, frame, copy);
+            match self.net.shared_outbound.get_mut(&from) {
+                Some(shared) if kind == StreamKind::Entries => {
+                    let position = shared.queue(to, size_bytes as u64, now);
+                    self.pass_shared_link(frame.link, position, sends, deliver);
+                }
+                _ => {
+                    let queued = sends + self.net.shared_router_millis(from, now);
+                    self.propagate(to, queued, deliver);
+                }
+            }
+        }
+    }
+
+    /// Lets a message travel to a host after it has waited for `queued` milliseconds.
+    fn propagate(&mut self, to: u64, queued: Millis, deliver: impl FnOnce(&mut World) + Send + 'static) {
+        let (now, delay) = (self.now(), queued + self.delay());
+        self.after(self.net.arrival(to, now + delay) - now, deliver);
+    }
+
+    /// Waits until a message has passed its sender's shared link, and lets it travel on.
+    fn pass_shared_link(
+        &mut self,
+        link: Link,
+        position: Position,
+        queued: Millis,
+        deliver: impl FnOnce(&mut World) + Send + 'static,
+    ) {
+        let now = self.now();
+        let shared = self.net.shared_outbound.get_mut(&link.from).expect("a link stays shared");
+        match shared.take(link.to, position, now) {
+            Ok(()) => {
+                let queued = queued + self.net.shared_router_millis(link.from, now);
+                self.propagate(link.to, queued, deliver);
+            }
+            Err(wait) => self.after(wait, move |world| world.pass_shared_link(link, position, queued, deliver)),
         }
     }
 
@@ -954,8 +1055,7 @@ impl World {
 
     /// Calls `then` once this many bytes have passed a link. That takes time only while it is slow.
     fn after_transfer(&mut self, link: Link, size_bytes: u64, then: impl FnOnce(&mut World) + Send + 'static) {
-        let slow_links = self.net.slow_outbound.get(&link.from).into_iter().chain(self.net.slow.get(&link.to));
-        match slow_links.map(|link| link.bytes_per_second).min() {
+        match self.net.slow_links(link).map(|link| link.bytes_per_second).min() {
             Some(per_second) if size_bytes > per_second => {
                 self.after(1000, move |world| world.after_transfer(link, size_bytes - per_second, then));
             }

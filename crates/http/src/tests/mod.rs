@@ -219,7 +219,7 @@ impl Node {
             {
                 channel::respond(reply, Err(rejection));
             }
-            (Request::Write { command, reply }, _) => {
+            (Request::Write { command, reply, .. }, _) => {
                 self.index += 1;
                 let request = RequestId { node: MemberId(1), boot: 1, counter: self.index };
                 let (index, payload, replies) = (self.index, Payload::one(request, command), vec![Some(reply)]);

@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! 0  writes           an entry for each write: `context` is its request ID, `data` its command;
-//!                     `commit` is the time until the first one times out, in milliseconds
+//!                     `commit` is the timeout and `reject_hint` the reserve, in milliseconds
 //! 0  response         no entries; `context` is JSON: `[request ID, rejection]` for each rejection;
 //!                     `commit` is the `Admission`
 //! 1  leader request   `context` is the body
@@ -19,6 +19,8 @@
 //! 4  receipt          `index` is the last one received; `commit` is the disk's fixed latency in
 //!                     milliseconds, and `reject_hint` its bandwidth in bytes per second
 //! ```
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -37,7 +39,10 @@ const RECEIPT: u64 = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Forward {
     /// Asks the leader to append these writes. There is at least one.
-    Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout_millis: u64 },
+    ///
+    /// The leader appends none of them later than `timeout` after their arrival. If they wait for
+    /// its window, it rejects them once only `reserve` is left. Version 0.6 sends no reserve.
+    Writes { batch: u64, writes: Vec<(RequestId, Bytes)>, timeout: Duration, reserve: Duration },
     /// Lists the rejected writes of a batch. The leader has appended the others.
     Response { batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission },
     /// Asks the leader's service.
@@ -78,12 +83,13 @@ impl Forward {
     pub fn into_message(self, from: MemberId, to: MemberId) -> Message {
         let message = Message { msg_type: MessageType::MsgPropose, from: from.0, to: to.0, ..Message::default() };
         match self {
-            Forward::Writes { batch, writes, timeout_millis } => {
+            Forward::Writes { batch, writes, timeout, reserve } => {
                 let entries = writes.into_iter().map(|(request, command)| {
                     let context = Bytes::copy_from_slice(&request.to_bytes());
                     Entry { context, data: command, ..Entry::default() }
                 });
-                Message { index: batch, entries: entries.collect(), commit: timeout_millis, ..message }
+                let [commit, reject_hint] = [timeout, reserve].map(|time| time.as_millis() as u64);
+                Message { index: batch, entries: entries.collect(), commit, reject_hint, ..message }
             }
             Forward::Response { batch, rejected, admission } => {
                 Message { index: batch, context: to_json(&rejected), commit: admission as u64, ..message }
@@ -141,7 +147,8 @@ impl Forward {
         for entry in &message.entries {
             writes.push((RequestId::from_bytes(&entry.context)?, Bytes::copy_from_slice(&entry.data)));
         }
-        Some(Forward::Writes { batch, writes, timeout_millis: message.commit })
+        let [timeout, reserve] = [message.commit, message.reject_hint].map(Duration::from_millis);
+        Some(Forward::Writes { batch, writes, timeout, reserve })
     }
 }
 
@@ -154,7 +161,8 @@ mod tests {
     /// Any change of these fields needs a new version of the peer protocol.
     #[test]
     fn writes_have_the_documented_format() {
-        let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into())], timeout_millis: 900 };
+        let [timeout, reserve] = [900, 400].map(Duration::from_millis);
+        let writes = Forward::Writes { batch: 7, writes: vec![(REQUEST, "a".into())], timeout, reserve };
         let context = [1, 2, 3].map(u64::to_le_bytes).concat().into();
         let entries = vec![Entry { context, data: "a".into(), ..Entry::default() }].into();
         let message = Message {
@@ -163,6 +171,7 @@ mod tests {
             to: 2,
             index: 7,
             commit: 900,
+            reject_hint: 400,
             entries,
             ..Message::default()
         };
@@ -226,7 +235,8 @@ mod tests {
         let writes = Forward::Writes {
             batch: 7,
             writes: vec![(REQUEST, "a".into()), (REQUEST, Bytes::new())],
-            timeout_millis: 0,
+            timeout: Duration::ZERO,
+            reserve: Duration::ZERO,
         };
         let mut message = writes.clone().into_message(MemberId(1), MemberId(2));
         assert_eq!(Forward::read(&message), Some(writes));

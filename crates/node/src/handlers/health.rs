@@ -47,9 +47,9 @@ impl<A: Send + 'static> Node<A> {
             },
             writes_fail: self.integrity.has_diverged()
                 || self.service.hung.hangs()
-                || self.requests.are_writes_timing_out(self.now)
+                || self.requests.proposals.are_writes_timing_out(self.now)
                 || self.requests.backlog.is_overdue(&self.core),
-            sheds_writes: self.requests.sheds_writes(self.now),
+            sheds_writes: self.requests.proposals.sheds_writes(self.now),
             lags: self.network.lags(&self.core, &self.members, self.now),
             connection_errors: self.network.connection_errors(),
             reverse_peers: self
@@ -73,7 +73,7 @@ impl<A: Send + 'static> Node<A> {
         if self.requests.backlog.is_overdue(&self.core) {
             let waiting_bytes = self.core.log_memory_bytes_after(self.core.commit_index());
             symptoms.push(Symptom::CommitsOverdue { waiting_bytes });
-        } else if self.requests.are_writes_timing_out(self.now) && self.election.leader().is_some() {
+        } else if self.requests.proposals.are_writes_timing_out(self.now) && self.election.leader().is_some() {
             // Without a leader, the verdict has a better explanation.
             symptoms.push(Symptom::WriteTimedOut);
         }

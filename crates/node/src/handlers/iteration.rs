@@ -20,7 +20,7 @@ use crate::core::memory_log::entry_writes;
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::timer::duration;
-use crate::writes::proposals::Log;
+use crate::writes::leader::Log;
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {

@@ -27,6 +27,7 @@ use crate::integrity::Loss;
 use crate::network::admit::{AdmitError, admit};
 use crate::network::handshakes::Handshakes;
 use crate::snapshots::Received;
+use crate::writes::queue::ForwardedBatch;
 use crate::{Node, Stopped};
 
 fn is_from_leader(message: &Message) -> bool {
@@ -171,14 +172,14 @@ impl<A: Send + 'static> Node<A> {
     fn on_forward(&mut self, message: &Message) {
         let from = MemberId(message.from);
         match Forward::read(message) {
-            Some(Forward::Writes { batch, writes, timeout_millis }) => {
+            Some(Forward::Writes { batch, writes, timeout, reserve }) => {
                 self.network.note_active(from, &mut self.core, self.now);
-                self.on_forwarded_writes(from, batch, writes, timeout_millis);
+                self.on_forwarded_writes(ForwardedBatch::new(from, batch, writes, timeout, reserve));
             }
             Some(Forward::Response { batch, rejected, admission }) => {
                 self.requests.proposals.on_response(batch, rejected, admission, self.now)
             }
-            Some(Forward::Receipt(receipt)) => self.requests.proposals.paths.on_receipt(from, receipt),
+            Some(Forward::Receipt(receipt)) => self.requests.proposals.on_receipt(from, receipt),
             Some(Forward::LeaderRequest { number, body }) => {
                 // A change of leader drops the earlier leader requests, so it must be noted first.
                 self.note_leadership();
@@ -201,7 +202,8 @@ impl<A: Send + 'static> Node<A> {
             return Ok(());
         }
         self.network.table.note_health(from, packet.header.health);
-        if let Some(hashes) = packet.header.hashes {
+        // An append may have waited behind other entries, so its header can be seconds old.
+        if let Some(hashes) = packet.header.hashes.filter(|_| packet.message.msg_type != MessageType::MsgAppend) {
             self.network.table.note_applied(from, hashes.index);
         }
         self.on_message(packet.message, packet.header.time)

@@ -1,15 +1,10 @@
 //! Accepts or rejects the requests of this member's clients, and the writes that followers forward.
 
-use std::time::Duration;
-
 use raftkv_channels as channel;
 use raftkv_channels::{COMMAND_BYTES_MAX, ChangeFailure, Failure, Rejection, Request, Space};
-use raftkv_cluster::MemberId;
 use tracing::warn;
 
 use crate::Node;
-use crate::formats::forward::Admission;
-use crate::timer::ticks;
 use crate::writes::pending::Proposed;
 use crate::writes::queue::ForwardedBatch;
 
@@ -17,10 +12,12 @@ impl<A: Send + 'static> Node<A> {
     pub(crate) fn on_request(&mut self, request: Request<A>) {
         let deadline = self.requests.deadline(self.now);
         match request {
-            Request::Write { command, reply } => match self.write_rejection(|| (self.service.rules.space)(&command)) {
-                Some(rejection) => self.requests.proposals.reject(reply, rejection, self.now),
-                None => self.requests.proposals.accept(command, reply, deadline),
-            },
+            Request::Write { command, received_at, reply } => {
+                match self.write_rejection(|| (self.service.rules.space)(&command)) {
+                    Some(rejection) => self.requests.proposals.reject(reply, rejection, self.now),
+                    None => self.requests.proposals.accept(command, received_at, reply, deadline),
+                }
+            }
             Request::Read { reply } => match self.member_rejection() {
                 Some(rejection) => channel::respond(reply, Err(rejection)),
                 None => self.requests.reads.accept(reply, deadline),
@@ -53,29 +50,16 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Queues forwarded writes for the log, or rejects them all.
-    pub(crate) fn on_forwarded_writes(
-        &mut self,
-        from: MemberId,
-        number: u64,
-        writes: Vec<Proposed>,
-        timeout_millis: u64,
-    ) {
+    pub(crate) fn on_forwarded_writes(&mut self, mut batch: ForwardedBatch) {
         // A change of leader returns the earlier batches, so it must be noted first.
         self.note_leadership();
-        let timeout_ticks =
-            ticks(Duration::from_millis(timeout_millis), self.settings.tick).min(self.requests.timeout_ticks);
-        let mut batch = ForwardedBatch::new(from, number, writes, self.now + timeout_ticks);
         if let Some(rejection) = self.forward_rejection(&batch) {
             batch.reject(rejection);
         }
         batch.reject_if(Rejection::NotUnderstood { member: self.settings.id }, |command| {
             !(self.service.rules.is_valid)(command)
         });
-        if batch.writes.is_empty() {
-            self.requests.proposals.respond(&batch, Admission::Done);
-        } else {
-            self.requests.proposals.accept_forwarded(batch, self.now);
-        }
+        self.requests.proposals.accept_forwarded(batch, &self.core);
     }
 
     /// Returns why this member rejects a whole forwarded batch, if it does.
@@ -126,14 +110,14 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Returns the size of the writes that this member has not yet stored and applied. Its own
-    /// count only once the window has admitted them.
+    /// Returns the size of the writes that this member has not yet stored and applied. Local
+    /// writes count only after admission.
     fn in_flight_bytes(&self) -> u64 {
         let unapplied = self.service.commits.backlog_bytes() as u64;
         // A write can be pending, in the log and queued for the disk at the same time. Taking the
         // maximum counts it only once.
         let in_log = self.core.log_memory_bytes_after(self.service.commits.published());
-        let unpublished = in_log.max(self.requests.proposals.pending.bytes() as u64);
+        let unpublished = in_log.max(self.requests.proposals.own.pending.bytes() as u64);
         (unpublished + unapplied).max(self.disk.wal.queued_bytes())
     }
 }

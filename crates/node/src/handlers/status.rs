@@ -56,8 +56,8 @@ impl<A: Send + 'static> Node<A> {
             snapshot: self.snapshotter.local.status(),
             wal: WalStatus { hung: self.disk.hung.hangs(), ..self.disk.wal.status() },
             queues: Queues {
-                proposals: self.requests.proposals.len(),
-                proposed_bytes: self.requests.proposals.bytes(),
+                proposals: self.requests.proposals.own.len(),
+                proposed_bytes: self.requests.proposals.own.bytes(),
                 reads: self.requests.reads.len(),
                 unapplied_bytes: self.service.commits.backlog_bytes(),
             },

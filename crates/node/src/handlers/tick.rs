@@ -81,15 +81,8 @@ impl<A: Send + 'static> Node<A> {
         self.network.table.tick(&self.core, &self.members, self.service.commits.published(), self.now);
         self.network.trends.tick(&self.core, &self.members, &self.network.table, connections, self.now);
 
-        let proposals = &mut self.requests.proposals;
-        proposals.paths.tick(connections, self.settings.election_timeout());
-        if self.now.ticks_since_start().is_multiple_of(self.settings.election_ticks as u64) {
-            proposals.paths.sample_followers(&self.core);
-        }
-        let leader = self.core.status().leader;
-        if !connections.iter().any(|peer| Some(peer.id) == leader && peer.queued_bytes > 0) {
-            proposals.forget_ended_forwards();
-        }
+        self.requests.proposals.sample(&self.core, connections, self.settings.election_timeout(), self.now);
+        self.requests.proposals.observe(&self.core, &self.network.table);
     }
 
     fn observe_delays(&mut self, connections: &[PeerStatus]) {
@@ -127,7 +120,7 @@ impl<A: Send + 'static> Node<A> {
     fn expire_requests(&mut self) {
         let hung_disk = self.disk.hung.hangs().then_some(Rejection::DiskHung);
         let why = if self.election.leader().is_none() { Rejection::NoLeader } else { Rejection::Busy };
-        self.requests.expire(self.now, hung_disk.unwrap_or(why), &self.metrics);
+        self.requests.expire(&self.core, self.now, hung_disk.unwrap_or(why), &self.metrics);
         self.changes.expire(self.now, hung_disk.unwrap_or(Rejection::NoLeader));
     }
 

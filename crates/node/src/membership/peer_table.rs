@@ -61,7 +61,7 @@ pub struct Peer {
     /// The last index that it has stored. Only the leader knows it.
     matched: Option<u64>,
     /// The last applied index that it has reported.
-    applied: u64,
+    pub applied: u64,
 }
 
 /// The last index of a reachable member that lacks entries, and the tick at which it got there.

@@ -1,15 +1,22 @@
 //! Takes a client's write from the propose channel to its outcome.
 //!
+//! `proposals` is the entry point. It holds the member's `own_writes`, and the state of its role.
+//!
 //! A write waits in a `queue` until the `window` has room, which depends on the `path` to a quorum.
-//! `group_commit` decides when a batch is complete. `proposals` appends it or forwards it to the
-//! leader, whose `rules` may reject a command. `forwards` tracks the batches on their way there.
-//! `pending` then holds the write until its outcome is known. After a failure, `attempts` tells a
-//! rejected write from an unknown outcome. `backlog` notices when the commits fall behind.
+//! `group_commit` decides when a batch is complete. A `follower` forwards the batch, and the
+//! `leader` appends it, unless the `rules` reject a command. `pending` then holds the write until
+//! its outcome is known. After a failure, `attempts` tells a rejected write from an unknown outcome.
+//!
+//! On the leader, `pacing` leaves room for a follower that has fallen behind, and `backlog` notices
+//! when the commits do.
 
 pub mod attempts;
 pub mod backlog;
-pub mod forwards;
+pub mod follower;
 pub mod group_commit;
+pub mod leader;
+pub mod own_writes;
+pub mod pacing;
 pub mod path;
 pub mod pending;
 pub mod proposals;

@@ -6,97 +6,77 @@
 //! message.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{MemberId, quorum};
 
-use super::window::Path;
+use super::window::{PathEstimate, ROUND_TRIP_MEMORY};
 use crate::core::Core;
 use crate::formats::forward::{HighLatencyDisk, Receipt};
 
-/// What this member knows about the links to its peers, and about their disks.
+/// The interval of the samples, at which the transport measures the round trips.
+pub const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The recent round trips to each peer, oldest first.
 #[derive(Default)]
-pub struct Paths {
-    round_trips: BTreeMap<MemberId, Duration>,
-    /// The last receipt of each follower.
-    receipts: BTreeMap<MemberId, Receipt>,
-    sent_receipt: Option<Receipt>,
-    /// How far the log had come at the last sample, and whether a follower was catching up then.
-    sample: Sample,
-    is_follower_catching_up: bool,
+pub struct RoundTrips(BTreeMap<MemberId, VecDeque<Duration>>);
+
+impl RoundTrips {
+    /// Takes the last round trips from the transport. Members that can elect a leader are closer
+    /// than the election timeout, so a longer round trip has only measured a queue.
+    pub fn sample(&mut self, connections: &[PeerStatus], election_timeout: Duration) {
+        self.0.retain(|id, _| connections.iter().any(|peer| peer.id == *id));
+        for peer in connections {
+            let samples = self.0.entry(peer.id).or_default();
+            samples
+                .extend(peer.round_trip_seconds.map(|seconds| Duration::from_secs_f64(seconds).min(election_timeout)));
+            if ROUND_TRIP_INTERVAL * samples.len() as u32 > ROUND_TRIP_MEMORY {
+                samples.pop_front();
+            }
+        }
+    }
+
+    /// Returns the shortest recent round trip to a peer, as in BBR. A single sample can include a
+    /// queue or a retransmission, and would make the link seem both distant and wide.
+    pub fn to(&self, id: MemberId) -> Duration {
+        self.0.get(&id).and_then(|samples| samples.iter().min().copied()).unwrap_or_default()
+    }
 }
 
+/// The last receipt that the leader has from each follower.
 #[derive(Default)]
-struct Sample {
-    commit: u64,
-    matched: BTreeMap<MemberId, u64>,
-}
+pub struct Receipts(BTreeMap<MemberId, Receipt>);
 
-impl Sample {
-    /// Whether a follower lacks entries that were committed at the `previous` sample, but has taken
-    /// at least half as many as the quorum since. The two may then share one narrow link.
-    fn has_follower_catching_up(&self, previous: &Sample) -> bool {
-        self.matched.iter().any(|(id, &matched)| {
-            let progress = previous.matched.get(id).map_or(0, |before| matched.saturating_sub(*before));
-            matched < previous.commit && 2 * progress > self.commit - previous.commit
-        })
-    }
-}
-
-impl Paths {
-    /// Takes the round trips from the transport. Members that can elect a leader are closer than
-    /// the election timeout, so a longer round trip has only measured a queue.
-    pub fn tick(&mut self, connections: &[PeerStatus], election_timeout: Duration) {
-        let round_trip = |peer: &PeerStatus| Duration::from_secs_f64(peer.round_trip_seconds.unwrap_or(0.0));
-        self.round_trips = connections.iter().map(|peer| (peer.id, round_trip(peer).min(election_timeout))).collect();
+impl Receipts {
+    pub fn insert(&mut self, from: MemberId, receipt: Receipt) {
+        self.0.insert(from, receipt);
     }
 
-    /// Compares the progress of the followers with that of the quorum. Call it once per election
-    /// timeout.
-    pub fn sample_followers(&mut self, core: &Core) {
-        let voters = core.configuration().voters.iter().filter(|id| **id != core.status().id);
-        let matched = voters.filter_map(|id| Some((*id, core.progress(*id)?.matched))).collect();
-        let sample = Sample { commit: core.commit_index(), matched };
-        self.is_follower_catching_up = sample.has_follower_catching_up(&self.sample);
-        self.sample = sample;
-    }
-
-    pub fn leader_changed(&mut self) {
-        self.receipts.clear();
-        self.sent_receipt = None;
-    }
-
-    /// Returns the receipt that this follower must send, if the leader does not have it yet.
-    pub fn next_receipt(&mut self, core: &Core, disk: Option<HighLatencyDisk>) -> Option<Receipt> {
-        let receipt = Receipt { index: core.last_index(), disk: disk? };
-        (self.sent_receipt.replace(receipt) != Some(receipt)).then_some(receipt)
-    }
-
-    pub fn on_receipt(&mut self, from: MemberId, receipt: Receipt) {
-        self.receipts.insert(from, receipt);
-    }
-
-    /// Returns the path to a peer, without its disk.
-    pub fn to_peer(&self, id: MemberId) -> Path {
-        Path { round_trip: self.round_trips.get(&id).copied().unwrap_or_default(), ..Path::default() }
+    /// Returns the last index that is known to have arrived at a follower.
+    pub fn arrived(&self, core: &Core, id: MemberId) -> u64 {
+        let matched = core.progress(id).map_or(0, |progress| progress.matched);
+        self.0.get(&id).map_or(matched, |receipt| receipt.index.clamp(matched, core.last_index().max(matched)))
     }
 
     /// Returns the path from this leader to a quorum, and the last index that has arrived there.
     ///
-    /// Only the follower that completes the quorum is measured. A slower one shrinks the window only
-    /// while it is catching up.
-    pub fn to_quorum(&self, core: &Core, own_disk: Option<HighLatencyDisk>) -> (Path, u64) {
+    /// Only the follower that completes the quorum is measured.
+    pub fn path_to_quorum(
+        &self,
+        core: &Core,
+        round_trips: &RoundTrips,
+        own_disk: Option<HighLatencyDisk>,
+    ) -> (PathEstimate, u64) {
         let own_index = if own_disk.is_some() { core.last_index() } else { core.durable_index() };
         let Some((id, matched)) = last_of_quorum(core) else {
-            return (Path { high_latency_disks: [own_disk, None], ..Path::default() }, own_index);
+            return (PathEstimate { round_trip: Duration::ZERO, high_latency_disks: [own_disk, None] }, own_index);
         };
         // A follower whose disk has recovered acknowledges entries beyond its last receipt.
-        let receipt = self.receipts.get(&id).filter(|receipt| receipt.index >= matched);
+        let receipt = self.0.get(&id).filter(|receipt| receipt.index >= matched);
         let high_latency_disks = [own_disk, receipt.map(|receipt| receipt.disk)];
-        let path =
-            Path { high_latency_disks, is_follower_catching_up: self.is_follower_catching_up, ..self.to_peer(id) };
+        let path = PathEstimate { round_trip: round_trips.to(id), high_latency_disks };
         (path, own_index.min(receipt.map_or(matched, |receipt| receipt.index)))
     }
 }
@@ -114,26 +94,38 @@ fn last_of_quorum(core: &Core) -> Option<(MemberId, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use raft::eraftpb::{Message, MessageType};
-
     use super::*;
-    use crate::fixtures::{append_write, new_core, new_leader, peer_status, replicate_write};
+    use crate::fixtures::{append_write, new_leader, peer_status, replicate_write};
 
     const DISK: HighLatencyDisk = HighLatencyDisk { fixed_millis: 100, bytes_per_second: 1_000_000 };
 
-    /// Returns the paths to members 2 and later, which have these round trips.
-    fn paths(round_trip_seconds: &[f64]) -> Paths {
+    /// Takes a sample in which members 2 and later have these round trips.
+    fn sample(round_trips: &mut RoundTrips, seconds: &[f64]) {
         let connection =
             |(id, seconds): (u64, &f64)| PeerStatus { round_trip_seconds: Some(*seconds), ..peer_status(id) };
-        let mut paths = Paths::default();
-        paths.tick(&Vec::from_iter((2..).zip(round_trip_seconds).map(connection)), Duration::from_secs(1));
-        paths
+        round_trips.sample(&Vec::from_iter((2..).zip(seconds).map(connection)), Duration::from_secs(1));
+    }
+
+    fn round_trips(seconds: &[f64]) -> RoundTrips {
+        let mut round_trips = RoundTrips::default();
+        sample(&mut round_trips, seconds);
+        round_trips
+    }
+
+    #[test]
+    fn longer_round_trip_counts_after_ten_samples() {
+        let mut round_trips = round_trips(&[0.125]);
+        for _ in 0..10 {
+            assert_eq!(round_trips.to(MemberId(2)).as_millis(), 125);
+            sample(&mut round_trips, &[0.5]);
+        }
+        assert_eq!(round_trips.to(MemberId(2)).as_millis(), 500);
     }
 
     #[test]
     fn round_trip_is_at_most_the_election_timeout() {
-        let paths = paths(&[0.25, 7.0]);
-        assert_eq!([2, 3, 4].map(|id| paths.to_peer(MemberId(id)).round_trip.as_millis()), [250, 1000, 0]);
+        let round_trips = round_trips(&[0.25, 7.0]);
+        assert_eq!([2, 3, 4].map(|id| round_trips.to(MemberId(id)).as_millis()), [250, 1000, 0]);
     }
 
     #[test]
@@ -142,7 +134,7 @@ mod tests {
         replicate_write(&mut core, &[2, 4, 5]);
         let committed = replicate_write(&mut core, &[4, 5]);
         replicate_write(&mut core, &[5]);
-        let (path, arrived) = paths(&[0.125, 0.25, 0.5, 0.75]).to_quorum(&core, None);
+        let (path, arrived) = Receipts::default().path_to_quorum(&core, &round_trips(&[0.125, 0.25, 0.5, 0.75]), None);
         assert_eq!((path.round_trip.as_millis(), arrived), (500, committed));
     }
 
@@ -151,7 +143,7 @@ mod tests {
         let mut core = new_leader(&[1]);
         let last = append_write(&mut core);
         for (disk, expected) in [(None, last - 1), (Some(DISK), last)] {
-            let (path, arrived) = Paths::default().to_quorum(&core, disk);
+            let (path, arrived) = Receipts::default().path_to_quorum(&core, &RoundTrips::default(), disk);
             assert_eq!((path.high_latency_disks, arrived), ([disk, None], expected));
         }
     }
@@ -159,56 +151,16 @@ mod tests {
     #[test]
     fn receipt_counts_until_the_follower_has_more() {
         let mut core = new_leader(&[1, 2]);
-        let mut paths = Paths::default();
-        let measure = |paths: &Paths, core: &Core| {
-            let (path, arrived) = paths.to_quorum(core, None);
+        let mut receipts = Receipts::default();
+        let measure = |receipts: &Receipts, core: &Core| {
+            let (path, arrived) = receipts.path_to_quorum(core, &RoundTrips::default(), None);
             (path.high_latency_disks[1], arrived)
         };
         let index = replicate_write(&mut core, &[]);
-        assert_eq!(measure(&paths, &core), (None, index - 1));
-        paths.on_receipt(MemberId(2), Receipt { index, disk: DISK });
-        assert_eq!(measure(&paths, &core), (Some(DISK), index));
+        assert_eq!(measure(&receipts, &core), (None, index - 1));
+        receipts.insert(MemberId(2), Receipt { index, disk: DISK });
+        assert_eq!(measure(&receipts, &core), (Some(DISK), index));
         replicate_write(&mut core, &[2]);
-        assert_eq!(measure(&paths, &core), (None, index + 1), "its disk has recovered");
-    }
-
-    #[test]
-    fn each_leader_gets_a_receipt_once() {
-        let core = new_core(&[1, 2, 3], &[]);
-        let mut paths = Paths::default();
-        let receipt = Receipt { index: core.last_index(), disk: DISK };
-        assert_eq!(paths.next_receipt(&core, None), None, "a fast disk needs none");
-        for _ in 0..2 {
-            assert_eq!([(); 2].map(|()| paths.next_receipt(&core, Some(DISK))), [Some(receipt), None]);
-            paths.leader_changed();
-        }
-    }
-
-    #[test]
-    fn path_reports_a_follower_that_is_catching_up() {
-        let mut core = new_leader(&[1, 2, 3]);
-        let mut paths = Paths::default();
-        let mut is_catching_up = |core: &Core| {
-            paths.sample_followers(core);
-            paths.to_quorum(core, None).0.is_follower_catching_up
-        };
-        let missed = [(); 3].map(|()| replicate_write(&mut core, &[2]));
-        assert!(!is_catching_up(&core));
-
-        let mut acknowledgement =
-            Message { from: 3, to: 1, term: core.status().term, index: missed[0], ..Message::default() };
-        acknowledgement.set_msg_type(MessageType::MsgAppendResponse);
-        core.step(acknowledgement);
-        assert!(is_catching_up(&core));
-        assert!(!is_catching_up(&core), "it has stalled");
-    }
-
-    #[test]
-    fn only_a_lagging_follower_with_progress_catches_up() {
-        let sample = |commit, matched| Sample { commit, matched: [(MemberId(2), matched)].into() };
-        let catches_up = |before, now| sample(200, now).has_follower_catching_up(&sample(100, before));
-        assert!(catches_up(48, 99));
-        assert!(!catches_up(10, 100), "it is no more than a sample behind");
-        assert!(!catches_up(49, 99), "its own link or disk is much slower");
+        assert_eq!(measure(&receipts, &core), (None, index + 1), "its disk has recovered");
     }
 }

@@ -7,7 +7,8 @@
 //! - *unknown*, when its deadline passes and it may be in a log
 //!
 //! Until then, the node retries each failed attempt under the same request ID. A write may appear
-//! in the log more than once, and every member skips the duplicates. Times are in ticks.
+//! in the log more than once, and every member skips the duplicates. A write that is too old
+//! gets no further attempt.
 
 use std::collections::VecDeque;
 
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use raftkv_channels as channel;
 use raftkv_channels::{Failure, Rejection, RequestId, WriteReply};
 use raftkv_cluster::MemberId;
+use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::window::Class;
@@ -27,20 +29,27 @@ pub struct Pending<A> {
     /// Sorted by counter. Writes almost always complete in that order.
     writes: VecDeque<PendingWrite<A>>,
     last_counter: u64,
-    /// Counters of the writes to propose, oldest first. Some may have completed since.
-    waiting: VecDeque<u64>,
+    /// Counters of the writes to propose, by class and oldest first. Some may have completed since.
+    waiting: [VecDeque<u64>; Class::ALL.len()],
     /// Bytes of all pending commands.
     bytes: usize,
 }
 
 /// A write and the client that waits for it.
+pub struct OwnWrite<A> {
+    pub command: Bytes,
+    pub reply: WriteReply<A>,
+    /// The tick at which the write times out. Ticks stand still while the process is paused.
+    pub deadline: Tick,
+    /// The time from which the write is too old for an attempt. This clock runs during a pause.
+    pub expires_at: Instant,
+}
+
+/// A write that has a request ID.
 struct PendingWrite<A> {
     counter: u64,
-    command: Bytes,
+    own: OwnWrite<A>,
     class: Class,
-    reply: WriteReply<A>,
-    /// The tick at which the write times out.
-    deadline: Tick,
     attempts: Attempts,
     /// Whether the write is in `waiting`.
     is_waiting: bool,
@@ -58,7 +67,7 @@ pub type Proposed = (RequestId, Bytes);
 
 impl<A> Pending<A> {
     pub fn new(node: MemberId, boot: u64) -> Self {
-        Pending { node, boot, writes: VecDeque::new(), last_counter: 0, waiting: VecDeque::new(), bytes: 0 }
+        Pending { node, boot, writes: VecDeque::new(), last_counter: 0, waiting: Default::default(), bytes: 0 }
     }
 
     pub fn len(&self) -> usize {
@@ -77,63 +86,56 @@ impl<A> Pending<A> {
 
     /// Returns the number of writes queued for proposal. Some may have completed since.
     pub fn waiting(&self) -> usize {
-        self.waiting.len()
+        self.waiting.iter().map(VecDeque::len).sum()
     }
 
-    /// Returns the tick at which a write of this process times out, if it is still pending.
-    pub fn deadline(&self, request: RequestId) -> Option<Tick> {
-        position(&self.writes, request.counter).map(|position| self.writes[position].deadline)
+    pub fn has_waiting(&self, class: Class) -> bool {
+        !self.waiting[class as usize].is_empty()
+    }
+
+    /// Returns a write of this process, if it is still pending.
+    pub fn get(&self, request: RequestId) -> Option<&OwnWrite<A>> {
+        position(&self.writes, request.counter).map(|position| &self.writes[position].own)
     }
 
     /// Gives a write its request ID, and queues it for its first attempt.
-    pub fn accept(&mut self, command: Bytes, class: Class, reply: WriteReply<A>, deadline: Tick) {
+    pub fn accept(&mut self, own: OwnWrite<A>, class: Class) {
         self.last_counter += 1;
-        self.bytes += command.len();
-        self.waiting.push_back(self.last_counter);
-        let write = PendingWrite {
-            counter: self.last_counter,
-            command,
-            class,
-            reply,
-            deadline,
-            attempts: Attempts::default(),
-            is_waiting: true,
-        };
-        self.writes.push_back(write);
+        self.bytes += own.command.len();
+        self.waiting[class as usize].push_back(self.last_counter);
+        let attempts = Attempts::default();
+        self.writes.push_back(PendingWrite { counter: self.last_counter, own, class, attempts, is_waiting: true });
     }
 
-    /// Returns the class of the oldest waiting write.
-    pub fn next_class(&self) -> Option<Class> {
-        let position = self.waiting.iter().find_map(|counter| position(&self.writes, *counter))?;
-        Some(self.writes[position].class)
-    }
-
-    /// Returns the oldest waiting writes that have the same class, to propose them together.
+    /// Returns the oldest waiting writes of a class, to propose them together.
     ///
     /// There are at most `count`. Their commands have at most `bytes` bytes, unless the first is
-    /// larger.
+    /// larger. Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`]
+    /// closes.
     ///
-    /// Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`] closes.
-    pub fn take(&mut self, count: usize, bytes: usize) -> Vec<Proposed> {
-        let mut taken = Vec::with_capacity(count.min(self.waiting.len()));
-        let node = self.node;
-        let boot = self.boot;
-        let class = self.next_class();
+    /// Every attempt begins here, so this is where a write that is too old stops. It is rejected,
+    /// unless an earlier attempt may have reached a log.
+    pub fn take(&mut self, class: Class, count: usize, bytes: usize, now: Instant) -> Vec<Proposed> {
+        let mut taken = Vec::with_capacity(count.min(self.waiting[class as usize].len()));
+        let (node, boot) = (self.node, self.boot);
         let mut size = 0;
-        while let Some(&counter) = self.waiting.front() {
-            let Some(write) = self.find(counter) else {
-                self.waiting.pop_front();
+        while let Some(counter) = self.waiting[class as usize].pop_front() {
+            let Some(write) = self.find(counter) else { continue };
+            if write.own.expires_at <= now {
+                write.is_waiting = false;
+                if !write.attempts.may_take_effect() {
+                    self.reject(counter, Rejection::Busy);
+                }
                 continue;
-            };
-            size += write.command.len();
-            if taken.len() == count || Some(write.class) != class || (size > bytes && !taken.is_empty()) {
+            }
+            size += write.own.command.len();
+            if taken.len() == count || (size > bytes && !taken.is_empty()) {
+                self.waiting[class as usize].push_front(counter);
                 break;
             }
-            let request = RequestId { node, boot, counter };
-            taken.push((request, write.command.clone()));
+            taken.push((RequestId { node, boot, counter }, write.own.command.clone()));
             write.attempts.open();
             write.is_waiting = false;
-            self.waiting.pop_front();
         }
         taken
     }
@@ -164,8 +166,8 @@ impl<A> Pending<A> {
         }
     }
 
-    /// Closes a rejected attempt that was the last. A write that an earlier attempt may have brought
-    /// into a log waits for its commit or its deadline.
+    /// Records a rejection, without retrying. A write that an earlier attempt may have brought into
+    /// a log waits for its commit or its deadline.
     pub fn give_up(&mut self, (request, _): &Proposed, rejection: Rejection) {
         let Some(write) = self.find(request.counter) else { return };
         write.attempts.close();
@@ -176,11 +178,10 @@ impl<A> Pending<A> {
 
     /// Rejects all waiting writes, except for those that may already be in a log.
     pub fn reject_waiting(&mut self, rejection: Rejection) {
-        for counter in std::mem::take(&mut self.waiting) {
-            if self.find(counter).is_some_and(|write| write.attempts.may_take_effect()) {
-                self.waiting.push_back(counter);
-            } else {
-                self.reject(counter, rejection);
+        for counter in std::mem::take(&mut self.waiting).into_iter().flatten() {
+            match self.find(counter).filter(|write| write.attempts.may_take_effect()).map(|write| write.class) {
+                Some(class) => self.waiting[class as usize].push_back(counter),
+                None => self.reject(counter, rejection),
             }
         }
     }
@@ -194,9 +195,10 @@ impl<A> Pending<A> {
 
     /// Requeues all writes, oldest first. The new leader may lack what the previous one accepted.
     pub fn leader_changed(&mut self) {
-        self.waiting = self.writes.iter().map(|write| write.counter).collect();
+        self.waiting = Default::default();
         for write in &mut self.writes {
             write.is_waiting = true;
+            self.waiting[write.class as usize].push_back(write.counter);
         }
     }
 
@@ -205,7 +207,8 @@ impl<A> Pending<A> {
             && !write.is_waiting
         {
             write.is_waiting = true;
-            self.waiting.push_front(counter);
+            let class = write.class;
+            self.waiting[class as usize].push_front(counter);
         }
     }
 
@@ -216,15 +219,18 @@ impl<A> Pending<A> {
         if request.node != self.node || request.boot != self.boot {
             return None;
         }
-        self.remove(request.counter).map(|write| (write.reply, write.deadline))
+        self.remove(request.counter).map(|write| (write.own.reply, write.own.deadline))
     }
 
-    /// Fails the writes whose deadline has passed.
+    /// Fails the writes whose deadline has passed, and those that are too old and in no log.
     ///
     /// `rejection` is the reason for those that reached no log.
     pub fn expire(&mut self, now: Tick, rejection: Rejection) -> Expired {
         let mut expired = Expired { rejected: 0, unknown: 0 };
-        let overdue = self.writes.iter().filter(|write| write.deadline <= now);
+        let instant = Instant::now();
+        let is_hopeless =
+            |write: &PendingWrite<A>| write.own.expires_at <= instant && !write.attempts.may_take_effect();
+        let overdue = self.writes.iter().filter(|write| write.own.deadline <= now || is_hopeless(write));
         for counter in Vec::from_iter(overdue.map(|write| write.counter)) {
             let write = self.remove(counter).expect("the write is pending");
             let failure = write.attempts.failure(rejection);
@@ -232,17 +238,19 @@ impl<A> Pending<A> {
                 Failure::Rejected(_) => expired.rejected += 1,
                 Failure::Unknown => expired.unknown += 1,
             }
-            channel::respond(write.reply, Err(failure));
+            channel::respond(write.own.reply, Err(failure));
         }
 
         // Without a leader, nothing else removes completed writes from `waiting`.
-        self.waiting.retain(|counter| position(&self.writes, *counter).is_some());
+        for waiting in &mut self.waiting {
+            waiting.retain(|counter| position(&self.writes, *counter).is_some());
+        }
         expired
     }
 
     fn reject(&mut self, counter: u64, rejection: Rejection) {
         if let Some(write) = self.remove(counter) {
-            channel::respond(write.reply, Err(Failure::Rejected(rejection)));
+            channel::respond(write.own.reply, Err(Failure::Rejected(rejection)));
         }
     }
 
@@ -252,14 +260,14 @@ impl<A> Pending<A> {
 
     fn remove(&mut self, counter: u64) -> Option<PendingWrite<A>> {
         let write = self.writes.remove(position(&self.writes, counter)?)?;
-        self.bytes -= write.command.len();
+        self.bytes -= write.own.command.len();
         Some(write)
     }
 
     /// Panics if a write is forgotten, overdue, queued twice or miscounted.
     pub fn check_invariants(&self, now: Tick) {
         let mut times_queued = vec![0; self.writes.len()];
-        for counter in &self.waiting {
+        for counter in self.waiting.iter().flatten() {
             if let Some(position) = position(&self.writes, *counter) {
                 times_queued[position] += 1;
             }
@@ -270,8 +278,8 @@ impl<A> Pending<A> {
             let counter = write.counter;
             assert!(write.is_waiting || write.attempts.may_take_effect(), "write {counter} is forgotten");
             assert_eq!(times_queued, u32::from(write.is_waiting), "how often write {counter} is queued");
-            assert!(write.deadline > now, "write {counter} is overdue at tick {now}");
-            bytes += write.command.len();
+            assert!(write.own.deadline > now, "write {counter} is overdue at tick {now}");
+            bytes += write.own.command.len();
         }
         assert_eq!(self.bytes, bytes, "the size of the pending writes");
     }
@@ -295,6 +303,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
+    use raftkv_base::WRITE_AGE_MAX;
     use raftkv_channels::Applied;
     use raftkv_cluster::LogPosition;
     use tokio::sync::oneshot;
@@ -310,7 +319,8 @@ mod tests {
 
     fn write(pending: &mut Pending<()>, command: &'static str, deadline: Tick) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        pending.accept(Bytes::from_static(command.as_bytes()), Class::Small, reply, deadline);
+        let (command, expires_at) = (Bytes::from_static(command.as_bytes()), Instant::now() + WRITE_AGE_MAX);
+        pending.accept(OwnWrite { command, reply, deadline, expires_at }, Class::Small);
         response
     }
 
@@ -318,13 +328,8 @@ mod tests {
         proposed.iter().map(|(_, command)| &command[..]).collect()
     }
 
-    #[test]
-    fn batch_has_one_class() {
-        let mut pending = pending();
-        let _puts = [write(&mut pending, "a", Tick(5)), write(&mut pending, "b", Tick(5))];
-        pending.accept(Bytes::from_static(b"c"), Class::SmallWithoutGrowth, oneshot::channel().0, Tick(5));
-        assert_eq!(commands(&pending.take(9, 99)), [b"a", b"b"]);
-        assert_eq!(pending.next_class(), Some(Class::SmallWithoutGrowth));
+    fn take(pending: &mut Pending<()>, count: usize, bytes: usize) -> Vec<Proposed> {
+        pending.take(Class::Small, count, bytes, Instant::now())
     }
 
     #[test]
@@ -333,7 +338,7 @@ mod tests {
         let mut proposed = write(&mut pending, "a", Tick(5));
         let mut waiting = write(&mut pending, "b", Tick(5));
         let mut later = write(&mut pending, "c", Tick(6));
-        assert_eq!(commands(&pending.take(1, 99)), [b"a"]);
+        assert_eq!(commands(&take(&mut pending, 1, 99)), [b"a"]);
         assert_eq!(pending.expire(Tick(4), Rejection::NoLeader), Expired { rejected: 0, unknown: 0 });
         assert_eq!(pending.expire(Tick(5), Rejection::NoLeader), Expired { rejected: 1, unknown: 1 });
         assert_eq!(proposed.try_recv().unwrap(), Err(Failure::Unknown));
@@ -346,7 +351,7 @@ mod tests {
     fn write_that_reached_no_log_expires_as_rejected() {
         let mut pending = pending();
         let mut response = write(&mut pending, "a", Tick(5));
-        let first = pending.take(9, 99);
+        let first = take(&mut pending, 9, 99);
         pending.not_proposed(&first);
         assert_eq!(pending.expire(Tick(5), Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
@@ -357,9 +362,9 @@ mod tests {
     fn rejection_leaves_earlier_attempt_open() {
         let mut pending = pending();
         let mut response = write(&mut pending, "a", Tick(5));
-        assert_eq!(pending.take(9, 99).len(), 1);
+        assert_eq!(take(&mut pending, 9, 99).len(), 1);
         pending.leader_changed();
-        let again = pending.take(9, 99);
+        let again = take(&mut pending, 9, 99);
         pending.rejected(&again[0], Rejection::Busy);
         assert!(response.try_recv().is_err(), "the first attempt is open");
         assert!(pending.waiting() > 0);
@@ -378,12 +383,12 @@ mod tests {
         for respond in [rejected, not_proposed, lost] {
             let mut pending = pending();
             let mut response = write(&mut pending, "a", Tick(5));
-            let first = pending.take(9, 99);
+            let first = take(&mut pending, 9, 99);
             pending.leader_changed();
-            assert_eq!(pending.take(9, 99).len(), 1);
+            assert_eq!(take(&mut pending, 9, 99).len(), 1);
             respond(&mut pending, &first);
             assert!(response.try_recv().is_err());
-            let third = pending.take(9, 99);
+            let third = take(&mut pending, 9, 99);
             assert_eq!((third.len(), pending.waiting()), (1, 0), "the write is in the queue once");
             pending.rejected(&third[0], Rejection::Busy);
             pending.expire(Tick(5), Rejection::NoLeader);
@@ -395,7 +400,7 @@ mod tests {
     fn full_disk_rejects_writes_that_are_in_no_log() {
         let mut pending = pending();
         let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, Tick(5)));
-        pending.take(1, 99);
+        take(&mut pending, 1, 99);
         pending.leader_changed();
         pending.reject_waiting(Rejection::DiskFull { member: MemberId(1) });
         assert!(responses[0].try_recv().is_err(), "the first write may be in a log");
@@ -403,26 +408,26 @@ mod tests {
             responses[1].try_recv().unwrap(),
             Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) }))
         );
-        assert_eq!(commands(&pending.take(9, 99)), [b"tried"]);
+        assert_eq!(commands(&take(&mut pending, 9, 99)), [b"tried"]);
     }
 
     #[test]
     fn writes_proposed_again_keep_order_and_limits() {
         let mut pending = pending();
         let _responses = ["a", "b", "c", "d"].map(|command| write(&mut pending, command, Tick(5)));
-        let first = pending.take(3, 2);
+        let first = take(&mut pending, 3, 2);
         assert_eq!(commands(&first), [b"a", b"b"], "the limit is two bytes");
         pending.not_proposed(&first);
-        assert_eq!(commands(&pending.take(3, 99)), [b"a", b"b", b"c"], "the limit is three writes");
+        assert_eq!(commands(&take(&mut pending, 3, 99)), [b"a", b"b", b"c"], "the limit is three writes");
         pending.leader_changed();
-        assert_eq!(commands(&pending.take(9, 99)), [b"a", b"b", b"c", b"d"]);
+        assert_eq!(commands(&take(&mut pending, 9, 99)), [b"a", b"b", b"c", b"d"]);
     }
 
     #[test]
     fn committed_write_completes_once_in_its_process() {
         let mut pending = pending();
         let _response = write(&mut pending, "a", Tick(5));
-        let request = pending.take(1, 99)[0].0;
+        let request = take(&mut pending, 1, 99)[0].0;
         assert!(pending.committed(RequestId { boot: 6, ..request }).is_none());
         assert!(pending.committed(RequestId { node: MemberId(2), ..request }).is_none());
         assert!(pending.committed(request).is_some());
@@ -459,7 +464,7 @@ mod tests {
                         clients.insert(counter, (write(&mut pending, command, now + 3), command.len(), 0));
                     }
                     3 | 4 => {
-                        let taken = pending.take(1 + choice % 4, choice / 4 % 9);
+                        let taken = take(&mut pending, 1 + choice % 4, choice / 4 % 9);
                         for attempt in &taken {
                             clients.get_mut(&attempt.0.counter).expect("it has no response").2 += 1;
                         }
@@ -509,7 +514,7 @@ mod tests {
                 prop_assert_eq!((pending.len(), pending.bytes()), (clients.len(), bytes));
                 prop_assert_eq!(pending.oldest(), clients.keys().next().copied().unwrap_or(counter + 1));
             }
-            prop_assert_eq!((pending.len(), pending.take(9, 99).len(), pending.waiting()), (0, 0, 0));
+            prop_assert_eq!((pending.len(), take(&mut pending, 9, 99).len(), pending.waiting()), (0, 0, 0));
         }
 
         /// No write is forgotten, and none is in the queue twice.
@@ -521,7 +526,7 @@ mod tests {
             for (step, count) in steps {
                 match step {
                     0 => responses.push(write(&mut pending, "a", Tick(5))),
-                    1 => in_flight.push(pending.take(count, 99)),
+                    1 => in_flight.push(take(&mut pending, count, 99)),
                     2 => pending.leader_changed(),
                     3 => pending.not_proposed(&in_flight.pop().unwrap_or_default()),
                     4 => pending.lost(&in_flight.pop().unwrap_or_default()),
@@ -529,7 +534,7 @@ mod tests {
                 }
             }
             in_flight.iter().for_each(|batch| pending.not_proposed(batch));
-            let mut waiting: Vec<u64> = pending.take(99, 99).iter().map(|attempt| attempt.0.counter).collect();
+            let mut waiting: Vec<u64> = take(&mut pending, 99, 99).iter().map(|attempt| attempt.0.counter).collect();
             waiting.sort_unstable();
             prop_assert_eq!(waiting, (1..=responses.len() as u64).collect::<Vec<_>>());
         }

@@ -1,94 +1,86 @@
 //! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
 //!
-//! A write waits in the `queue` of its class until the `window` has room, and `group_commit` decides
-//! when a batch leaves. If too little time is left for its commit, it is rejected instead. A
-//! forwarded write passes the follower's window, and then the leader's.
+//! A write waits in the queue of its class until the window has room. It is rejected instead if too
+//! little time is left for its commit, or if it is older than [`WRITE_AGE_MAX`].
 //!
-//! The leader's response only says whether it has appended a write. The client gets its result when
-//! its own member applies the entry.
+//! The member's own writes survive a change of leader. Everything that was measured under the
+//! previous leader, such as the window, is part of the [`Role`], which such a change replaces.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_base::WRITE_AGE_MAX;
 use raftkv_channels as channel;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::{Failure, Payload, Rejection, RequestId, WriteReply};
+use raftkv_channels::{Failure, Rejection, RequestId, WriteReply};
 use raftkv_cluster::MemberId;
 use raftkv_cluster::metrics::{Metrics, ReasonLabel};
+use raftkv_cluster::status::PeerStatus;
 use raftkv_transport::Peers;
+use tokio::time::Instant;
 
-use super::forwards::Forwards;
+use super::follower::Follower;
 use super::group_commit::GroupCommit;
-use super::path::Paths;
-use super::pending::{Expired, Pending, Proposed};
-use super::queue::{ForwardedBatch, OwnWrite, Queue, size_of_writes};
+use super::leader::{Leader, Log};
+use super::own_writes::{OwnWrites, WriteLimits};
+use super::path::{ROUND_TRIP_INTERVAL, RoundTrips};
+use super::pending::{Expired, OwnWrite};
+use super::queue::ForwardedBatch;
 use super::window::{Class, Window};
 use crate::Rules;
 use crate::core::Core;
-use crate::disk::durable_log::DurableLog;
-use crate::formats::forward::{Admission, Forward};
-use crate::membership::members::Members;
-use crate::timer::{Tick, duration, ticks};
+use crate::formats::forward::{Admission, Receipt};
+use crate::membership::peer_table::PeerTable;
+use crate::timer::{Tick, ticks};
 
-/// Maximum number of writes per batch.
-const BATCH_WRITES_MAX: usize = 1024;
+/// How long a timed-out write is reported, in request timeouts. A later successful write ends that
+/// early.
+const FAILURE_WINDOW_TIMEOUTS: u64 = 2;
 
-/// A write is rejected as busy if this many are in flight, or wait in the queue of its class.
-const WRITES_MAX: usize = 16_384;
-
-/// The longest wait for the window. The store keeps the result for an idempotency key four times as
-/// long. A write that outlasted the result of its client's retry would be applied twice.
-const WAIT_MAX: Duration = Duration::from_secs(15);
-
-/// The sizes and times that bound a member's writes.
-#[derive(Clone, Copy)]
-pub struct WriteLimits {
-    /// Maximum batch size, unless the first command is larger.
-    pub batch_bytes: usize,
-    pub in_flight_bytes: usize,
-    pub request_timeout: Duration,
-    pub tick: Duration,
-}
-
-/// The writes that this member accepted and that have no outcome yet.
+/// The writes that wait at this member, and what it does with them in its current role.
 pub struct Proposals<A> {
     id: MemberId,
     limits: WriteLimits,
     rules: Rules,
-    /// By class.
-    queues: [Queue<A>; Class::ALL.len()],
-    pub window: Window,
-    pub paths: Paths,
-    pub pending: Pending<A>,
-    /// Decides when to flush a batch.
-    pub group_commit: GroupCommit,
+    pub own: OwnWrites<A>,
+    role: Role,
+    round_trips: RoundTrips,
     /// The messages for this iteration to send: forwarded batches, or the leader's responses.
     pub outbox: Vec<Message>,
-    forwards: Forwards,
-    /// Whether the leader's last response reported a hung disk. Writes that time out are then
-    /// rejected with that reason.
-    leader_hangs: bool,
-    /// The tick at which a write timed out, unless one has succeeded since. A new leader does not
-    /// reset it, because leaders may keep failing at their first large write.
-    pub timed_out_at: Option<Tick>,
-    /// The tick at which a write was first rejected as busy, unless one has succeeded since.
-    shedding_since: Option<Tick>,
-    /// The last tick at which a write was rejected as busy.
-    pub shed_at: Option<Tick>,
-    /// After a failed attempt, no write of this member is proposed before this tick.
-    not_before: Tick,
+    failures: RecentFailures,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
 }
 
-/// The log to which a leader appends, and the members that must be able to apply it.
-pub struct Log<'a> {
-    pub core: &'a mut Core,
-    pub wal: &'a mut DurableLog,
-    pub members: &'a Members,
+enum Role {
+    /// The writes wait for an election.
+    NoLeader,
+    Leader(Box<Leader>),
+    Follower(Box<Follower>),
+}
+
+impl Role {
+    fn window(&self) -> Option<&Window> {
+        match self {
+            Role::NoLeader => None,
+            Role::Leader(leader) => Some(&leader.window),
+            Role::Follower(follower) => Some(&follower.window),
+        }
+    }
+}
+
+/// When this member's writes have last failed. A new leader does not reset it, because leaders may
+/// keep failing at their first large write.
+#[derive(Default)]
+struct RecentFailures {
+    /// The tick at which a write timed out, unless one has succeeded since.
+    timed_out_at: Option<Tick>,
+    /// The tick at which a write was first rejected as busy, unless one has succeeded since.
+    shedding_since: Option<Tick>,
+    /// The last tick at which a write was rejected as busy.
+    shed_at: Option<Tick>,
 }
 
 impl<A> Proposals<A> {
@@ -104,45 +96,23 @@ impl<A> Proposals<A> {
             id,
             limits,
             rules,
-            queues: Default::default(),
-            window: Window::new(limits.in_flight_bytes, limits.request_timeout),
-            paths: Paths::default(),
-            pending: Pending::new(id, boot),
-            group_commit: GroupCommit::default(),
+            own: OwnWrites::new(id, boot, limits.batch_bytes),
+            role: Role::NoLeader,
+            round_trips: RoundTrips::default(),
             outbox: Vec::new(),
-            forwards: Forwards::new(boot),
-            leader_hangs: false,
-            timed_out_at: None,
-            shedding_since: None,
-            shed_at: None,
-            not_before: Tick::START,
+            failures: RecentFailures::default(),
             clock,
             metrics,
         }
     }
 
-    /// Returns the number of writes whose clients wait at this member.
-    pub fn len(&self) -> usize {
-        self.pending.len() + self.queues.iter().map(Queue::own_len).sum::<usize>()
-    }
-
-    /// Returns the size of those writes.
-    pub fn bytes(&self) -> usize {
-        self.pending.bytes() + self.queues.iter().map(Queue::own_bytes).sum::<usize>()
-    }
-
     /// Queues a write of this member's clients, or rejects it if too many wait.
-    pub fn accept(&mut self, command: Bytes, reply: WriteReply<A>, deadline: Tick) {
+    pub fn accept(&mut self, command: Bytes, received_at: Instant, reply: WriteReply<A>, deadline: Tick) {
         let class = Class::of(&command, self.rules);
-        let queue = &mut self.queues[class as usize];
-        if class.is_large() {
-            // Within a tick, clients can send and abandon more than the memory holds.
-            queue.drop_abandoned();
-        }
-        if self.pending.len() + queue.own_len() >= WRITES_MAX {
-            channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
-        } else {
-            queue.push_own(OwnWrite { command, reply, deadline });
+        let write = OwnWrite { command, reply, deadline, expires_at: received_at + WRITE_AGE_MAX };
+        if let Err(write) = self.own.accept(write, class) {
+            channel::respond(write.reply, Err(Failure::Rejected(Rejection::Busy)));
+            self.metrics.admission_rejections.inc();
         }
     }
 
@@ -150,387 +120,240 @@ impl<A> Proposals<A> {
     pub fn reject(&mut self, reply: WriteReply<A>, rejection: Rejection, now: Tick) {
         channel::respond(reply, Err(Failure::Rejected(rejection)));
         if rejection == Rejection::Busy {
-            self.note_shed(now);
+            self.note_shed(1, now);
         }
     }
 
-    /// Queues a follower's batch at this leader, unless too little memory or time is left for a wait.
-    pub fn accept_forwarded(&mut self, mut batch: ForwardedBatch, now: Tick) {
-        let class = Class::of(&batch.writes[0].1, self.rules);
-        let admission = if self.queues[class as usize].forwarded_bytes() > self.limits.in_flight_bytes / 2 {
-            Admission::Done
-        } else if self.window.room(class) == 0 && batch.deadline <= self.latest_deadline_to_shed(now) {
-            Admission::TimedOut
-        } else {
-            return self.queues[class as usize].push_forwarded(batch);
-        };
-        batch.reject(Rejection::Busy);
-        self.respond(&batch, admission);
+    /// Queues a follower's batch if this member leads, and otherwise rejects it.
+    pub fn accept_forwarded(&mut self, batch: ForwardedBatch, core: &Core) {
+        match &mut self.role {
+            Role::Leader(leader) if !batch.writes.is_empty() => leader.accept(batch, core, &mut self.outbox),
+            _ => self.outbox.push(batch.into_rejection(self.id, Rejection::NoLeader, Admission::Done)),
+        }
     }
 
     /// Proposes as many waiting writes as the window allows, if there is a leader.
     ///
     /// Returns the last index of the followers' writes that it has appended, if any.
     pub fn propose(&mut self, log: &mut Log<'_>, peers: &dyn Peers, now: Tick) -> Option<u64> {
-        let leader = log.core.status().leader?;
-        self.measure(log, leader);
-
-        // Rejected writes are handled after the loops. Some return to the front of the queue, where
-        // the loops would take them again and again.
-        let mut rejected = Vec::new();
-        self.window.is_limiting = false;
-        let mut may_propose = self.is_batch_due(leader, peers, now);
-        // Retries go first.
-        may_propose = may_propose && self.propose_pending(log, leader, &mut rejected, now);
-        let mut forwarded_index = None;
-        for class in Class::ALL {
-            while !self.queues[class as usize].is_empty() {
-                let room = self.window.room(class);
-                if room == 0 {
-                    self.window.is_limiting = true;
-                    break;
+        match &mut self.role {
+            Role::NoLeader => None,
+            Role::Leader(leader) => leader.propose(&mut self.own, log, &self.round_trips, &mut self.outbox, now),
+            Role::Follower(follower) => {
+                if let Some(disk) = log.wal.meter.high_latency {
+                    follower.send_receipt(log.core, disk, &mut self.outbox);
                 }
-                let Some(member) = self.queues[class as usize].next_turn(may_propose.then_some(self.id)) else { break };
-                if member == self.id {
-                    self.admit(class, room);
-                    may_propose = self.propose_pending(log, leader, &mut rejected, now);
-                } else {
-                    forwarded_index = self.append_forwarded(log, class, member, room).or(forwarded_index);
-                }
+                // Asking the transport takes two locks, so a follower without writes does not.
+                let is_connected = self.own.waiting() > 0 && peers.can_send(follower.leader);
+                follower.forward(&mut self.own, log.core, is_connected, &mut self.outbox, now);
+                None
             }
         }
-
-        // In reverse, because writes are requeued at the front.
-        for (proposed, rejection) in rejected.iter().rev() {
-            // On the leader itself, `NoLeader` means that it is not ready yet, so the write waits.
-            if *rejection == Rejection::NoLeader {
-                self.pending.not_proposed(std::slice::from_ref(proposed));
-            } else {
-                self.pending.rejected(proposed, *rejection);
-            }
-            self.not_before = now + 1;
-        }
-        forwarded_index
     }
 
-    /// Tells the window how far its batches have come, or the leader how far its log has.
-    fn measure(&mut self, log: &Log<'_>, leader: MemberId) {
-        let own_disk = log.wal.meter.high_latency;
-        if leader != self.id {
-            self.window.set_path(self.paths.to_peer(leader));
-            if let Some(receipt) = self.paths.next_receipt(log.core, own_disk) {
-                self.outbox.push(Forward::Receipt(receipt).into_message(self.id, leader));
-            }
-        } else if !self.window.is_empty() {
-            let (path, arrived) = self.paths.to_quorum(log.core, own_disk);
-            self.window.set_path(path);
-            self.window.on_arrived(..=arrived);
-            self.window.on_finished(..=log.core.commit_index().min(log.core.durable_index()));
-        }
-    }
-
-    /// Whether this member's own writes may leave now.
-    fn is_batch_due(&mut self, leader: MemberId, peers: &dyn Peers, now: Tick) -> bool {
-        let writes = self.len();
-        let waiting = writes - self.pending.len() + self.pending.waiting();
-        if waiting == 0 || now < self.not_before || (leader != self.id && !peers.can_send(leader)) {
-            return false;
-        }
-        // Group commit waits for half of the writes. If that half exceeds a batch, waiting would gain
-        // nothing.
-        self.bytes() > 2 * self.limits.batch_bytes || self.group_commit.is_due(waiting, writes)
-    }
-
-    /// Moves this member's oldest writes of a class to `pending`, until they fill `room` bytes.
-    fn admit(&mut self, class: Class, mut room: usize) {
-        while room > 0
-            && let Some(OwnWrite { command, reply, deadline }) = self.queues[class as usize].pop_own(Tick::NEVER)
-        {
-            room = room.saturating_sub(command.len());
-            self.pending.accept(command, class, reply, deadline);
-        }
-    }
-
-    /// Appends or forwards the admitted writes. Returns false if the window or the log is full.
-    fn propose_pending(
-        &mut self,
-        log: &mut Log<'_>,
-        leader: MemberId,
-        rejected: &mut Vec<(Proposed, Rejection)>,
-        now: Tick,
-    ) -> bool {
-        while let Some(class) = self.pending.next_class() {
-            if self.window.room(class) == 0 {
-                self.window.is_limiting = true;
-                return false;
-            }
-            let mut batch = self.pending.take(BATCH_WRITES_MAX, self.limits.batch_bytes);
-            let last = batch.last().expect("a write waits").0.counter;
-            if leader != self.id {
-                self.forward(batch, class, leader, now);
-            } else {
-                self.remove_unacceptable(&mut batch, log, |proposed, why| rejected.push((proposed.clone(), why)));
-                if let Err(rejection) = self.append(&batch, class, log) {
-                    self.on_append_failed(&batch, rejection, now);
-                    return false;
-                }
-            }
-            self.group_commit.sent(last);
-        }
-        true
-    }
-
-    fn forward(&mut self, writes: Vec<Proposed>, class: Class, leader: MemberId, now: Tick) {
-        let batch = self.forwards.send(writes.clone(), class, &mut self.window);
-        let deadline = self.pending.deadline(writes[0].0).expect("the write is pending");
-        // The leader counts from the arrival of the batch.
-        let timeout = duration(deadline - now, self.limits.tick).saturating_sub(self.window.target_latency());
-        let timeout_millis = timeout.as_millis() as u64;
-        self.outbox.push(Forward::Writes { batch, writes, timeout_millis }.into_message(self.id, leader));
-    }
-
-    /// Passes the writes that the rules keep out of the log to `reject`.
-    fn remove_unacceptable(
-        &self,
-        writes: &mut Vec<Proposed>,
-        log: &Log<'_>,
-        mut reject: impl FnMut(&Proposed, Rejection),
-    ) {
-        writes.retain(|proposed| {
-            let checked = self.rules.check(&proposed.1, log.core, log.members, log.wal);
-            checked.map_err(|rejection| reject(proposed, rejection)).is_ok()
-        });
-    }
-
-    /// Appends writes to the leader's own log, all or nothing. `Busy` means that the log is still
-    /// preparing its next segment.
-    fn append(&mut self, writes: &[Proposed], class: Class, log: &mut Log<'_>) -> Result<(), Rejection> {
-        if !log.wal.reserve_commands(writes.iter().map(|(_, command)| command.len())) {
-            return Err(if log.wal.is_full() { Rejection::DiskFull { member: self.id } } else { Rejection::Busy });
-        }
-        log.core.propose(Payload::pack(self.clock.stamp(), writes))?;
-        if !writes.is_empty() {
-            self.window.send(log.core.last_index(), class, size_of_writes(writes));
-        }
-        Ok(())
-    }
-
-    fn on_append_failed(&mut self, batch: &[Proposed], rejection: Rejection, now: Tick) {
-        self.pending.not_proposed(batch);
-        match rejection {
-            // The next iteration retries.
-            Rejection::Busy => {}
-            Rejection::DiskFull { .. } => self.pending.reject_waiting(rejection),
-            _ => self.not_before = now + 1,
-        }
-    }
-
-    /// Appends the oldest writes of a follower, until they fill `room` bytes. Responds if that
-    /// completes their batch. Returns their last index, unless the log has rejected them.
-    fn append_forwarded(&mut self, log: &mut Log<'_>, class: Class, from: MemberId, room: usize) -> Option<u64> {
-        let mut batch = self.queues[class as usize].pop_forwarded(|batch| batch.from == from)?;
-        let mut writes = batch.take(room);
-        self.remove_unacceptable(&mut writes, log, |(request, _), why| batch.rejected.push((*request, why)));
-        let appended = self.append(&writes, class, log);
-        if let Err(rejection) = appended {
-            batch.writes.append(&mut writes);
-            batch.reject(rejection);
-        }
-        if batch.writes.is_empty() {
-            self.respond(&batch, Admission::Done);
-        } else {
-            self.queues[class as usize].return_forwarded(batch);
-        }
-        appended.ok().map(|()| log.core.last_index())
-    }
-
-    /// Returns all waiting batches to their followers.
+    /// Returns all batches that wait at this leader to their followers.
     pub fn reject_forwarded(&mut self, rejection: Rejection) {
-        for class in Class::ALL {
-            while let Some(mut batch) = self.queues[class as usize].pop_forwarded(|_| true) {
-                batch.reject(rejection);
-                self.respond(&batch, Admission::Done);
-            }
+        if let Role::Leader(leader) = &mut self.role {
+            leader.reject_all(rejection, &mut self.outbox);
         }
     }
 
-    /// Tells a follower which writes of its batch this member has rejected.
-    pub fn respond(&mut self, batch: &ForwardedBatch, admission: Admission) {
-        let response = Forward::Response { batch: batch.number, rejected: batch.rejected.clone(), admission };
-        self.outbox.push(response.into_message(self.id, batch.from));
+    pub fn on_receipt(&mut self, from: MemberId, receipt: Receipt) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.receipts.insert(from, receipt);
+        }
     }
 
     /// Handles the leader's response to a forwarded batch.
     pub fn on_response(&mut self, batch: u64, rejected: Vec<(RequestId, Rejection)>, admission: Admission, now: Tick) {
-        let Some(writes) = self.forwards.take(batch) else { return };
-        self.window.on_finished(batch..=batch);
-        self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
-        let rejected = BTreeMap::from_iter(rejected.into_iter().map(|(request, why)| (request.counter, why)));
-        // In reverse, because writes are requeued at the front.
-        for proposed in writes.iter().rev() {
-            let Some(&rejection) = rejected.get(&proposed.0.counter) else { continue };
-            if admission == Admission::TimedOut {
-                self.pending.give_up(proposed, rejection);
-                self.note_shed(now);
-            } else {
-                self.on_rejected_by_leader(proposed, rejection);
-                self.not_before = now + 1;
-            }
+        if let Role::Follower(follower) = &mut self.role {
+            let shed = follower.on_response(&mut self.own, batch, rejected, admission, now);
+            self.note_shed(shed, now);
         }
     }
 
-    /// Forgets the batches whose writes have ended, because a response may be lost without notice.
-    ///
-    /// The outbox to the leader must be empty. Otherwise each timeout would add another window of
-    /// writes to it, and these would reach the log minutes later.
-    pub fn forget_ended_forwards(&mut self) {
-        self.forwards.forget_ended(&self.pending, &mut self.window);
-    }
-
-    /// Retries the batches in flight, because they or their responses may be lost.
+    /// Retries the batches in flight to the leader, because they or their responses may be lost.
     pub fn retry_forwards(&mut self, now: Tick) {
-        let had_batches = self.forwards.retry(&mut self.pending, &mut self.window);
-        if had_batches {
-            self.not_before = now + 1;
-        }
-    }
-
-    /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
-    fn on_rejected_by_leader(&mut self, proposed: &Proposed, rejection: Rejection) {
-        if rejection == Rejection::Busy {
-            self.window.back_off();
-        }
-        match rejection {
-            // A busy leader may just be waiting for its next log segment. In the other cases, the
-            // next leader can accept the write.
-            Rejection::Busy | Rejection::NoLeader | Rejection::Stopping | Rejection::DiskHung | Rejection::Diverged => {
-                self.pending.not_proposed(std::slice::from_ref(proposed))
-            }
-            _ => self.pending.rejected(proposed, rejection),
+        if let Role::Follower(follower) = &mut self.role {
+            follower.retry(&mut self.own, now);
         }
     }
 
     /// Removes a committed write, and returns its reply channel and deadline if its client waits
     /// here.
     pub fn committed(&mut self, request: RequestId) -> Option<(WriteReply<A>, Tick)> {
-        let client = self.pending.committed(request)?;
-        self.timed_out_at = None;
-        self.shedding_since = None;
+        let client = self.own.pending.committed(request)?;
+        self.failures.timed_out_at = None;
+        self.failures.shedding_since = None;
         Some(client)
     }
 
     /// Tells group commit how far the log is committed.
     pub fn note_committed(&mut self) {
-        self.group_commit.committed(self.pending.oldest());
+        self.own.group_commit.committed(self.own.pending.oldest());
     }
 
-    /// Retries all pending writes with a new leader, which may lack what the previous one accepted.
+    /// Starts a new role, and retries all pending writes. The new leader may lack what the previous
+    /// one has accepted.
     pub fn leader_changed(&mut self, leader: Option<MemberId>) {
-        self.forwards.leader_changed();
         self.reject_forwarded(Rejection::NoLeader);
-        // The previous leader's latency and bandwidth do not apply to the next.
-        self.window.reset();
-        self.paths.leader_changed();
-        self.group_commit = GroupCommit::default();
-        self.leader_hangs = false;
+        self.role = match leader {
+            None => Role::NoLeader,
+            Some(id) if id == self.id => {
+                Role::Leader(Leader::new(id, self.limits, self.rules, self.clock.clone()).into())
+            }
+            Some(leader) => Role::Follower(Follower::new(self.id, leader, self.limits).into()),
+        };
+        self.own.group_commit = GroupCommit::default();
         if leader.is_some() {
             self.retry_now();
-            self.pending.leader_changed();
+            self.own.pending.leader_changed();
         }
     }
 
     /// Ends the pause after a rejected write.
     pub fn retry_now(&mut self) {
-        self.not_before = Tick::START;
+        self.own.not_before = Tick::START;
     }
 
-    /// Fails the writes that have timed out. `why` is the reason for those never proposed.
-    pub fn expire(&mut self, now: Tick, why: Rejection) {
-        let why = if self.leader_hangs { Rejection::DiskHung } else { why };
-        let Expired { mut rejected, unknown } = self.pending.expire(now, why);
+    /// Samples the round trips and the followers' progress, if they are due. Call it once per tick.
+    pub fn sample(&mut self, core: &Core, connections: &[PeerStatus], election_timeout: Duration, now: Tick) {
+        let is_due = |interval| now.ticks_since_start().is_multiple_of(ticks(interval, self.limits.tick));
+        if is_due(ROUND_TRIP_INTERVAL) {
+            self.round_trips.sample(connections, election_timeout);
+        }
+        if let Role::Leader(leader) = &mut self.role
+            && is_due(election_timeout)
+        {
+            leader.sample_followers(core);
+        }
+    }
+
+    /// Updates the role's measurements, and the metrics. Call it once per tick.
+    pub fn observe(&mut self, core: &Core, table: &PeerTable) {
+        match &mut self.role {
+            Role::NoLeader => {}
+            Role::Leader(leader) => leader.tick(core),
+            Role::Follower(follower) => {
+                let leader = follower.leader;
+                follower.observe(table.get(leader).applied, self.round_trips.to(leader));
+                follower.forget_ended(&self.own.pending);
+                follower.window.tick();
+            }
+        }
+        let window = self.role.window();
+        self.metrics.admission_window_bytes.set(window.map_or(0, Window::size_bytes) as i64);
+        self.metrics.admission_bandwidth_bytes_per_second.set(window.map_or(0.0, Window::bandwidth) as i64);
+    }
+
+    /// Fails the writes that have timed out or are too old. `why` is the reason for those that are
+    /// in no log.
+    pub fn expire(&mut self, core: &Core, now: Tick, mut why: Rejection) {
+        match &mut self.role {
+            Role::NoLeader => {}
+            Role::Leader(leader) => leader.expire(core, why, &mut self.outbox),
+            Role::Follower(follower) if why == Rejection::Busy => why = follower.delay_cause(core).unwrap_or(why),
+            Role::Follower(_) => {}
+        }
+        let Expired { mut rejected, unknown } = self.own.pending.expire(now, why);
         for class in Class::ALL {
-            self.queues[class as usize].drop_abandoned();
-            rejected += self.reject_queued(class, now, why);
+            rejected += self.own.reject_queued(class, now, why);
         }
         if rejected + unknown > 0 {
-            self.timed_out_at = Some(now);
+            self.failures.timed_out_at = Some(now);
         }
         if why == Rejection::Busy {
-            rejected += self.shed_load(now);
+            rejected += self.shed_load(core, now);
         }
-        self.window.tick();
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
                 self.metrics.proposals_timed_out.get_or_create(&ReasonLabel { reason }).inc_by(count);
             }
         }
-        self.metrics.proposals_pending.set(self.len() as i64);
+        self.metrics.proposals_pending.set(self.own.len() as i64);
     }
 
     /// Rejects the writes that wait for a full window, and whose commit might come too late. Their
-    /// outcome would otherwise be unknown. Returns how many of its own this member has rejected.
-    fn shed_load(&mut self, now: Tick) -> u64 {
-        let latest_deadline = self.latest_deadline_to_shed(now);
-        let mut rejected = 0;
+    /// outcome would otherwise be unknown. Returns their number.
+    fn shed_load(&mut self, core: &Core, now: Tick) -> u64 {
+        let Some(window) = self.role.window() else { return 0 };
+        let mut needed = self.limits.reserve().max(window.commit_time_max());
+        if let Role::Follower(follower) = &self.role
+            && (window.has_standing_queue() || self.sheds_writes(now))
+        {
+            needed = needed.max(self.limits.reserve() + follower.overload_delay(core));
+        }
+        let latest_deadline = now + ticks(needed, self.limits.tick);
+        let mut shed = 0;
         for class in Class::ALL {
-            if self.window.room(class) == 0 {
-                rejected += self.reject_queued(class, latest_deadline, Rejection::Busy);
+            if window.room(class) == 0 {
+                shed += self.own.reject_queued(class, latest_deadline, Rejection::Busy);
             }
         }
-        if rejected > 0 {
-            self.note_shed(now);
-        }
-        rejected
+        self.note_shed(shed, now);
+        shed
     }
 
-    /// Rejecting the excess is normal. It counts as a timeout once no write has succeeded for that long.
-    fn note_shed(&mut self, now: Tick) {
-        self.shed_at = Some(now);
-        if now - *self.shedding_since.get_or_insert(now) >= ticks(self.limits.request_timeout, self.limits.tick) {
-            self.timed_out_at = Some(now);
+    /// Records writes that were rejected as busy. That is normal in an overload, so it counts as a
+    /// timeout only after a request timeout without a success.
+    fn note_shed(&mut self, writes: u64, now: Tick) {
+        if writes == 0 {
+            return;
+        }
+        self.metrics.admission_rejections.inc_by(writes);
+        self.failures.shed_at = Some(now);
+        let since = *self.failures.shedding_since.get_or_insert(now);
+        if now - since >= self.timeout_ticks() {
+            self.failures.timed_out_at = Some(now);
         }
     }
 
-    /// Returns the last deadline that leaves too little time for a commit behind a full window.
-    fn latest_deadline_to_shed(&self, now: Tick) -> Tick {
-        let timeout = self.limits.request_timeout;
-        let commit_time = (timeout * 2 / 5).max(self.window.latency * 3 / 2).max(timeout.saturating_sub(WAIT_MAX));
-        now + ticks(commit_time, self.limits.tick)
+    /// Returns whether a write was rejected as busy within the last request timeout.
+    pub fn sheds_writes(&self, now: Tick) -> bool {
+        self.failures.shed_at.is_some_and(|tick| now - tick <= self.timeout_ticks())
     }
 
-    /// Rejects the queued writes that time out by `latest_deadline`. Returns how many of them are
-    /// this member's own.
-    fn reject_queued(&mut self, class: Class, latest_deadline: Tick, why: Rejection) -> u64 {
-        while let Some(mut batch) = self.queues[class as usize].pop_forwarded(|batch| batch.deadline <= latest_deadline)
-        {
-            batch.reject(why);
-            self.respond(&batch, Admission::TimedOut);
+    /// Returns whether a write has timed out recently, and none has succeeded since.
+    pub fn are_writes_timing_out(&self, now: Tick) -> bool {
+        self.failures.timed_out_at.is_some_and(|tick| now - tick <= FAILURE_WINDOW_TIMEOUTS * self.timeout_ticks())
+    }
+
+    fn timeout_ticks(&self) -> u64 {
+        ticks(self.limits.request_timeout, self.limits.tick)
+    }
+
+    /// Panics if a write is forgotten or overdue, or if a byte counter is wrong.
+    pub fn check_invariants(&self, now: Tick) {
+        self.own.check_invariants(now);
+        self.role.window().inspect(|window| window.check_invariants());
+        if let Role::Leader(leader) = &self.role {
+            leader.check_invariants();
         }
-        let mut rejected = 0;
-        while let Some(write) = self.queues[class as usize].pop_own(latest_deadline) {
-            channel::respond(write.reply, Err(Failure::Rejected(why)));
-            rejected += 1;
-        }
-        rejected
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use raftkv_channels::{Applied, Failure, Space};
+    use std::collections::BTreeMap;
+
+    use raftkv_channels::{Applied, Space};
     use raftkv_wal::FreeSpace;
     use raftkv_wal::snapshot::Meta;
     use raftkv_wal::writer::WalEvent;
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::fixtures::{FakePeers, new_core, new_log, settle};
+    use crate::disk::durable_log::DurableLog;
+    use crate::fixtures::{FakePeers, new_core, new_leader, new_log};
+    use crate::formats::forward::{Forward, HighLatencyDisk};
+    use crate::membership::members::Members;
+    use crate::writes::own_writes::WRITES_MAX;
 
     type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 
     fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.accept(vec![0; bytes].into(), reply, Tick(5));
+        proposals.accept(vec![0; bytes].into(), Instant::now(), reply, Tick(5));
         response
     }
 
@@ -541,15 +364,17 @@ mod tests {
     }
 
     fn leader(voters: &[u64]) -> (Proposals<()>, Core) {
-        let mut core = new_core(voters, &[]);
-        core.campaign();
-        settle(&mut core, voters);
-        assert!(core.is_leader());
+        with_batch_bytes(voters, 1 << 20)
+    }
+
+    fn with_batch_bytes(voters: &[u64], batch_bytes: usize) -> (Proposals<()>, Core) {
         let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
         let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
         let (request_timeout, tick) = (Duration::from_secs(5), Duration::from_millis(100));
-        let limits = WriteLimits { batch_bytes: 1 << 20, in_flight_bytes: 64 << 20, request_timeout, tick };
-        (Proposals::new(MemberId(1), 7, limits, rules, Arc::default(), Arc::default()), core)
+        let limits = WriteLimits { batch_bytes, in_flight_bytes: 64 << 20, request_timeout, tick };
+        let mut proposals = Proposals::new(MemberId(1), 7, limits, rules, Arc::default(), Arc::default());
+        proposals.leader_changed(Some(MemberId(1)));
+        (proposals, new_leader(voters))
     }
 
     /// The log is still preparing its next segment, or the disk is full.
@@ -566,12 +391,12 @@ mod tests {
                 wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
                 propose(&mut proposals, &mut core, &mut wal, Tick(0));
             } else {
-                proposals.expire(Tick(5), Rejection::Busy);
+                proposals.expire(&core, Tick(5), Rejection::Busy);
             }
             let reason = if is_full { Rejection::DiskFull { member: MemberId(1) } } else { Rejection::Busy };
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
-        assert_eq!((core.status().last, proposals.pending.len()), (last, 0));
+        assert_eq!((core.status().last, proposals.own.pending.len()), (last, 0));
     }
 
     #[test]
@@ -580,7 +405,7 @@ mod tests {
         let (mut wal, _disk) = new_log(8 << 10, 0);
         wal.on_event(WalEvent::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
-        proposals.accept([&[0; 5000][..], b"free"].concat().into(), reply, Tick(5));
+        proposals.accept([&[0; 5000][..], b"free"].concat().into(), Instant::now(), reply, Tick(5));
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) })));
     }
@@ -588,15 +413,14 @@ mod tests {
     /// The first write has a format that the cluster does not use yet.
     #[test]
     fn held_write_does_not_block_the_next_batch() {
-        let (mut proposals, mut core) = leader(&[1]);
+        let (mut proposals, mut core) = with_batch_bytes(&[1], 100);
         let (mut wal, _disk) = new_log(8 << 10, 0);
         let last = core.status().last;
         let (reply, _held) = oneshot::channel();
-        proposals.limits.batch_bytes = 100;
-        proposals.accept(vec![1].into(), reply, Tick(5));
+        proposals.accept(vec![1].into(), Instant::now(), reply, Tick(5));
         let _response = write(&mut proposals, 100);
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
-        assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));
+        assert_eq!((core.status().last, proposals.own.pending.waiting()), (last + 1, 1));
     }
 
     #[test]
@@ -607,7 +431,7 @@ mod tests {
         let mut response = write(&mut proposals, 5);
         propose(&mut proposals, &mut core, &mut wal, Tick(0));
         assert!(response.try_recv().is_err());
-        proposals.expire(Tick(5), Rejection::Busy);
+        proposals.expire(&core, Tick(5), Rejection::Busy);
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)), "it is in no log");
     }
 
@@ -617,67 +441,148 @@ mod tests {
         let mut responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut proposals, 1)).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         let (reply, _response) = oneshot::channel();
-        proposals.accept(Bytes::from_static(b"free"), reply, Tick(5));
-        assert_eq!(proposals.len(), WRITES_MAX + 1, "another class still gets in");
+        proposals.accept(Bytes::from_static(b"free"), Instant::now(), reply, Tick(5));
+        assert_eq!(proposals.own.len(), WRITES_MAX + 1, "another class still gets in");
     }
 
-    /// Forwards the waiting writes to member 2. Returns the numbers of the batches.
-    fn forward(proposals: &mut Proposals<()>, now: Tick) -> Vec<u64> {
-        for class in Class::ALL {
-            proposals.admit(class, proposals.window.room(class));
-        }
-        let (mut core, (mut wal, _disk)) = (new_core(&[1, 2], &[]), new_log(8 << 10, 0));
-        let members = &Members::new(MemberId(1), &Meta::default(), BTreeMap::new(), false);
-        let log = &mut Log { core: &mut core, wal: &mut wal, members };
-        proposals.propose_pending(log, MemberId(2), &mut Vec::new(), now);
-        proposals.outbox.drain(..).map(|message| message.index).collect()
-    }
-
-    #[test]
-    fn timed_out_batch_stays_in_the_window() {
+    fn follower() -> Proposals<()> {
         let (mut proposals, _) = leader(&[1]);
-        let _response = write(&mut proposals, 1 << 20);
-        assert_eq!(forward(&mut proposals, Tick(0)).len(), 1);
-        proposals.expire(Tick(5), Rejection::Busy);
-        assert_eq!(proposals.window.room(Class::Large), 0, "it may still be in the outbox");
-        proposals.forget_ended_forwards();
-        assert!(proposals.window.room(Class::Large) > 0);
+        proposals.leader_changed(Some(MemberId(2)));
+        proposals
+    }
+
+    fn take_outbox(proposals: &mut Proposals<()>) -> Vec<Forward> {
+        proposals.outbox.drain(..).map(|message| Forward::read(&message).unwrap()).collect()
+    }
+
+    /// Forwards the waiting writes to member 2. Returns the number and the first write of each batch.
+    fn forward(proposals: &mut Proposals<()>, now: Tick) -> Vec<(u64, RequestId)> {
+        propose(proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, now);
+        let describe = |forward| match forward {
+            Forward::Writes { batch, writes, .. } => (batch, writes[0].0),
+            other => panic!("{other:?}"),
+        };
+        take_outbox(proposals).into_iter().map(describe).collect()
     }
 
     #[test]
     fn busy_leader_gets_one_batch_per_retry() {
-        let (mut proposals, _) = leader(&[1]);
+        let mut proposals = follower();
         let _responses = [(); 4].map(|()| write(&mut proposals, 1 << 20));
         let first = forward(&mut proposals, Tick(0));
-        proposals.on_response(first[0], Vec::new(), Admission::Done, Tick(0));
+        proposals.on_response(first[0].0, Vec::new(), Admission::Done, Tick(0));
         let batches = forward(&mut proposals, Tick(0));
         assert!(batches.len() > 1, "the window has grown");
-        for batch in batches {
-            let rejected = vec![(proposals.forwards.first_request(batch), Rejection::Busy)];
-            proposals.on_response(batch, rejected, Admission::Done, Tick(0));
+        for (batch, request) in batches {
+            proposals.on_response(batch, vec![(request, Rejection::Busy)], Admission::Done, Tick(0));
         }
         assert_eq!(forward(&mut proposals, Tick(1)).len(), 1);
     }
 
+    /// The window of the next leader has room for only one of the two large retries.
+    #[test]
+    fn large_retry_does_not_block_small_writes() {
+        let mut proposals = follower();
+        let _large = [(); 2].map(|()| write(&mut proposals, 1 << 20));
+        let first = forward(&mut proposals, Tick(0));
+        proposals.on_response(first[0].0, Vec::new(), Admission::Done, Tick(0));
+        forward(&mut proposals, Tick(0));
+        proposals.leader_changed(Some(MemberId(2)));
+        let _small = write(&mut proposals, 10);
+        let counters = Vec::from_iter(forward(&mut proposals, Tick(0)).iter().map(|(_, request)| request.counter));
+        assert_eq!(counters, [3, 1]);
+    }
+
+    /// No tick passes, as in a paused process.
+    #[tokio::test(start_paused = true)]
+    async fn old_write_is_rejected_unless_it_may_be_in_a_log() {
+        let mut proposals = follower();
+        let mut sent = write(&mut proposals, 10);
+        forward(&mut proposals, Tick(0));
+        let mut unsent = write(&mut proposals, 10);
+        tokio::time::advance(WRITE_AGE_MAX).await;
+        proposals.retry_forwards(Tick(0));
+        assert_eq!(forward(&mut proposals, Tick(1)), []);
+        assert_eq!(unsent.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+
+        let core = new_core(&[1, 2], &[]);
+        proposals.expire(&core, Tick(4), Rejection::Busy);
+        assert!(sent.try_recv().is_err(), "its commit may still arrive");
+        proposals.expire(&core, Tick(5), Rejection::Busy);
+        assert_eq!(sent.try_recv().unwrap(), Err(Failure::Unknown));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_gets_only_the_rest_of_the_age_limit() {
+        let mut proposals = follower();
+        let (reply, _response) = oneshot::channel();
+        proposals.accept(vec![0].into(), Instant::now(), reply, Tick(6000));
+        tokio::time::advance(Duration::from_secs(20)).await;
+        propose(&mut proposals, &mut new_core(&[1, 2], &[]), &mut new_log(8 << 10, 0).0, Tick(0));
+        let [Forward::Writes { timeout, reserve, .. }] = take_outbox(&mut proposals)[..] else { panic!("a batch") };
+        assert_eq!((timeout, reserve), (Duration::from_secs(10), Duration::ZERO));
+    }
+
+    fn forwarded(counter: u64, command: Bytes, timeout_seconds: u64) -> ForwardedBatch {
+        let writes = vec![(RequestId { node: MemberId(2), boot: 1, counter }, command)];
+        ForwardedBatch::new(MemberId(2), counter, writes, Duration::from_secs(timeout_seconds), Duration::ZERO)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_appends_no_batch_beyond_the_age_limit() {
+        for (seconds, expected) in [(29, Admission::Done), (30, Admission::TimedOut)] {
+            let (mut proposals, mut core) = leader(&[1]);
+            let last = core.last_index();
+            proposals.accept_forwarded(forwarded(1, vec![0].into(), 600), &core);
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            propose(&mut proposals, &mut core, &mut new_log(8 << 10, 0).0, Tick(0));
+            let [Forward::Response { admission, .. }] = take_outbox(&mut proposals)[..] else { panic!("a response") };
+            assert_eq!((admission, core.last_index() > last), (expected, expected == Admission::Done));
+        }
+    }
+
+    #[test]
+    fn leader_that_steps_down_answers_waiting_batches() {
+        let (mut proposals, core) = leader(&[1]);
+        let batch = forwarded(7, vec![0].into(), 5);
+        let rejected = vec![(batch.writes[0].0, Rejection::NoLeader)];
+        proposals.accept_forwarded(batch, &core);
+        proposals.leader_changed(None);
+        assert_eq!(take_outbox(&mut proposals), [Forward::Response { batch: 7, rejected, admission: Admission::Done }]);
+    }
+
     #[test]
     fn waiting_forwards_fill_half_of_the_memory() {
-        let (mut proposals, _) = leader(&[1]);
+        let (mut proposals, core) = leader(&[1]);
         let command = Bytes::from(vec![0; 1 << 20]);
         for counter in 1..=34 {
-            let writes = vec![(RequestId { node: MemberId(2), boot: 1, counter }, command.clone())];
-            proposals.accept_forwarded(ForwardedBatch::new(MemberId(2), counter, writes, Tick(50)), Tick(0));
+            proposals.accept_forwarded(forwarded(counter, command.clone(), 5), &core);
         }
         assert_eq!(Vec::from_iter(proposals.outbox.iter().map(|response| response.index)), [34]);
     }
 
     #[test]
+    fn each_leader_gets_a_receipt_once() {
+        let (mut proposals, core, (mut wal, _disk)) = (follower(), &mut new_core(&[1, 2], &[]), new_log(8 << 10, 0));
+        assert_eq!(forward(&mut proposals, Tick(0)), [], "a fast disk needs none");
+        let disk = HighLatencyDisk { fixed_millis: 100, bytes_per_second: 1_000_000 };
+        wal.meter.high_latency = Some(disk);
+        for _ in 0..2 {
+            propose(&mut proposals, core, &mut wal, Tick(0));
+            propose(&mut proposals, core, &mut wal, Tick(0));
+            assert_eq!(take_outbox(&mut proposals), [Forward::Receipt(Receipt { index: core.last_index(), disk })]);
+            proposals.leader_changed(Some(MemberId(2)));
+        }
+    }
+
+    #[test]
     fn abandoned_writes_leave_the_queue() {
-        let (mut proposals, _) = leader(&[1]);
+        let (mut proposals, core) = leader(&[1]);
         for bytes in [10, 1 << 20, 1 << 20] {
             drop(write(&mut proposals, bytes));
         }
-        assert_eq!(proposals.bytes(), 10 + (1 << 20), "a large write makes room at once");
-        proposals.expire(Tick(1), Rejection::NoLeader);
-        assert_eq!((proposals.len(), proposals.bytes()), (0, 0));
+        assert_eq!(proposals.own.bytes(), 10 + (1 << 20), "a large write makes room at once");
+        proposals.expire(&core, Tick(1), Rejection::NoLeader);
+        assert_eq!((proposals.own.len(), proposals.own.bytes()), (0, 0));
     }
 }

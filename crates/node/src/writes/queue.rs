@@ -1,51 +1,137 @@
 //! Holds the writes of one class until the window has room for them.
 //!
-//! These writes are in no log, so a member can reject them as not applied. On the leader, the
-//! members take turns, so that the clients of one cannot crowd out those of another.
+//! These writes are in no log, so a member can reject them as not applied.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use bytes::Bytes;
-use raftkv_channels::{Rejection, RequestId, WriteReply};
+use raft::eraftpb::Message;
+use raftkv_base::WRITE_AGE_MAX;
+use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::MemberId;
+use tokio::time::Instant;
 
-use super::pending::Proposed;
-use crate::timer::Tick;
+use super::pending::{OwnWrite, Proposed};
+use crate::formats::forward::{Admission, Forward};
 
-/// The writes that wait for the window, oldest first.
+/// The writes of this member's clients, oldest first. The memory of those clients bounds them.
 ///
-/// The memory of its clients bounds this member's own writes, and the limit on the bytes in flight
-/// bounds those of the followers.
-pub struct Queue<A> {
-    own: VecDeque<OwnWrite<A>>,
-    own_bytes: usize,
-    forwarded: VecDeque<ForwardedBatch>,
-    forwarded_bytes: usize,
+/// They have no request ID yet, because members skip a write as a duplicate if too many with a
+/// higher ID have overtaken it.
+pub struct OwnQueue<A> {
+    writes: VecDeque<OwnWrite<A>>,
+    bytes: usize,
+}
+
+impl<A> Default for OwnQueue<A> {
+    fn default() -> Self {
+        OwnQueue { writes: VecDeque::new(), bytes: 0 }
+    }
+}
+
+impl<A> OwnQueue<A> {
+    pub fn len(&self) -> usize {
+        self.writes.len()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn push(&mut self, write: OwnWrite<A>) {
+        self.bytes += write.command.len();
+        self.writes.push_back(write);
+    }
+
+    /// Removes the oldest write if it meets a condition.
+    pub fn pop_if(&mut self, condition: impl FnOnce(&mut OwnWrite<A>) -> bool) -> Option<OwnWrite<A>> {
+        self.writes.pop_front_if(condition).inspect(|write| self.bytes -= write.command.len())
+    }
+
+    /// Drops the writes whose clients have left, and whose memory thus counts toward no limit.
+    pub fn drop_abandoned(&mut self) {
+        self.writes.retain(|write| {
+            let is_abandoned = write.reply.is_closed();
+            if is_abandoned {
+                self.bytes -= write.command.len();
+            }
+            !is_abandoned
+        });
+    }
+
+    pub fn check_invariants(&self) {
+        let bytes: usize = self.writes.iter().map(|write| write.command.len()).sum();
+        assert_eq!(self.bytes, bytes, "the size of the queued writes");
+    }
+}
+
+/// The followers' batches at the leader, oldest first. The leader bounds their size.
+#[derive(Default)]
+pub struct ForwardedQueue {
+    batches: VecDeque<ForwardedBatch>,
+    bytes: usize,
     last_turn: Option<MemberId>,
 }
 
-/// A write of this member's clients. It has no request ID yet: members skip a write as a duplicate
-/// if too many with a higher ID have overtaken it.
-pub struct OwnWrite<A> {
-    pub command: Bytes,
-    pub reply: WriteReply<A>,
-    pub deadline: Tick,
+impl ForwardedQueue {
+    pub fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn push(&mut self, batch: ForwardedBatch) {
+        self.bytes += batch.bytes();
+        self.batches.push_back(batch);
+    }
+
+    /// Puts the rest of a batch back, ahead of its follower's later ones.
+    pub fn push_front(&mut self, batch: ForwardedBatch) {
+        self.bytes += batch.bytes();
+        self.batches.push_front(batch);
+    }
+
+    /// Removes the oldest batch that meets a condition.
+    pub fn pop_if(&mut self, condition: impl Fn(&ForwardedBatch) -> bool) -> Option<ForwardedBatch> {
+        let position = self.batches.iter().position(condition)?;
+        self.batches.remove(position).inspect(|batch| self.bytes -= batch.bytes())
+    }
+
+    /// Returns the next member that has a write, in the order of IDs and then from the start.
+    /// `own_id` is the leader, if it has a write of its own.
+    pub fn next_turn(&mut self, own_id: Option<MemberId>) -> Option<MemberId> {
+        let members = self.batches.iter().map(|batch| batch.from).chain(own_id);
+        let next = members.min_by_key(|id| (Some(*id) <= self.last_turn, *id))?;
+        self.last_turn = Some(next);
+        Some(next)
+    }
+
+    pub fn check_invariants(&self) {
+        let bytes: usize = self.batches.iter().map(ForwardedBatch::bytes).sum();
+        assert_eq!(self.bytes, bytes, "the size of the queued batches");
+    }
 }
 
 /// A follower's batch. The leader responds once it has appended or rejected all of its writes.
 pub struct ForwardedBatch {
     pub from: MemberId,
-    pub number: u64,
+    number: u64,
     /// The writes that still wait.
     pub writes: Vec<Proposed>,
     pub rejected: Vec<(RequestId, Rejection)>,
-    /// The tick at which the first write times out on the follower.
-    pub deadline: Tick,
+    /// The time from which its writes must not be appended.
+    pub expires_at: Instant,
+    /// The time before `expires_at` that the follower needs for the commit.
+    pub reserve: Duration,
 }
 
 impl ForwardedBatch {
-    pub fn new(from: MemberId, number: u64, writes: Vec<Proposed>, deadline: Tick) -> Self {
-        ForwardedBatch { from, number, writes, rejected: Vec::new(), deadline }
+    /// Returns a batch that arrives now. Its `timeout` counts on this member's clock from here on.
+    pub fn new(from: MemberId, number: u64, writes: Vec<Proposed>, timeout: Duration, reserve: Duration) -> Self {
+        let expires_at = Instant::now() + timeout.min(WRITE_AGE_MAX);
+        ForwardedBatch { from, number, writes, rejected: Vec::new(), expires_at, reserve: reserve.min(WRITE_AGE_MAX) }
     }
 
     fn bytes(&self) -> usize {
@@ -72,6 +158,17 @@ impl ForwardedBatch {
         let rejected = self.writes.extract_if(.., |(_, command)| condition(command));
         self.rejected.extend(rejected.map(|(request, _)| (request, rejection)));
     }
+
+    /// Rejects all writes that still wait, and returns the response of the leader `own_id`.
+    pub fn into_rejection(mut self, own_id: MemberId, rejection: Rejection, admission: Admission) -> Message {
+        self.reject(rejection);
+        self.into_response(own_id, admission)
+    }
+
+    /// Returns the response of the leader `own_id`, which lists the rejected writes.
+    pub fn into_response(self, own_id: MemberId, admission: Admission) -> Message {
+        Forward::Response { batch: self.number, rejected: self.rejected, admission }.into_message(own_id, self.from)
+    }
 }
 
 /// Returns the bytes of all commands.
@@ -79,95 +176,15 @@ pub fn size_of_writes(writes: &[Proposed]) -> usize {
     writes.iter().map(|(_, command)| command.len()).sum()
 }
 
-impl<A> Default for Queue<A> {
-    fn default() -> Self {
-        Queue { own: VecDeque::new(), own_bytes: 0, forwarded: VecDeque::new(), forwarded_bytes: 0, last_turn: None }
-    }
-}
-
-impl<A> Queue<A> {
-    pub fn is_empty(&self) -> bool {
-        self.own.is_empty() && self.forwarded.is_empty()
-    }
-
-    pub fn own_len(&self) -> usize {
-        self.own.len()
-    }
-
-    pub fn own_bytes(&self) -> usize {
-        self.own_bytes
-    }
-
-    pub fn forwarded_bytes(&self) -> usize {
-        self.forwarded_bytes
-    }
-
-    pub fn push_own(&mut self, write: OwnWrite<A>) {
-        self.own_bytes += write.command.len();
-        self.own.push_back(write);
-    }
-
-    pub fn push_forwarded(&mut self, batch: ForwardedBatch) {
-        self.forwarded_bytes += batch.bytes();
-        self.forwarded.push_back(batch);
-    }
-
-    /// Puts the rest of a batch back, ahead of its follower's later ones.
-    pub fn return_forwarded(&mut self, batch: ForwardedBatch) {
-        self.forwarded_bytes += batch.bytes();
-        self.forwarded.push_front(batch);
-    }
-
-    /// Returns the next member that has a write here, in the order of IDs and then from the start.
-    /// `own_id` is this member, unless its writes must wait.
-    pub fn next_turn(&mut self, own_id: Option<MemberId>) -> Option<MemberId> {
-        let own_id = own_id.filter(|_| !self.own.is_empty());
-        let members = self.forwarded.iter().map(|batch| batch.from).chain(own_id);
-        let next = members.min_by_key(|id| (Some(*id) <= self.last_turn, *id))?;
-        self.last_turn = Some(next);
-        Some(next)
-    }
-
-    /// Removes this member's oldest write, unless that times out after `latest_deadline`.
-    pub fn pop_own(&mut self, latest_deadline: Tick) -> Option<OwnWrite<A>> {
-        let write = self.own.pop_front_if(|write| write.deadline <= latest_deadline)?;
-        self.own_bytes -= write.command.len();
-        Some(write)
-    }
-
-    /// Drops the writes whose clients have left, and whose memory thus counts toward no limit.
-    pub fn drop_abandoned(&mut self) {
-        self.own.retain(|write| {
-            let is_abandoned = write.reply.is_closed();
-            if is_abandoned {
-                self.own_bytes -= write.command.len();
-            }
-            !is_abandoned
-        });
-    }
-
-    /// Removes the oldest batch that meets a condition.
-    pub fn pop_forwarded(&mut self, condition: impl Fn(&ForwardedBatch) -> bool) -> Option<ForwardedBatch> {
-        let position = self.forwarded.iter().position(condition)?;
-        self.forwarded.remove(position).inspect(|batch| self.forwarded_bytes -= batch.bytes())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
-
     use super::*;
 
     /// Returns a batch of writes with these sizes. The counter of each request ID is its size.
     fn batch(from: u64, sizes: &[usize]) -> ForwardedBatch {
         let request = |bytes: usize| RequestId { node: MemberId(from), boot: 1, counter: bytes as u64 };
         let writes = sizes.iter().map(|&bytes| (request(bytes), vec![0; bytes].into())).collect();
-        ForwardedBatch::new(MemberId(from), 1, writes, Tick(5))
-    }
-
-    fn own_write(bytes: usize, deadline: Tick) -> OwnWrite<()> {
-        OwnWrite { command: vec![0; bytes].into(), reply: oneshot::channel().0, deadline }
+        ForwardedBatch::new(MemberId(from), 1, writes, Duration::from_secs(5), Duration::ZERO)
     }
 
     #[test]
@@ -179,16 +196,16 @@ mod tests {
 
     #[test]
     fn rest_of_a_batch_stays_ahead_of_later_ones() {
-        let mut queue = Queue::<()>::default();
-        queue.push_forwarded(batch(2, &[10, 20]));
-        queue.push_forwarded(batch(2, &[40]));
-        let mut first = queue.pop_forwarded(|_| true).unwrap();
-        assert_eq!(queue.forwarded_bytes(), 40);
+        let mut queue = ForwardedQueue::default();
+        queue.push(batch(2, &[10, 20]));
+        queue.push(batch(2, &[40]));
+        let mut first = queue.pop_if(|_| true).unwrap();
+        assert_eq!(queue.bytes(), 40);
         first.take(10);
-        queue.return_forwarded(first);
-        assert_eq!(queue.forwarded_bytes(), 60);
-        assert_eq!(queue.pop_forwarded(|_| true).unwrap().bytes(), 20);
-        assert!(!queue.is_empty() && queue.pop_forwarded(|_| true).is_some() && queue.is_empty());
+        queue.push_front(first);
+        assert_eq!(queue.bytes(), 60);
+        assert_eq!(queue.pop_if(|_| true).unwrap().bytes(), 20);
+        assert!(!queue.is_empty() && queue.pop_if(|_| true).is_some() && queue.is_empty());
     }
 
     #[test]
@@ -203,23 +220,13 @@ mod tests {
     /// Member 2 leads. Member 3 has forwarded more than the others, and earlier.
     #[test]
     fn members_with_waiting_writes_take_turns() {
-        let mut queue = Queue::default();
-        let turns = |queue: &mut Queue<()>, own_id| [(); 4].map(|()| MemberId::or_zero(queue.next_turn(own_id)));
-        assert_eq!(turns(&mut queue, Some(MemberId(2))), [0; 4]);
+        let mut queue = ForwardedQueue::default();
+        let turns = |queue: &mut ForwardedQueue, own_id| [(); 4].map(|()| MemberId::or_zero(queue.next_turn(own_id)));
+        assert_eq!(turns(&mut queue, None), [0; 4]);
         for from in [3, 3, 3, 1] {
-            queue.push_forwarded(batch(from, &[10]));
+            queue.push(batch(from, &[10]));
         }
-        queue.push_own(own_write(10, Tick(5)));
         assert_eq!(turns(&mut queue, Some(MemberId(2))), [1, 2, 3, 1]);
         assert_eq!(turns(&mut queue, None), [3, 1, 3, 1], "the leader's own writes must wait");
-    }
-
-    #[test]
-    fn own_writes_leave_at_their_deadlines() {
-        let mut queue = Queue::default();
-        queue.push_own(own_write(10, Tick(5)));
-        queue.push_own(own_write(20, Tick(6)));
-        while queue.pop_own(Tick(5)).is_some() {}
-        assert_eq!((queue.own_len(), queue.own_bytes()), (1, 20));
     }
 }

@@ -13,8 +13,8 @@
 //!
 //! For example, 64 clients write values of 100 kB over a link of 600 kB/s. Four writes are in
 //! flight, and a small write takes 0.7 s instead of 10 s. If the link is fast, but its round trip
-//! takes 600 ms, the first write takes less than 25 ms more than that. This proves 4 MB/s, so 44
-//! writes follow at once, and the rest one round trip later.
+//! takes 600 ms, the first write takes less than 25 ms more than that. That implies at least
+//! 4 MB/s, so 44 writes follow at once, and the rest one round trip later.
 //!
 //! The leader has a window for its log, and a follower one for the writes that it forwards.
 
@@ -32,6 +32,9 @@ use crate::formats::forward::HighLatencyDisk;
 
 /// How long a full window delays a write, unless the request timeout is below ten times that.
 const QUEUE_DELAY: Duration = Duration::from_millis(500);
+
+/// The round trip of a path is the shortest that was measured within this time.
+pub const ROUND_TRIP_MEMORY: Duration = Duration::from_secs(10);
 
 /// The smallest window of a path that has shown no congestion. It lets a burst start.
 const INITIAL_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 500 };
@@ -68,16 +71,13 @@ impl Class {
     }
 }
 
-/// What is known about the way of a write, apart from its acknowledgements.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Path {
+/// Latency estimates for the replication path, which do not come from its acknowledgements.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct PathEstimate {
     pub round_trip: Duration,
     /// The high-latency disks that must store the write: the leader's, and a follower's.
     /// Acknowledgements come too late to measure these, so they measure themselves.
     pub high_latency_disks: [Option<HighLatencyDisk>; 2],
-    /// A follower that shares a full link with the quorum cannot catch up. So the queue shrinks to a
-    /// quarter, and the link is sometimes free for that follower.
-    pub is_follower_catching_up: bool,
 }
 
 /// The batches that this member has appended or forwarded, and that are not acknowledged yet.
@@ -85,11 +85,19 @@ pub struct Window {
     /// Bounds the memory of each class.
     bytes_max: usize,
     queue_delay: Duration,
-    path: Path,
+    path: PathEstimate,
+    /// The time that a write should take while the window is full.
+    target_latency: Duration,
     /// Whether the window holds back a write.
-    pub is_limiting: bool,
+    is_limited: bool,
     /// The time that the last finished batch has taken.
-    pub latency: Duration,
+    latency: Duration,
+    /// The time that a batch has taken in each of the last two *rounds*. A round ends when a batch
+    /// finishes that was sent after the previous round, so all batches of a stall are in one round.
+    round_times: [Duration; 2],
+    round_began_at: Instant,
+    /// When the path last had a standing queue.
+    queued_at: Option<Instant>,
     /// In the order of sending.
     batches: VecDeque<SentBatch>,
     in_flight_bytes: [usize; Class::ALL.len()],
@@ -109,7 +117,7 @@ struct SentBatch {
     class: Class,
     bytes: usize,
     sent_at: Instant,
-    /// The window's fields of these names when the batch was sent.
+    /// `delivered` and `burst` at send time.
     delivered: Progress,
     burst: Progress,
     has_arrived: bool,
@@ -126,12 +134,17 @@ impl Window {
     /// `memory_bytes`, plus one write each.
     pub fn new(memory_bytes: usize, request_timeout: Duration) -> Self {
         let start = Progress { bytes: 0, at: Instant::now() };
+        let queue_delay = QUEUE_DELAY.min(request_timeout / 10);
         Window {
             bytes_max: memory_bytes / Class::ALL.len(),
-            queue_delay: QUEUE_DELAY.min(request_timeout / 10),
-            path: Path::default(),
-            is_limiting: false,
+            queue_delay,
+            path: PathEstimate::default(),
+            target_latency: queue_delay,
+            is_limited: false,
             latency: Duration::ZERO,
+            round_times: [Duration::ZERO; 2],
+            round_began_at: start.at,
+            queued_at: None,
             batches: VecDeque::new(),
             in_flight_bytes: [0; _],
             delivered: start,
@@ -142,33 +155,68 @@ impl Window {
         }
     }
 
-    pub fn set_path(&mut self, path: Path) {
+    pub fn set_path(&mut self, path: PathEstimate) {
+        if path == self.path {
+            return;
+        }
         // The arrivals at a high-latency disk have measured only the link.
         let mut disks = self.path.high_latency_disks.iter().zip(path.high_latency_disks);
         if disks.any(|(old, new)| old.is_some() && new.is_none()) {
             self.bytes_per_second = self.bandwidth();
         }
+        let fsync_millis = path.high_latency_disks.iter().flatten().map(|disk| disk.fixed_millis).max();
+        self.target_latency = path.round_trip + 2 * Duration::from_millis(fsync_millis.unwrap_or(0)) + self.queue_delay;
         self.path = path;
+    }
+
+    /// Returns the bytes that each class may have in flight.
+    pub fn size_bytes(&self) -> usize {
+        let bytes_min = if self.is_congested { WINDOW_BYTES_MIN } else { INITIAL_BYTES }.get();
+        let bytes = (self.bandwidth() * self.target_latency.as_secs_f64()) as usize;
+        bytes.min(self.bytes_max).max(bytes_min)
     }
 
     /// Returns the bytes that a class may still send. Unless this is 0, a write of any size fits.
     pub fn room(&self, class: Class) -> usize {
-        let bytes_min = if self.is_congested { WINDOW_BYTES_MIN } else { INITIAL_BYTES }.get();
-        let spared = if self.path.is_follower_catching_up { self.queue_delay * 3 / 4 } else { Duration::ZERO };
-        let bytes = (self.bandwidth() * (self.target_latency() - spared).as_secs_f64()) as usize;
-        bytes.min(self.bytes_max).max(bytes_min).saturating_sub(self.in_flight_bytes[class as usize])
+        self.size_bytes().saturating_sub(self.in_flight_bytes[class as usize])
+    }
+
+    /// Records whether a write waits because its class has no room.
+    pub fn set_limited(&mut self, is_limited: bool) {
+        self.is_limited = is_limited;
+    }
+
+    pub fn is_limited(&self) -> bool {
+        self.is_limited
+    }
+
+    /// Returns how long a batch takes from a follower to the leader on a full link.
+    pub fn forwarding_time(&self) -> Duration {
+        self.path.round_trip + self.queue_delay
+    }
+
+    /// Returns the longest time that the next batch is expected to take.
+    ///
+    /// The last batch counts with at most three times the previous round. One late round may have
+    /// been a stall, which says nothing about the next batch.
+    pub fn commit_time_max(&self) -> Duration {
+        self.latency.min(3 * self.round_times[1]) * 3 / 2
+    }
+
+    /// Returns whether two rounds in a row have waited for at least half of the intended queue delay.
+    pub fn has_standing_queue(&self) -> bool {
+        self.latency.min(self.round_times[1]) > self.path_latency() + self.queue_delay / 2
+    }
+
+    /// Returns the time that a write may take without any queue.
+    fn path_latency(&self) -> Duration {
+        self.target_latency - self.queue_delay
     }
 
     /// Returns the bytes per second of the narrowest part of the path.
-    fn bandwidth(&self) -> f64 {
+    pub fn bandwidth(&self) -> f64 {
         let disks = self.path.high_latency_disks.iter().flatten().map(|disk| disk.bytes_per_second as f64);
         disks.fold(self.bytes_per_second, f64::min)
-    }
-
-    /// Returns the time that a write should take while the window is full.
-    pub fn target_latency(&self) -> Duration {
-        let fsync_millis = self.path.high_latency_disks.iter().flatten().map(|disk| disk.fixed_millis).max();
-        self.path.round_trip + 2 * Duration::from_millis(fsync_millis.unwrap_or(0)) + self.queue_delay
     }
 
     pub fn is_empty(&self) -> bool {
@@ -177,17 +225,12 @@ impl Window {
 
     /// Forgets the measurements after a pause, in which the path may have changed.
     pub fn tick(&mut self) {
-        if self.is_empty() && self.delivered.at.elapsed() > self.target_latency() {
-            self.reset();
+        if self.is_empty() && self.delivered.at.elapsed() > self.target_latency {
+            self.round_times = [self.path_latency(); 2];
+            self.queued_at = None;
+            self.bytes_per_second = 0.0;
+            self.is_congested = false;
         }
-    }
-
-    /// Forgets the batches in flight and the measurements.
-    pub fn reset(&mut self) {
-        self.forget(..);
-        self.latency = Duration::ZERO;
-        self.bytes_per_second = 0.0;
-        self.is_congested = false;
     }
 
     pub fn send(&mut self, number: u64, class: Class, bytes: usize) {
@@ -206,16 +249,22 @@ impl Window {
 
     /// Records that batches have crossed the link. Each gives two lower bounds on its bandwidth.
     pub fn on_arrived(&mut self, numbers: impl RangeBounds<u64>) {
-        let (now, target_latency) = (Instant::now(), self.target_latency());
+        let is_new = |batch: &SentBatch| !batch.has_arrived && numbers.contains(&batch.number);
+        let Some(first) = self.batches.iter().position(is_new) else { return };
+        let now = Instant::now();
+        // The round trip of a recently busy link includes the router's queue. If that has drained,
+        // subtracting it would leave almost no time for a burst.
+        let was_busy = self.queued_at.is_some_and(|at| now - at < ROUND_TRIP_MEMORY);
+        let burst_time_min = if was_busy { self.queue_delay / 2 } else { JITTER };
         let rate = |bytes: usize, time: Duration| bytes as f64 / time.max(JITTER).as_secs_f64();
-        for batch in self.batches.iter_mut().filter(|batch| !batch.has_arrived && numbers.contains(&batch.number)) {
+        for batch in self.batches.range_mut(first..).filter(|batch| is_new(batch)) {
             batch.has_arrived = true;
             self.delivered = Progress { bytes: self.delivered.bytes + batch.bytes, at: now };
             // The first is exact on a busy link, and the second on an idle one.
             let delivery_rate = rate(self.delivered.bytes - batch.delivered.bytes, now - batch.delivered.at);
-            let burst_rate = rate(batch.burst.bytes, (now - batch.burst.at).saturating_sub(self.path.round_trip));
-            let bytes_per_second = delivery_rate.max(burst_rate);
-            if bytes_per_second >= self.bytes_per_second || now - self.measured_at > target_latency {
+            let burst_time = (now - batch.burst.at).saturating_sub(self.path.round_trip).max(burst_time_min);
+            let bytes_per_second = delivery_rate.max(rate(batch.burst.bytes, burst_time));
+            if bytes_per_second >= self.bytes_per_second || now - self.measured_at > self.target_latency {
                 self.bytes_per_second = bytes_per_second;
                 self.measured_at = now;
             }
@@ -225,13 +274,21 @@ impl Window {
     /// Removes batches that are committed, or to which the leader has responded.
     pub fn on_finished(&mut self, numbers: impl RangeBounds<u64> + Clone) {
         let Some(oldest) = self.batches.iter().find(|batch| numbers.contains(&batch.number)) else { return };
-        self.latency = oldest.sent_at.elapsed();
-        self.is_congested = self.is_limiting || self.latency > self.target_latency();
+        let now = Instant::now();
+        self.latency = now - oldest.sent_at;
+        if oldest.sent_at >= self.round_began_at {
+            self.round_times = [self.latency.max(self.path_latency()), self.round_times[0]];
+            self.round_began_at = now;
+        }
+        if self.has_standing_queue() {
+            self.queued_at = Some(now);
+        }
+        self.is_congested = self.is_limited || self.latency > self.target_latency;
         self.on_arrived(numbers.clone());
         self.forget(numbers);
     }
 
-    /// Shrinks the window to its minimum, because the leader is too busy even to queue a batch.
+    /// Shrinks the window to its minimum, because the leader has rejected a batch as busy.
     pub fn back_off(&mut self) {
         self.bytes_per_second = 0.0;
         self.is_congested = true;
@@ -246,6 +303,13 @@ impl Window {
             }
             !is_removed
         });
+    }
+
+    /// Panics if the bytes in flight are miscounted.
+    pub fn check_invariants(&self) {
+        let mut bytes = [0; Class::ALL.len()];
+        self.batches.iter().for_each(|batch| bytes[batch.class as usize] += batch.bytes);
+        assert_eq!(self.in_flight_bytes, bytes, "the bytes in flight of each class");
     }
 }
 

@@ -237,8 +237,8 @@ impl TestNode {
 
     /// Lets member 2 forward writes, and returns the counters of the rejected ones, with the reason.
     async fn forward_writes(&self, writes: Vec<(RequestId, Bytes)>) -> Vec<(u64, Rejection)> {
-        self.others
-            .deliver(Forward::Writes { batch: 1, writes, timeout_millis: 0 }.into_message(MemberId(2), MemberId(1)));
+        let batch = Forward::Writes { batch: 1, writes, timeout: REQUEST_TIMEOUT, reserve: Duration::ZERO };
+        self.others.deliver(batch.into_message(MemberId(2), MemberId(1)));
         sleep(TICK / 100).await;
         let rejected = self.others.state().rejected.take().expect("the node responds");
         rejected.into_iter().map(|(request, rejection)| (request.counter, rejection)).collect()
@@ -260,4 +260,8 @@ impl TestNode {
         self.log.await.unwrap();
         TestNode::start(&self.disk, 0, policy)
     }
+}
+
+fn write_request<A>(command: Bytes, reply: raftkv_channels::WriteReply<A>) -> Request<A> {
+    Request::Write { command, received_at: Instant::now(), reply }
 }

@@ -76,7 +76,7 @@ async fn next_leader_gets_pending_writes() {
         let mut batches = Vec::new();
         for _ in 0..5 {
             let (reply, _) = oneshot::channel();
-            node.propose_channel.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
+            node.propose_channel.try_send(write_request(Bytes::from_static(b"x"), reply)).unwrap();
             sleep(TICK / 10).await;
             batches.extend(node.forwarded.try_recv());
         }
@@ -109,7 +109,7 @@ async fn unanswered_batches_block_until_they_time_out() {
         leader.send_heartbeat();
         let (reply, client) = oneshot::channel();
         clients.push(client);
-        node.propose_channel.try_send(Request::Write { command: vec![7; 20_000].into(), reply }).unwrap();
+        node.propose_channel.try_send(write_request(vec![7; 20_000].into(), reply)).unwrap();
         sleep(TICK).await;
         forwarded_at.extend(node.forwarded.try_recv().map(|_| tick));
     }
@@ -153,7 +153,7 @@ async fn run(steps: Vec<(u8, u8)>) {
             0..=2 => {
                 let ((reply, response), command) = (oneshot::channel(), Bytes::from(writes.len().to_string()));
                 writes.insert(command.clone(), response);
-                node.propose_channel.try_send(Request::Write { command, reply }).unwrap();
+                node.propose_channel.try_send(write_request(command, reply)).unwrap();
             }
             3 => {
                 let (reply, response) = oneshot::channel();

@@ -131,7 +131,7 @@ async fn each_write_of_an_entry_counts() {
     node.lead().await;
     for _ in 0..9 {
         let (reply, _) = oneshot::channel();
-        node.propose_channel.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
+        node.propose_channel.try_send(write_request(Bytes::from_static(b"x"), reply)).unwrap();
     }
     sleep(TICK).await;
     let NodeStatus { commit, snapshot, .. } = node.status().await;

@@ -474,7 +474,7 @@ mod tests {
             pipeline.push(vec![delete(1)]);
             pipeline.push(vec![increment()]);
             let deleted = member.serve(pipeline.next(), |member, request| match request {
-                Request::Write { command, reply } if Envelope::decode(&command).unwrap().space() != accepted => {
+                Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() != accepted => {
                     reply.send(Err(Failure::Rejected(Rejection::DiskFull { member: MemberId(1) }))).unwrap();
                 }
                 other => member.commit(other),

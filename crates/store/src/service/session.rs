@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Caller, Error, KeyEntry, Revisioned, Service, Status};
@@ -65,6 +66,8 @@ pub struct Session<'a> {
     pub(super) service: &'a Service,
     pub(super) caller: &'a Caller,
     pub(super) denial_note: Option<&'a DenialNote>,
+    /// When the write in progress has arrived. Without it, a write's age counts from its proposal.
+    pub(super) received_at: Option<Instant>,
 }
 
 /// What the caller lacked at the last denial of a request. See [`Session::noting_denials`].
@@ -75,7 +78,7 @@ impl Service {
     /// Returns the operations for this caller.
     pub fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
         caller.account.touch();
-        Session { service: self, caller, denial_note: None }
+        Session { service: self, caller, denial_note: None, received_at: None }
     }
 }
 
@@ -243,7 +246,7 @@ impl<'a> Session<'a> {
         let caller = self.caller.clone();
         blocking::run(move || {
             let _held = (permit, turn);
-            let session = Session { service: &service, caller: &caller, denial_note: None };
+            let session = Session { service: &service, caller: &caller, denial_note: None, received_at: None };
             // This thread also drops the copy, which may be the last owner of a million keys.
             let result = copy.map(|state| read(Guarded { state: &state, session }, &work_limit)).split()?;
             Ok((result, RESULT_COPIES * work_limit.spent().bytes))

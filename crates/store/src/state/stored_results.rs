@@ -10,6 +10,7 @@
 //! - A small result is accepted until the total has reached 64 MiB.
 
 use bytes::Bytes;
+use raftkv_base::WRITE_AGE_MAX;
 
 use super::map::deadlines::Deadlines;
 use super::map::key::Key;
@@ -19,6 +20,7 @@ use crate::clocks::StoreInstant;
 
 /// How long a result is stored. Clients must stop retrying before then.
 pub const KEPT_MILLIS: u64 = 60_000;
+const _: () = assert!(2 * WRITE_AGE_MAX.as_millis() <= KEPT_MILLIS as u128, "a result must outlive a late write");
 
 /// The total size of all results and their IDs. Above it, new writes with an ID are rejected,
 /// because a result is never dropped early.

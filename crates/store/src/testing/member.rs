@@ -86,7 +86,7 @@ impl Member {
     /// Handles a write or a read barrier as a healthy cluster does.
     pub fn commit(&self, request: Request<Results>) {
         match request {
-            Request::Write { command, reply } => {
+            Request::Write { command, reply, .. } => {
                 self.apply_encoded(self.service.position().index + 1, command, Some(reply));
             }
             Request::Read { reply } => raftkv_channels::respond(reply, Ok(())),

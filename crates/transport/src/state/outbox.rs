@@ -2,13 +2,15 @@
 //!
 //! The node enqueues messages without waiting. Each of the two *streams*, long-lived HTTP responses
 //! to the peer, dequeues those of its kind. An outbox that is full or has no control stream drops
-//! new messages, and raft retransmits those that still matter.
+//! new messages, and raft retransmits those that still matter. Forwarded writes are also dropped
+//! once they have waited for their whole timeout.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft::eraftpb::{Message, MessageType};
 use raftkv_base::Preemptible;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,8 +33,8 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct OutboxQueues {
-    /// The messages of each kind.
-    queues: [VecDeque<Packet>; 2],
+    /// The messages of each kind, and when they were queued.
+    queues: [VecDeque<(Packet, Instant)>; 2],
     bytes: usize,
     /// The last sequence number that was used. The first message has number 1.
     sequence: u64,
@@ -78,6 +80,7 @@ impl Outbox {
     pub fn push(&self, messages: impl Iterator<Item = Packet>) -> usize {
         let mut queues = self.queues.lock();
         let had_messages = StreamKind::ALL.map(|kind| queues.has_messages(kind));
+        let now = Instant::now();
         let mut dropped = 0;
         for packet in messages {
             let size = memory_size(&packet);
@@ -87,7 +90,7 @@ impl Outbox {
                 continue;
             }
             queues.bytes += size;
-            queues.queues[StreamKind::of(&packet.message) as usize].push_back(packet);
+            queues.queues[StreamKind::of(&packet.message) as usize].push_back((packet, now));
         }
 
         let wakers = StreamKind::ALL.map(|kind| {
@@ -95,8 +98,8 @@ impl Outbox {
             let stream = queues.streams[kind as usize].as_mut().filter(|_| has_messages)?;
             // An idle stream is not stalled, so the timeout starts with the first queued message.
             if !had_messages[kind as usize] {
-                stream.last_progress = Instant::now();
-            } else if stream.last_progress.elapsed() > stream.stall_timeout {
+                stream.last_progress = now;
+            } else if now - stream.last_progress > stream.stall_timeout {
                 // The peer has stopped reading, or its host is gone without closing the connection.
                 // TCP would wait much longer.
                 stream.connection.cancel();
@@ -188,7 +191,7 @@ impl Outbox {
     /// Drops the queued appends and forwarded writes.
     pub fn drop_entries(&self) {
         let mut queues = self.queues.lock();
-        while let Some(packet) = queues.queues[Entries as usize].pop_front() {
+        while let Some((packet, _)) = queues.queues[Entries as usize].pop_front() {
             queues.bytes -= memory_size(&packet);
         }
     }
@@ -241,11 +244,15 @@ impl OutboxQueues {
 
     /// Removes the next message for `stream`. Returns it with its size.
     fn pop(&mut self, stream: StreamKind) -> Option<(Packet, usize)> {
-        let message = self.queues[stream as usize].pop_front()?;
-        let size = memory_size(&message);
-        self.bytes -= size;
-        self.sequence += 1;
-        Some((message, size))
+        loop {
+            let (mut packet, queued_at) = self.queues[stream as usize].pop_front()?;
+            let size = memory_size(&packet);
+            self.bytes -= size;
+            if deduct_wait(&mut packet.message, || queued_at.elapsed()) {
+                self.sequence += 1;
+                return Some((packet, size));
+            }
+        }
     }
 
     /// Drops all messages. Returns their count.
@@ -255,6 +262,17 @@ impl OutboxQueues {
         self.bytes = 0;
         dropped
     }
+}
+
+/// Deducts the time that forwarded writes have waited in an outbox from their timeout, which the
+/// leader counts from their arrival. Returns false if no time is left, so that they must be dropped.
+pub fn deduct_wait(message: &mut Message, waited: impl FnOnce() -> Duration) -> bool {
+    if message.msg_type != MessageType::MsgPropose || message.entries.is_empty() {
+        return true;
+    }
+    // The node puts the timeout into this field, in milliseconds.
+    message.commit = message.commit.saturating_sub(waited().as_millis() as u64);
+    message.commit > 0
 }
 
 /// Returns the approximate size of a message in memory.
@@ -273,14 +291,14 @@ mod tests {
     use std::sync::Arc;
     use std::task::Poll;
 
-    use raft::eraftpb::{Entry, Message, MessageType};
+    use raft::eraftpb::Entry;
     use raftkv_interleavings::{block_on, explore, spawn};
 
     use super::*;
     use crate::IO_TIMEOUT;
 
     fn message(msg_type: MessageType, bytes: usize) -> Packet {
-        let mut message = Message { msg_type, ..Message::default() };
+        let mut message = Message { msg_type, commit: 5000, ..Message::default() };
         message.entries.push(Entry { data: vec![0; bytes].into(), ..Entry::default() });
         message.into()
     }
@@ -312,6 +330,21 @@ mod tests {
         outbox.push([append(1), empty.into()].into_iter());
         let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
         assert_eq!(messages.iter().map(|packet| packet.message.entries.len()).collect::<Vec<_>>(), [1, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn forwarded_writes_lose_the_time_that_they_wait() {
+        for (waited_millis, expected) in [(4000, vec![1000, 5000]), (5000, vec![5000])] {
+            let outbox = Outbox::default();
+            let stream = attach_both(&outbox, CancellationToken::new());
+            outbox.push([message(MessageType::MsgPropose, 100), append(100)].into_iter());
+            tokio::time::advance(Duration::from_millis(waited_millis)).await;
+            let TakenMessages::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else {
+                panic!("messages")
+            };
+            assert_eq!(Vec::from_iter(messages.iter().map(|packet| packet.message.commit)), expected);
+            assert_eq!(outbox.queued(), (0, 0));
+        }
     }
 
     #[test]

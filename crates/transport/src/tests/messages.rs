@@ -291,6 +291,22 @@ async fn slowly_arriving_message_is_reported() {
     );
 }
 
+/// The message has arrived in the socket while the reader was paused.
+#[tokio::test(start_paused = true)]
+async fn message_from_a_long_pause_is_discarded() {
+    for (seconds, is_delivered) in [(29, true), (31, false)] {
+        let (events, mut received) = mpsc::channel(100);
+        let reader = Shared::new(settings(2, 1, &dead_url(), Arc::new(NoSnapshots)), events, CancellationToken::new());
+        let (sender, (mut link, body)) = (quiet_peer(1), http_body_util::Channel::<Bytes>::new(1));
+        let mut reading = std::pin::pin!(read_alone(&reader, &sender, body));
+        assert!(futures_util::FutureExt::now_or_never(&mut reading).is_none());
+        link.send_data(frame(1, 1, &append(1, 2, 7, 10))).await.unwrap();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        reading.await;
+        assert_eq!(received.try_recv().is_ok(), is_delivered);
+    }
+}
+
 /// Two followers exchange no messages.
 #[tokio::test(start_paused = true)]
 async fn stream_without_messages_stays_open() {

@@ -6,6 +6,7 @@
 mod choices;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
@@ -519,7 +520,12 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let reports = [Report::Loading { directory_id: 7, boot: 1 }, Report::Empty(empty), Report::Member(view)];
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
     let forwards = [
-        Forward::Writes { batch: 1, writes: vec![(request, "command".into())], timeout_millis: 5000 },
+        Forward::Writes {
+            batch: 1,
+            writes: vec![(request, "command".into())],
+            timeout: Duration::from_millis(5000),
+            reserve: Duration::ZERO,
+        },
         Forward::LeaderRequest { number: 1, body: "request".into() },
         Forward::LeaderResponse { number: 1, term: 2, body: Some("response".into()) },
         Forward::Response {

@@ -10,7 +10,7 @@ fn new_window() -> Window {
 
 fn distant_window() -> Window {
     let mut window = new_window();
-    window.set_path(Path { round_trip: Duration::from_millis(600), ..Path::default() });
+    window.set_path(PathEstimate { round_trip: Duration::from_millis(600), ..PathEstimate::default() });
     window
 }
 
@@ -88,6 +88,21 @@ async fn writes_within_25_ms_count_as_one_burst() {
     }
 }
 
+/// The link carries 300 kB/s, and its router's queue has passed for a round trip of 100 ms. After a
+/// hiccup, that queue is empty, and a write crosses the link in the same time.
+#[tokio::test(start_paused = true)]
+async fn drained_queue_does_not_pass_for_bandwidth() {
+    let mut window = new_window();
+    window.set_path(PathEstimate { round_trip: Duration::from_millis(100), ..PathEstimate::default() });
+    for _ in 0..3 {
+        write(&mut window, 180 * KB, 600).await;
+    }
+    for _ in 0..2 {
+        write(&mut window, 30 * KB, 100).await;
+        assert!(room_kb(&window) < 250, "{}", room_kb(&window));
+    }
+}
+
 /// A small write says little about the link.
 #[tokio::test(start_paused = true)]
 async fn best_rate_counts_for_half_a_second() {
@@ -102,8 +117,8 @@ async fn best_rate_counts_for_half_a_second() {
 #[tokio::test(start_paused = true)]
 async fn congestion_shrinks_the_smallest_window() {
     let mut window = new_window();
-    for (millis, is_limiting, expected_kib) in [(500, false, 64), (501, false, 16), (100, false, 64), (100, true, 16)] {
-        window.is_limiting = is_limiting;
+    for (millis, is_limited, expected_kib) in [(500, false, 64), (501, false, 16), (100, false, 64), (100, true, 16)] {
+        window.set_limited(is_limited);
         write(&mut window, KB, millis).await;
         assert_eq!(window.room(Class::Large), expected_kib << 10, "{millis} ms");
     }
@@ -133,7 +148,7 @@ async fn high_latency_disks_lengthen_and_narrow_the_path() {
     let path = |bytes_per_second| {
         let leader = HighLatencyDisk { fixed_millis: 100, bytes_per_second };
         let follower = HighLatencyDisk { fixed_millis: 300, bytes_per_second: 2_000_000 };
-        Path { high_latency_disks: [Some(leader), Some(follower)], ..Path::default() }
+        PathEstimate { high_latency_disks: [Some(leader), Some(follower)], ..PathEstimate::default() }
     };
     let mut window = new_window();
     window.set_path(path(1_000_000));
@@ -143,16 +158,23 @@ async fn high_latency_disks_lengthen_and_narrow_the_path() {
 
     window.set_path(path(3_000_000));
     assert_eq!(room_kb(&window), 2200, "the follower's disk is now the narrowest part");
-    window.set_path(Path::default());
+    window.set_path(PathEstimate::default());
     assert_eq!(room_kb(&window), 1000, "the recovered disks have not proved the rate of the link");
 }
 
+/// The three batches of the stall finish one after the other.
 #[tokio::test(start_paused = true)]
-async fn lagging_follower_cuts_the_queue_to_a_quarter() {
+async fn commit_time_rises_only_after_two_late_rounds() {
     let mut window = new_window();
-    write(&mut window, 100 * KB, 100).await;
-    window.set_path(Path { is_follower_catching_up: true, ..Path::default() });
-    assert_eq!(room_kb(&window), 125);
+    write(&mut window, KB, 100).await;
+    (1..=3).for_each(|number| window.send(number, Class::Small, KB));
+    advance(2800).await;
+    for number in 1..=3 {
+        window.on_finished(..=number);
+        assert_eq!(window.commit_time_max().as_millis(), 450);
+    }
+    write(&mut window, KB, 2000).await;
+    assert_eq!(window.commit_time_max().as_millis(), 3000);
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ use raftkv_log::{Applied, COMMAND_BYTES_MAX, LogPosition, MemberId, Rejection, S
 use raftkv_memory_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
@@ -99,6 +99,10 @@ impl Session<'_> {
 
     /// Replicates a command in the caller's name, and waits until this member has applied it.
     pub(crate) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
+        // The client may retry this write at another member, so every wait from the socket on counts
+        // toward its age.
+        let received_at = idempotency_key.map(|_| self.account().received_at().unwrap_or_else(Instant::now));
+        let session = Session { received_at, ..*self };
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
         }
@@ -110,7 +114,7 @@ impl Session<'_> {
 
         let mut committed = match self.service.reserve_write(&envelope) {
             // The reservation holds the space until the proposal ends.
-            Ok(_reservation) => self.propose_with_retries(&mut envelope, &[]).await.map(only_result),
+            Ok(_reservation) => session.propose_with_retries(&mut envelope, &[]).await.map(only_result),
             Err(error) => Err(error),
         };
 
@@ -203,7 +207,11 @@ impl Session<'_> {
 
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         // The common route: a write with a small result.
-        Ok(self.service.log.write(encoded).await?)
+        Ok(self.service.log.write_received_at(encoded, self.received_at()).await?)
+    }
+
+    fn received_at(&self) -> Instant {
+        self.received_at.unwrap_or_else(Instant::now)
     }
 
     /// Replicates an envelope once there is memory for its results.
@@ -229,7 +237,7 @@ impl Session<'_> {
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;
         }
-        self.service.write_reserved(encoded, reservation).await
+        self.service.write_reserved(encoded, self.received_at(), reservation).await
     }
 
     /// Waits until this member's earlier long envelopes are applied.
@@ -256,8 +264,9 @@ impl Session<'_> {
         let caller = self.caller.clone();
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
+        let received_at = self.received_at();
         let task = tokio::spawn(async move {
-            let proposed = service.write_reserved(encoded.clone(), reservation).await;
+            let proposed = service.write_reserved(encoded.clone(), received_at, reservation).await;
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
             let envelope = Envelope::decode(&encoded).expect("it was encoded above");
@@ -278,9 +287,9 @@ type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Writes an envelope to the log, and attaches the reservation to its results.
-    async fn write_reserved(&self, encoded: Bytes, reservation: Charge) -> ProposalResult {
+    async fn write_reserved(&self, encoded: Bytes, received_at: Instant, reservation: Charge) -> ProposalResult {
         // If this future is dropped, the log drops the results as soon as they are built.
-        let mut applied = self.log.write(encoded).await?;
+        let mut applied = self.log.write_received_at(encoded, received_at).await?;
         results::attach(reservation, &mut applied.output);
         Ok(applied)
     }

@@ -18,6 +18,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::{Method, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use raftkv_base::WRITE_AGE_MAX;
 use raftkv_cluster::MemberId;
 use raftkv_net::{Account, Connection, Port};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -355,6 +356,12 @@ pub async fn read_frames(
             None if decoder.is_empty() => return "the peer closed the raft stream".to_owned(),
             None => return format!("the peer closed the raft stream: {}", FrameError::Truncated),
         };
+
+        // A peer sends keep-alives, so either this process was paused, or the link has held the
+        // bytes back. They may be forwarded writes that their clients have retried long ago.
+        if last_read.elapsed() > WRITE_AGE_MAX {
+            return format!("closed the raft stream after a pause of more than {} s", WRITE_AGE_MAX.as_secs());
+        }
 
         let is_partial_record = chunk.is_empty();
         peer.received_bytes.inc_by(chunk.len() as u64);

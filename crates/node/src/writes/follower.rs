@@ -1,0 +1,208 @@
+//! A follower's part of a write: it forwards its clients' writes to the leader, in batches.
+//!
+//! A batch passes the follower's window, and then the leader's. The leader's response only says
+//! whether it has appended a write. The client gets its result when this member applies the entry,
+//! so a follower that is far behind the leader forwards nothing.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::time::Duration;
+
+use raft::eraftpb::Message;
+use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::{Rejection, RequestId};
+use raftkv_cluster::MemberId;
+use tokio::time::Instant;
+
+use super::own_writes::{OwnWrites, WriteLimits};
+use super::pending::{Pending, Proposed};
+use super::queue::size_of_writes;
+use super::window::{Class, PathEstimate, Window};
+use crate::core::Core;
+use crate::formats::forward::{Admission, Forward, HighLatencyDisk, Receipt};
+use crate::recent_indexes::RecentIndexes;
+use crate::timer::{Tick, duration, ticks};
+
+/// The state of a follower of one leader.
+pub struct Follower {
+    id: MemberId,
+    pub leader: MemberId,
+    limits: WriteLimits,
+    /// Counts the batches in `unanswered`, and so bounds them.
+    pub window: Window,
+    /// The batches without a response, by number.
+    unanswered: BTreeMap<u64, Vec<Proposed>>,
+    sent_receipt: Option<Receipt>,
+    /// Whether the leader's last response reported a hung disk.
+    leader_hangs: bool,
+    /// The leader's applied index at each tick of the last request timeout.
+    leader_indexes: RecentIndexes,
+}
+
+impl Follower {
+    pub fn new(id: MemberId, leader: MemberId, limits: WriteLimits) -> Self {
+        Follower {
+            id,
+            leader,
+            limits,
+            window: Window::new(limits.in_flight_bytes, limits.request_timeout),
+            unanswered: BTreeMap::new(),
+            sent_receipt: None,
+            leader_hangs: false,
+            leader_indexes: RecentIndexes::new(ticks(limits.request_timeout, limits.tick)),
+        }
+    }
+
+    /// Records the measurements of a tick.
+    pub fn observe(&mut self, leader_applied: u64, round_trip: Duration) {
+        self.leader_indexes.push(leader_applied);
+        self.window.set_path(PathEstimate { round_trip, ..PathEstimate::default() });
+    }
+
+    /// Returns how long ago the leader has applied the next entry that this member needs. The newest
+    /// sample does not count, because its entries may have arrived a moment ago.
+    fn lag(&self, core: &Core) -> Duration {
+        let lag_ticks = self.leader_indexes.ticks_above(core.commit_index().min(core.durable_index()));
+        duration(lag_ticks.saturating_sub(1), self.limits.tick)
+    }
+
+    /// Returns whether the lag alone would leave a new write less than its reserve.
+    fn is_far_behind(&self, core: &Core) -> bool {
+        self.lag(core) > self.limits.request_timeout - self.limits.reserve()
+    }
+
+    /// Returns the time that an overload adds to a write after it has left this member: its way to
+    /// the leader, as long again for its turn there, and the lag, which may still grow.
+    pub fn overload_delay(&self, core: &Core) -> Duration {
+        2 * self.window.forwarding_time() + self.lag(core) * 3 / 2
+    }
+
+    /// Returns why writes time out, if this follower knows more than that the cluster is busy.
+    pub fn delay_cause(&self, core: &Core) -> Option<Rejection> {
+        if self.leader_hangs {
+            Some(Rejection::DiskHung)
+        } else {
+            self.is_far_behind(core).then_some(Rejection::Behind)
+        }
+    }
+
+    /// Tells the leader how much of the log has arrived at a high-latency disk, if that is news.
+    pub fn send_receipt(&mut self, core: &Core, disk: HighLatencyDisk, outbox: &mut Vec<Message>) {
+        let receipt = Receipt { index: core.last_index(), disk };
+        if self.sent_receipt.replace(receipt) != Some(receipt) {
+            outbox.push(Forward::Receipt(receipt).into_message(self.id, self.leader));
+        }
+    }
+
+    /// Forwards as many waiting writes as the window allows.
+    ///
+    /// A follower that is far behind keeps them until it has caught up. If they time out meanwhile,
+    /// they are in no log, and their clients can safely try another member.
+    pub fn forward<A>(
+        &mut self,
+        own: &mut OwnWrites<A>,
+        core: &Core,
+        is_connected: bool,
+        outbox: &mut Vec<Message>,
+        now: Tick,
+    ) {
+        let is_due = is_connected && !self.is_far_behind(core) && own.is_due(now);
+        let mut is_limited = false;
+        for class in Class::ALL {
+            while own.has_waiting(class) {
+                let room = self.window.room(class);
+                is_limited |= room == 0;
+                if room == 0 || !is_due {
+                    break;
+                }
+                outbox.extend(self.next_batch(own, class, room, now));
+            }
+        }
+        self.window.set_limited(is_limited);
+    }
+
+    /// Adds the next batch of a class to the window, and returns its message.
+    fn next_batch<A>(&mut self, own: &mut OwnWrites<A>, class: Class, room: usize, now: Tick) -> Option<Message> {
+        let sent_at = Instant::now();
+        let writes = own.take_batch(class, room, sent_at);
+        own.group_commit.sent(writes.last()?.0.counter);
+        let batch = own.next_batch_number();
+        self.window.send(batch, class, size_of_writes(&writes));
+        self.unanswered.insert(batch, writes.clone());
+
+        // The batch must be appended before any of its writes times out, or gets too old.
+        let pending = || writes.iter().filter_map(|(request, _)| own.pending.get(*request));
+        let until_deadline = duration(pending().map(|write| write.deadline).min()? - now, self.limits.tick);
+        let timeout = until_deadline.min(pending().map(|write| write.expires_at).min()? - sent_at);
+        let wait = until_deadline.saturating_sub(self.limits.reserve());
+        let reserve = timeout.saturating_sub(wait);
+        Some(Forward::Writes { batch, writes, timeout, reserve }.into_message(self.id, self.leader))
+    }
+
+    /// Handles the leader's response to a batch. Returns the number of writes that it has shed.
+    pub fn on_response<A>(
+        &mut self,
+        own: &mut OwnWrites<A>,
+        batch: u64,
+        rejected: Vec<(RequestId, Rejection)>,
+        admission: Admission,
+        now: Tick,
+    ) -> u64 {
+        let Some(writes) = self.unanswered.remove(&batch) else { return 0 };
+        self.window.on_finished(batch..=batch);
+        if admission == Admission::TimedOut {
+            // Further batches would only fill the link with writes that the leader rejects.
+            self.window.back_off();
+        }
+        self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
+        let rejected = BTreeMap::from_iter(rejected.into_iter().map(|(request, why)| (request.counter, why)));
+        let mut shed = 0;
+        // In reverse, because writes are requeued at the front.
+        for proposed in writes.iter().rev() {
+            let Some(&rejection) = rejected.get(&proposed.0.counter) else { continue };
+            if admission == Admission::TimedOut {
+                own.pending.give_up(proposed, rejection);
+                shed += 1;
+            } else {
+                self.on_rejected(&mut own.pending, proposed, rejection);
+                own.not_before = now + 1;
+            }
+        }
+        shed
+    }
+
+    /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
+    fn on_rejected<A>(&mut self, pending: &mut Pending<A>, proposed: &Proposed, rejection: Rejection) {
+        if rejection == Rejection::Busy {
+            self.window.back_off();
+        }
+        match rejection {
+            // A busy leader may just be waiting for its next log segment. In the other cases, the
+            // next leader can accept the write.
+            Rejection::Busy | Rejection::NoLeader | Rejection::Stopping | Rejection::DiskHung | Rejection::Diverged => {
+                pending.not_proposed(std::slice::from_ref(proposed))
+            }
+            _ => pending.rejected(proposed, rejection),
+        }
+    }
+
+    /// Forgets the batches whose writes have all ended or are too old. The outbox may have dropped
+    /// such a batch, or its response may be lost.
+    pub fn forget_ended<A>(&mut self, pending: &Pending<A>) {
+        let now = Instant::now();
+        let is_live = |(request, _): &Proposed| pending.get(*request).is_some_and(|write| now < write.expires_at);
+        for (batch, _) in self.unanswered.extract_if(.., |_, writes| !writes.iter().any(is_live)) {
+            self.window.forget(batch..=batch);
+        }
+    }
+
+    /// Retries the batches in flight, because they or their responses may be lost.
+    pub fn retry<A>(&mut self, own: &mut OwnWrites<A>, now: Tick) {
+        for (batch, writes) in mem::take(&mut self.unanswered).into_iter().rev() {
+            count_reached("node: forwarded writes have an unknown outcome");
+            self.window.forget(batch..=batch);
+            own.pending.lost(&writes);
+            own.not_before = now + 1;
+        }
+    }
+}
