@@ -90,7 +90,7 @@ pub fn run(options: &Options, old_binary: &str, home: &Path) -> anyhow::Result<(
 fn upgrade_and_restore(options: &Options, run: &Run, cluster: &mut Cluster, users: Users) -> anyhow::Result<()> {
     let mut app = users.app(&cluster.urls())?;
     if !options.test_format {
-        // Under a leader of the old version, a write can take longer than the default timeout during an overload.
+        // Under an old leader, a write can exceed the default timeout during an overload.
         app = app.timeout(TIMEOUT);
     }
     let locks = block_on(HeldLocks::acquire(&app))?;
