@@ -48,7 +48,7 @@ jobs:
       - run: rustup default "$RUST_VERSION"
       - run: .ci/install-tools system age bsdutils e2fsprogs etcd-client iproute2 jq nginx redis-server redis-tools zsh
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= cargo test --locked --no-fail-fast
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= scripts/e2e
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= scripts/test e2e
 
   macos:
     runs-on: macos-15
@@ -59,5 +59,5 @@ jobs:
       # Some tests simulate machines with loopback addresses, and macOS has only 127.0.0.1.
       - run: for address in 127.0.0.{2..9} 127.0.{1,2}.{1..9}; do sudo ifconfig lo0 alias "$address" up; done
       - run: CI='' cargo test --locked --no-fail-fast
-      - run: CI='' scripts/e2e
-      - run: CI='' scripts/e2e zsh
+      - run: CI='' scripts/test e2e
+      - run: CI='' scripts/test e2e zsh

@@ -19,9 +19,9 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: scripts/simulate --minutes 30 --first "${SEED}000000"
-      - run: scripts/simulate --integrity --minutes 5 --first "${SEED}000000"
-      - run: scripts/simulate --backups --minutes 5 --seconds 90 --first "${SEED}000000"
+      - run: scripts/test simulation --minutes 30 --first "${SEED}000000"
+      - run: scripts/test simulation --integrity --minutes 5 --first "${SEED}000000"
+      - run: scripts/test simulation --backups --minutes 5 --seconds 90 --first "${SEED}000000"
 
   property-tests:
     runs-on: ubuntu-24.04
@@ -33,7 +33,7 @@ jobs:
           cargo test --locked --lib --test node --test simulation
           scripts/steps/long-tests
 
-  # The tests that `scripts/e2e --short` leaves out.
+  # The tests that `scripts/test e2e --short` leaves out.
   end-to-end:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
@@ -43,7 +43,7 @@ jobs:
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/install-tools
       - run: |
           . .ci/env.sh
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/e2e memory zsh
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test e2e memory zsh
 
   # Neither of these runs the server's code, and each compiles dependencies of its own.
   models-and-generated-code:
@@ -51,7 +51,7 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: scripts/steps/models
+      - run: scripts/test models
       - run: cargo test --locked --package raftkv-etcd-proto-generate
 
   chaos:
@@ -63,7 +63,7 @@ jobs:
       - run: .ci/install-tools python redis==8.2.1
       - run: |
           . .ci/env.sh
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/chaos --all --minutes 10 --seed "$SEED"
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test chaos --all --minutes 10 --seed "$SEED"
       - if: failure()
         run: sudo chown -R "$USER" target/chaos
       - if: failure()
@@ -87,8 +87,8 @@ jobs:
       - run: .ci/install-tools python redis==8.2.1
       - run: |
           . .ci/env.sh
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/e2e disk::full::
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/chaos --only disk-full,power-cut,kill \
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test e2e disk::full::
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test chaos --only disk-full,power-cut,kill \
             --file-system "$TEST_FILE_SYSTEM" --minutes 5 --seed "$SEED"
       - if: failure()
         run: sudo chown -R "$USER" target
@@ -105,7 +105,7 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - run: cargo build --locked --release
       # Root may create cgroups.
-      - run: sudo scripts/overload --binary target/release/raftkv --minutes 30 --seconds 15 --first "${SEED}000"
+      - run: sudo scripts/test overload --binary target/release/raftkv --minutes 30 --seconds 15 --first "${SEED}000"
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -117,7 +117,7 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: scripts/steps/fuzz --seconds 180
+      - run: scripts/test fuzz --seconds 180
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -188,7 +188,7 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       # The compiler of ci.yml, so that a new lint cannot fail the macOS check.
       - run: rustup default 1.95
-      - run: scripts/steps/portability
+      - run: scripts/test portability
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -203,7 +203,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
       # The compiler of the release workflow.
       - run: rustup default 1.95
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/packaging
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test packaging
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -226,7 +226,8 @@ jobs:
       - run: rustup default 1.95
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/release ${{ matrix.artifacts }}
 
-  # scripts/packaging uses podman and a prebuilt binary. This job also compiles in the Dockerfile.
+  # scripts/test packaging uses podman and a prebuilt binary. This job also compiles in the
+  # Dockerfile.
   docker:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
@@ -248,7 +249,7 @@ jobs:
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: scripts/mutants
+      - run: scripts/test mutants
 
   random-mutants:
     runs-on: ubuntu-24.04
@@ -257,7 +258,7 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       # The share leaves room for chance, and for mutants that do not change the behavior. Without
       # CI, the tests of third-party clients are skipped.
-      - run: CI='' scripts/mutants --sample 40 --shuffle "$SEED" --percent 75
+      - run: CI='' scripts/test mutants --sample 40 --shuffle "$SEED" --percent 75
 
   instructions:
     runs-on: ubuntu-24.04
@@ -267,7 +268,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes valgrind
       # The compiler that benches/instructions/instructions.txt was recorded with.
       - run: rustup default 1.95
-      - run: scripts/steps/instructions
+      - run: scripts/test instructions
 
   advisories:
     uses: ./.github/workflows/advisories.yml
@@ -277,7 +278,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: scripts/steps/crates
+      - run: scripts/test crates
       - run: cargo publish --workspace --dry-run --locked
 
   latest-clippy:

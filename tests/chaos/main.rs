@@ -2,8 +2,8 @@
 //! and Redis clients read and write through every member.
 //!
 //! At the end all faults are repaired. Then the members must agree, and the client history must be
-//! linearizable. `scripts/e2e` does a short run with a fixed seed and the faults that do not need
-//! root. `scripts/chaos --help` explains longer runs.
+//! linearizable. `scripts/test e2e` does a short run with a fixed seed and the faults that do not
+//! need root. `scripts/test chaos --help` explains longer runs.
 //!
 //! `upgrade` is a second scenario for the same clients and checks: a rolling upgrade.
 

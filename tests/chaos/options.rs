@@ -121,15 +121,15 @@ impl FileSystem {
 /// member. Then repairs the cluster and checks that no acknowledged write is lost and that the
 /// history is linearizable.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "scripts/chaos", bin_name = "scripts/chaos", max_term_width = 100, after_help = EXAMPLES)]
-// `scripts/chaos` passes a random seed, which a later `--seed` overrides.
+#[command(name = "scripts/test chaos", bin_name = "scripts/test chaos", max_term_width = 100, after_help = EXAMPLES)]
+// `scripts/test chaos` passes a random seed, which a later `--seed` overrides.
 #[command(args_override_self = true)]
 pub struct Options {
     /// Number of initial members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub nodes: u64,
     /// Seed for the faults, the requests and the number of worker threads; reproduces a run as far
-    /// as timing allows [default: random with scripts/chaos, 1 with scripts/e2e]
+    /// as timing allows [default: random with scripts/test chaos, 1 with scripts/test e2e]
     #[arg(long, default_value_t = 1, hide_default_value = true)]
     pub seed: u64,
     /// Duration, or the maximum duration with --kills or --partitions [default: 0.3, or 24 hours
@@ -182,10 +182,10 @@ pub struct Options {
 
 const EXAMPLES: &str = "\
 Examples:
-  scripts/chaos --seed 7 --minutes 2
-  scripts/chaos --nodes 5 --kills 1000 --partitions 200
-  scripts/chaos --only kill,partition --minutes 5
-  sudo -E scripts/chaos --all --minutes 10
+  scripts/test chaos --seed 7 --minutes 2
+  scripts/test chaos --nodes 5 --kills 1000 --partitions 200
+  scripts/test chaos --only kill,partition --minutes 5
+  sudo -E scripts/test chaos --all --minutes 10
 
 The last line summarizes the run. The exit code is 0 on success and 1 on failure.
 
@@ -270,7 +270,7 @@ impl Options {
 
     /// Returns the command that reproduces this run.
     pub fn command(&self) -> String {
-        let mut command = format!("scripts/chaos --seed {}", self.seed);
+        let mut command = format!("scripts/test chaos --seed {}", self.seed);
         let mut add = |name: &str, value: Option<String>| {
             if let Some(value) = value {
                 command.push_str(&format!(" --{name} {value}"));

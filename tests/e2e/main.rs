@@ -1,5 +1,5 @@
 //! The end-to-end suite, which tests `raftkv` as a user runs it: real processes that talk over real
-//! sockets. `scripts/e2e` runs it, and `cargo test` does not compile it.
+//! sockets. `scripts/test e2e` runs it, and `cargo test` does not compile it.
 //!
 //! The tests start nodes on reserved ports. They kill, stop, pause, wipe and restart them, and
 //! check that every member still has every acknowledged write. See [`requirements`] for tests that

@@ -1,4 +1,4 @@
-"""Tests members with a memory limit under generated loads. `scripts/overload` runs it.
+"""Tests members with a memory limit under generated loads. `scripts/test overload` runs it.
 
 `main` parses the options and chooses the seeds. A seed selects hostile or ordinary clients:
 

@@ -32,20 +32,20 @@ SHORT_SEEDS = (540, 667, 670, 1625, 1976, 684, 12103, 45844)
 EPILOG = """\
 examples:
   Run the fixed seeds of scripts/check, which cover all protocols and steps:
-    cargo build && scripts/overload
+    cargo build && scripts/test overload
 
   Search new seeds with a release build:
     cargo build --release
-    scripts/overload --binary target/release/raftkv --minutes 10 --seconds 15 --first 1000
+    scripts/test overload --binary target/release/raftkv --minutes 10 --seconds 15 --first 1000
 
   Replay one mix for longer. A seed fixes the clients, but not their timing:
-    scripts/overload 1007 --seconds 30
+    scripts/test overload 1007 --seconds 30
 
   Check one row of the sizing table:
-    scripts/overload --binary target/release/raftkv --sizing --memory 1GiB
+    scripts/test overload --binary target/release/raftkv --sizing --memory 1GiB
 
   Run under cgroup v2, on a machine that lacks it:
-    scripts/guest scripts/overload --binary target/release/raftkv --seeds 5
+    scripts/steps/guest scripts/test overload --binary target/release/raftkv --seeds 5
 
 A failed seed leaves the members' logs in target/overload/. docs/testing.md describes the checks.
 """
@@ -53,7 +53,7 @@ A failed seed leaves the members' logs in target/overload/. docs/testing.md desc
 
 def parse_options():
     parser = argparse.ArgumentParser(
-        prog="scripts/overload",
+        prog="scripts/test overload",
         description=__doc__,
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -94,7 +94,7 @@ def parse_options():
     if options.list and options.minutes:
         parser.error("--list cannot be used with --minutes; use --seeds")
     if not options.list and sys.platform != "linux":
-        sys.exit("scripts/overload needs Linux")
+        sys.exit("scripts/test overload needs Linux")
     if not options.list and not os.path.isfile(options.binary):
         parser.error(f"{options.binary} does not exist; run cargo build, or pass --binary")
     return options
@@ -203,5 +203,5 @@ def main():
     print(f"{len(runs) - len(failed)} of {len(runs)} runs passed")
     for run in failed:
         flags = f"--memory {run.memory_bytes // MIB}MiB --binary {options.binary}"
-        print(f"FAILED: {run.failure}\n  replay: scripts/overload {run.arguments} {flags}")
+        print(f"FAILED: {run.failure}\n  replay: scripts/test overload {run.arguments} {flags}")
     return 1 if failed else 0

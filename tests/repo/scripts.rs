@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use raftkv_test_support::harness::{command, stdout_of};
 use raftkv_test_support::pages::{pages, root};
 
 /// Syntax and builtins that bash 3.2, the version in macOS, lacks.
@@ -34,7 +35,7 @@ fn read(path: &str) -> String {
 
 /// Returns the path and the text of each script.
 fn scripts() -> Vec<(String, String)> {
-    let paths = ["scripts", "scripts/steps"].into_iter().flat_map(|folder| {
+    let paths = ["scripts", "scripts/steps", "scripts/suites"].into_iter().flat_map(|folder| {
         let entries = fs::read_dir(root().join(folder)).unwrap().map(Result::unwrap);
         let files = entries.filter(|entry| entry.path().is_file());
         files.map(move |entry| format!("{folder}/{}", entry.file_name().display()))
@@ -53,7 +54,8 @@ fn scripts_in_user_pages_need_only_bash_3() {
     let documentation: String = pages().into_iter().filter(is_for_users).map(|page| read(&page)).collect();
     let mut report = String::new();
     for (path, script) in scripts() {
-        let is_exempt = !documentation.contains(&path) || script.contains(&format!("{path} needs Linux"));
+        let command = path.replace("scripts/suites/", "scripts/test ");
+        let is_exempt = !documentation.contains(&command) || script.contains(&format!("{command} needs Linux"));
         if is_exempt || !script.starts_with("#!/usr/bin/env bash") {
             continue;
         }
@@ -83,6 +85,16 @@ fn unguarded_arrays(script: &str) -> Vec<&str> {
 #[test]
 fn empty_array_without_a_guard_is_reported() {
     assert_eq!(unguarded_arrays(r#"a=() b=(); ls "${a[@]}" ${b[@]+"${b[@]}"}"#), ["a"]);
+}
+
+#[test]
+fn entry_point_lists_every_suite() {
+    let list = stdout_of(&mut command(root().join("scripts/test").to_str().unwrap()));
+    for (path, _) in scripts() {
+        if let Some(suite) = path.strip_prefix("scripts/suites/") {
+            assert!(list.contains(&format!("\n  {suite} ")), "scripts/test does not list {suite}");
+        }
+    }
 }
 
 /// A first build takes minutes, and looks hung without its progress.

@@ -1,4 +1,4 @@
-//! Runs many seeds in parallel for `scripts/simulate`, and prints their totals.
+//! Runs many seeds in parallel for `scripts/test simulation`, and prints their totals.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -127,7 +127,7 @@ pub fn run(seed: u64, _fault_millis: Millis, keep_events: bool) -> RunResult {
         run_for(world, WINDOW_MILLIS).await;
         scenario.check_no_problem("after the faults").await;
     });
-    RunResult { command: "scripts/simulate --gray", ..result }
+    RunResult { command: "scripts/test simulation --gray", ..result }
 }
 
 impl Scenario<'_> {

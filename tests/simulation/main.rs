@@ -2,7 +2,7 @@
 //! random faults, in one thread. The same seed always gives the same run.
 //!
 //! `cargo test` runs the scripts in `scripts/` and `lab/` and the first seed in `seeds.txt`,
-//! `scripts/check` the others, and `scripts/simulate` new seeds.
+//! `scripts/check` the others, and `scripts/test simulation` new seeds.
 //!
 //! Start with [`mod@run`], which runs one seed with these parts:
 //!
@@ -207,7 +207,7 @@ fn run_any_load(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
 }
 
 /// Runs an integrity scenario for every fifth seed, and a backup, a startup and a gray scenario for
-/// every tenth, for `scripts/mutants` and `scripts/steps/coverage`.
+/// every tenth, for `scripts/test mutants` and `scripts/test coverage`.
 fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     #[cfg(feature = "backups")]
     if seed % 10 == 1 {
@@ -223,9 +223,9 @@ fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     run(seed, fault_millis, keep_events)
 }
 
-/// Runs the simulation for `scripts/simulate`, which sets the environment variables.
+/// Runs the simulation for `scripts/test simulation`, which sets the environment variables.
 #[test]
-#[ignore = "run by scripts/simulate"]
+#[ignore = "run by scripts/test simulation"]
 fn simulate() {
     if let Ok(filter) = std::env::var("SIMULATE_LOG") {
         let filter: Targets = filter.parse().expect("SIMULATE_LOG is a value of RUST_LOG");

@@ -61,7 +61,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
         expiry::check_leases_end(world).await;
         check_recovery(world, parameters.client_load.keys).await;
     });
-    RunResult { command: "scripts/simulate --quiet", ..outcome }
+    RunResult { command: "scripts/test simulation --quiet", ..outcome }
 }
 
 /// Injects a fault without an end of its own, so that the cluster must work around it.

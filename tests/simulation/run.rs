@@ -171,7 +171,11 @@ fn outcome(world: &Shared) -> RunResult {
     let hosts = std::mem::take(&mut world.hosts);
     let outcome = RunResult {
         failure: world.oracle.failure().map(str::to_owned),
-        command: if world.is_supervised { "scripts/simulate --startup" } else { "scripts/simulate --busy" },
+        command: if world.is_supervised {
+            "scripts/test simulation --startup"
+        } else {
+            "scripts/test simulation --busy"
+        },
         events: world.events.take().unwrap_or_default(),
         digest: world.digest(),
         simulated_millis: world.now(),

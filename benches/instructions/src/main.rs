@@ -1,4 +1,4 @@
-//! Runs a workload under callgrind, which counts its instructions. `scripts/steps/instructions`
+//! Runs a workload under callgrind, which counts its instructions. `scripts/test instructions`
 //! runs this program and computes the instructions per operation.
 //!
 //! The workloads are each step of a write alone, and the whole write path in one thread without
@@ -94,7 +94,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Callgrind counts while this function runs. `scripts/steps/instructions` passes its name.
+/// Callgrind counts while this function runs. `scripts/test instructions` passes its name.
 #[inline(never)]
 fn counted(run: &mut Run, runs: u64) {
     for _ in 0..runs {

@@ -109,7 +109,7 @@ impl Shares {
 ///
 /// The memory of a store can double: with tiny values if a client deletes all keys at once, and
 /// with any values if clients overwrite them during a backup. The last third is for the history and
-/// the log. `scripts/overload --sizing` measures the margin that a deletion leaves.
+/// the log. `scripts/test overload --sizing` measures the margin that a deletion leaves.
 pub fn safe_quota_bytes(memory_bytes: u64) -> u64 {
     (memory_bytes.max(MEMORY_BYTES_MIN) - FIXED_BYTES) / 3
 }

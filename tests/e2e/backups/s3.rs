@@ -102,7 +102,7 @@ impl S3 {
             ("AWS_SECRET_ACCESS_KEY", SECRET_KEY.to_owned()),
             ("SSL_CERT_FILE", "/dev/null".to_owned()),
             ("SSL_CERT_DIR", "/nonexistent".to_owned()),
-            // For scripts/steps/coverage.
+            // For scripts/test coverage.
             ("LLVM_PROFILE_FILE", std::env::var("LLVM_PROFILE_FILE").unwrap_or_default()),
         ]
     }

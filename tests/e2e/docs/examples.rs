@@ -1,4 +1,4 @@
-//! Runs `examples/raftexample.rs` and `examples/ready_loop.rs`, which `scripts/e2e` builds.
+//! Runs `examples/raftexample.rs` and `examples/ready_loop.rs`, which `scripts/test e2e` builds.
 
 use std::fs::{self, File};
 use std::net::TcpStream;

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The check of scripts/steps/portability that runs ARM64 members under qemu, beside x86-64 members.
+# The check of scripts/test portability that runs ARM64 members under qemu, beside x86-64 members.
 
 readonly arm64_target=aarch64-unknown-linux-gnu qemu='qemu-aarch64 -L /usr/aarch64-linux-gnu'
 readonly peers=https://127.0.0.1:17811,https://127.0.0.1:17812,https://127.0.0.1:17813

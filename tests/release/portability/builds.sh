@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The checks of scripts/steps/portability that only compile for another target.
+# The checks of scripts/test portability that only compile for another target.
 
 check_macos() {
     step "macOS: the server and its tests compile without warnings"

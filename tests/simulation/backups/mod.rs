@@ -103,7 +103,7 @@ fn run_story(
             world.oracle.fail(why);
         }
     });
-    RunResult { command: "scripts/simulate --backups", ..result }
+    RunResult { command: "scripts/test simulation --backups", ..result }
 }
 
 /// Returns a small cluster with a light load. The other runs cover the faults of the log.

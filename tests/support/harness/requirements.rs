@@ -33,8 +33,9 @@ fn report_skipped(requirement: &str) {
     list.write_all(format!("{message}\n").as_bytes()).unwrap();
 }
 
-/// Returns the file that lists the skipped tests. `scripts/e2e` chooses its own. The default name
-/// contains cargo's process ID, so that `tests/support/skipped` finds the list of its run of `cargo test`.
+/// Returns the file that lists the skipped tests. `scripts/test e2e` chooses its own. The default
+/// name contains cargo's process ID, so that `tests/support/skipped` finds the list of its run of
+/// `cargo test`.
 pub fn skipped_list_path() -> PathBuf {
     match env::var_os("SKIPPED_TESTS_FILE") {
         Some(path) => path.into(),

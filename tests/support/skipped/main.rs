@@ -8,7 +8,8 @@ use std::{fs, io};
 use raftkv_test_support::requirements::skipped_list_path;
 
 fn main() -> io::Result<()> {
-    let mut line = "Not run: the end-to-end suite (scripts/e2e) and the long random tests (scripts/check).".to_owned();
+    let mut line =
+        "Not run: the end-to-end suite (scripts/test e2e) and the long random tests (scripts/check).".to_owned();
     let path = skipped_list_path();
     if path.exists() {
         let count = fs::read_to_string(&path)?.lines().count();

@@ -7,7 +7,7 @@
 //! - A response with keys or values is generic over [`FieldBytes`], so that the server can borrow
 //!   them from the store.
 //! - The schemas in `crates/http/src/rest/v1/openapi.json` are derived from these types and their
-//!   comments. After a change, run `scripts/fix`.
+//!   comments. After a change, run `scripts/check --fix`.
 
 #![warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 

@@ -1,8 +1,8 @@
 //! Derives `components.schemas` of `openapi.json` from the types, and compares it with the file.
 //!
-//! With `RAFTKV_RECORD_OPENAPI=1`, as in `scripts/fix`, it updates the file instead. The transforms
-//! rewrite what code generators handle badly. `docs/design/front-end/json-types.md` has the
-//! reasons.
+//! With `RAFTKV_RECORD_OPENAPI=1`, as in `scripts/check --fix`, it updates the file instead. The
+//! transforms rewrite what code generators handle badly. `docs/design/front-end/json-types.md` has
+//! the reasons.
 
 #![cfg(test)]
 
@@ -34,7 +34,10 @@ fn document_has_the_schemas_of_the_types() {
     let indented = String::from_utf8(text).unwrap().replace('\n', "\n  ");
     let derived = [head, BEFORE, &indented, AFTER, tail].concat();
     if derived != document {
-        assert!(env::var_os("RAFTKV_RECORD_OPENAPI").is_some(), "openapi.json differs from the types; run scripts/fix");
+        assert!(
+            env::var_os("RAFTKV_RECORD_OPENAPI").is_some(),
+            "openapi.json differs from the types; run scripts/check --fix"
+        );
         fs::write(DOCUMENT, derived).unwrap();
     }
 }

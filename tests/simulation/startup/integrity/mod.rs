@@ -114,7 +114,7 @@ pub fn run(seed: u64, _: Millis, keep_events: bool) -> RunResult {
         let scenario = Scenario { world: world.clone(), fault, hosts, is_idle: rng.bool(), rng, injected_at: 0 };
         run_to_end(world, 0, scenario.run()).await;
     });
-    RunResult { command: "scripts/simulate --integrity", ..result }
+    RunResult { command: "scripts/test simulation --integrity", ..result }
 }
 
 impl Fault {
