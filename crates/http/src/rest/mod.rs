@@ -87,6 +87,8 @@ pub(super) async fn respond(
 ) -> HttpResponse {
     let HttpRequest { client, method, uri, .. } = request;
     let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
+    // This is the time of the request's head. The body may take another minute.
+    let received_at = if request.headers.is_idempotent() { client.account().received_at() } else { None };
     let authorize = async {
         if let Some(leader_timeout) = &request.headers.leader_timeout
             // Boxed, so that this branch does not enlarge every request's future.
@@ -105,7 +107,7 @@ pub(super) async fn respond(
     let kv = match authorize.await {
         Ok(authorized) => {
             caller = authorized;
-            Ok(client.api.session(&caller).noting_denials(&denial_note))
+            Ok(client.api.session(&caller).noting_denials(&denial_note).for_request_from(received_at))
         }
         Err(rejection) => Err(rejection.explain_denial(client.api.session(&client.caller))),
     };

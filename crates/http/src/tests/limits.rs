@@ -237,6 +237,25 @@ async fn steady_upload_may_take_its_time() {
     assert_eq!(client.receive().await.status, 204);
 }
 
+/// The client may have retried the write elsewhere, and the stored result of that retry expires.
+#[tokio::test]
+async fn slow_body_counts_toward_the_age_of_a_write() {
+    let server = Server::with(Limits { body_idle_timeout: Duration::from_secs(60), ..Limits::default() }).await;
+    for (header, seconds, status) in [("idempotency-key: a", 20, 204), ("idempotency-key: b", 31, 503), ("x: y", 31, 204)] {
+        let mut client = server.client().await;
+        let head = format!("PUT /k HTTP/1.1\r\nhost: localhost\r\n{header}\r\nexpect: 100-continue\r\n");
+        client.send(format!("{head}content-length: 1\r\n\r\n")).await;
+        assert_eq!(client.head().await.status, 100);
+        // One long step would look like a pause of the process.
+        tokio::time::pause();
+        for _ in 0..seconds {
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        tokio::time::resume();
+        assert_eq!(client.ask("v").await.status, status, "{header}");
+    }
+}
+
 #[tokio::test]
 async fn slow_body_gets_408() {
     let gap = Limits { body_idle_timeout: Duration::from_millis(30), ..Limits::default() };

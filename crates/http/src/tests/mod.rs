@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_base::WRITE_AGE_MAX;
 use raftkv_channels as channel;
 use raftkv_channels::{
     ChangeFailure, ClusterChange, Commit, CommitSender, Conflict, Failure, Leadership, Payload, Rejection, Request,
@@ -213,6 +214,9 @@ impl Node {
     fn respond(&mut self, proposal: Request<Results>, mode: Mode) {
         match (proposal, mode) {
             (Request::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
+            (Request::Write { received_at, reply, .. }, _) if received_at.elapsed() > WRITE_AGE_MAX => {
+                channel::respond(reply, Err(Failure::Rejected(Rejection::NoLeader)));
+            }
             // Reads continue while a disk is full.
             (Request::Read { reply }, Mode::Reject(Failure::Rejected(rejection)))
                 if rejection != Rejection::DiskFull { member: MemberId(1) } =>

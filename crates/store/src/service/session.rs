@@ -83,6 +83,13 @@ impl Service {
 }
 
 impl<'a> Session<'a> {
+    /// Returns a session for a request that began to arrive at `received_at`. The age of a write
+    /// with an idempotency key counts from then, or else from its proposal.
+    #[must_use]
+    pub fn for_request_from(self, received_at: Option<Instant>) -> Self {
+        Session { received_at, ..self }
+    }
+
     /// Returns the account that this session's memory counts toward.
     pub fn account(&self) -> &'a Account {
         &self.caller.account

@@ -101,7 +101,7 @@ impl Session<'_> {
     pub(crate) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
         // The client may retry this write at another member, so every wait from the socket on counts
         // toward its age.
-        let received_at = idempotency_key.map(|_| self.account().received_at().unwrap_or_else(Instant::now));
+        let received_at = idempotency_key.map(|_| self.received_at());
         let session = Session { received_at, ..*self };
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
