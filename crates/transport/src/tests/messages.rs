@@ -291,6 +291,31 @@ async fn slowly_arriving_message_is_reported() {
     );
 }
 
+/// The follower has given the writes 5 s. Entries have no timeout, however slow the link is.
+#[tokio::test(start_paused = true)]
+async fn transfer_counts_toward_a_forwarded_timeout() {
+    let (forwarded, appended) = (MessageType::MsgPropose, MessageType::MsgAppend);
+    for (msg_type, seconds, expected) in [(forwarded, 2, Some(3000)), (forwarded, 6, None), (appended, 40, Some(5000))] {
+        let (events, mut received) = mpsc::channel(100);
+        let reader = Shared::new(settings(2, 1, &dead_url(), Arc::new(NoSnapshots)), events, CancellationToken::new());
+        let mut frame = Bytes::from(frame(1, 1, &Message { msg_type, commit: 5000, ..append(1, 2, 7, 1000) }).to_vec());
+        let (mut link, body) = http_body_util::Channel::<Bytes>::new(1);
+        let sending = async move {
+            // The time before the first byte does not count.
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            for _ in 0..seconds {
+                link.send_data(frame.split_to(1)).await.unwrap();
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            link.send_data(frame).await.unwrap();
+        };
+        let sender = quiet_peer(1);
+        tokio::join!(sending, read_alone(&reader, &sender, body));
+        let timeout = |event| if let PeerEvent::Message(packet) = event { Some(packet.message.commit) } else { None };
+        assert_eq!(std::iter::from_fn(|| received.try_recv().ok()).find_map(timeout), expected, "{seconds} s");
+    }
+}
+
 /// The message has arrived in the socket while the reader was paused.
 #[tokio::test(start_paused = true)]
 async fn message_from_a_long_pause_is_discarded() {

@@ -36,6 +36,7 @@ use crate::protocol::frame::FrameError;
 use crate::protocol::handshake::{is_other_version, set_host};
 use crate::protocol::rejection::{CERTIFICATE_REJECTED, PeerRejection, describe_starting, needs_tls};
 use crate::protocol::stream_kind::{STREAM_SILENCE_MAX, StreamKind};
+use crate::state::outbox::deduct_wait;
 use crate::state::peer::{Peer, PeerRoute, StreamState};
 use crate::state::shared::Shared;
 
@@ -335,6 +336,8 @@ pub async fn read_frames(
     let io_timeout = shared.io_timeout();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
+    // When the first bytes of the incomplete frame arrived.
+    let mut frame_began = last_read;
     let mut sequence = 0;
     let mut deadline = pin!(sleep_until(last_read + io_timeout));
     loop {
@@ -359,19 +362,27 @@ pub async fn read_frames(
 
         // A peer sends keep-alives, so either this process was paused, or the link has held the
         // bytes back. They may be forwarded writes that their clients have retried long ago.
-        if last_read.elapsed() > WRITE_AGE_MAX {
+        let now = Instant::now();
+        if now - last_read > WRITE_AGE_MAX {
             return format!("closed the raft stream after a pause of more than {} s", WRITE_AGE_MAX.as_secs());
         }
 
         let is_partial_record = chunk.is_empty();
         peer.received_bytes.inc_by(chunk.len() as u64);
+        if decoder.is_empty() {
+            frame_began = now;
+        }
         decoder.push(chunk);
         progress.record(kind, sequence);
         let delivering = async {
-            while let Some(frame) = decoder.next()? {
+            while let Some(mut frame) = decoder.next()? {
                 progress.wait_while_stalled(kind.other(), frame.other_sequence).await;
                 sequence = frame.sequence;
-                shared.deliver(peer, kind, frame).await?;
+                // On a slow link, forwarded writes can outlive their stored results in transit.
+                if deduct_wait(&mut frame.packet.message, || frame_began.elapsed()) {
+                    shared.deliver(peer, kind, frame).await?;
+                }
+                frame_began = now;
                 progress.record(kind, sequence);
                 last_event = Instant::now();
             }
