@@ -112,10 +112,12 @@ impl fmt::Display for ClusterChange {
 }
 
 impl ChangeFailure {
-    /// Returns an equal failure whose URL is displayed with `https://` or with `http://`.
+    /// Returns an equal failure whose URLs are displayed with `https://` or with `http://`.
     pub fn with_https(mut self, is_https: bool) -> Self {
-        if let ChangeFailure::Conflict(Conflict::AddressInUse { url, .. }) = &mut self {
-            set_https([url], is_https);
+        match &mut self {
+            ChangeFailure::Conflict(Conflict::AddressInUse { url, .. }) => set_https([url], is_https),
+            ChangeFailure::Conflict(Conflict::NoQuorum { change, .. }) => **change = change.with_https(is_https),
+            _ => {}
         }
         self
     }

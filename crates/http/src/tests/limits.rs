@@ -241,7 +241,9 @@ async fn steady_upload_may_take_its_time() {
 #[tokio::test]
 async fn slow_body_counts_toward_the_age_of_a_write() {
     let server = Server::with(Limits { body_idle_timeout: Duration::from_secs(60), ..Limits::default() }).await;
-    for (header, seconds, status) in [("idempotency-key: a", 20, 204), ("idempotency-key: b", 31, 503), ("x: y", 31, 204)] {
+    for (header, seconds, status) in
+        [("idempotency-key: a", 20, 204), ("idempotency-key: b", 31, 503), ("x: y", 31, 204)]
+    {
         let mut client = server.client().await;
         let head = format!("PUT /k HTTP/1.1\r\nhost: localhost\r\n{header}\r\nexpect: 100-continue\r\n");
         client.send(format!("{head}content-length: 1\r\n\r\n")).await;

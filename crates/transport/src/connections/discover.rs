@@ -59,7 +59,8 @@ pub async fn join(
     let body = serde_json::to_vec(request).expect("a join request is plain data");
     // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
     let response = exchange_as_member(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await?;
-    parse_response(tls, url, &response)
+    let outcome: Result<MemberId, ChangeFailure> = parse_response(tls, url, &response)?;
+    Ok(outcome.map_err(|failure| failure.with_https(tls.secures(Port::Peer))))
 }
 
 /// Connects back to the sender of a join request, and checks that it reports the request's

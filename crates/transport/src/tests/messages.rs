@@ -295,7 +295,8 @@ async fn slowly_arriving_message_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn transfer_counts_toward_a_forwarded_timeout() {
     let (forwarded, appended) = (MessageType::MsgPropose, MessageType::MsgAppend);
-    for (msg_type, seconds, expected) in [(forwarded, 2, Some(3000)), (forwarded, 6, None), (appended, 40, Some(5000))] {
+    for (msg_type, seconds, expected) in [(forwarded, 2, Some(3000)), (forwarded, 6, None), (appended, 40, Some(5000))]
+    {
         let (events, mut received) = mpsc::channel(100);
         let reader = Shared::new(settings(2, 1, &dead_url(), Arc::new(NoSnapshots)), events, CancellationToken::new());
         let mut frame = Bytes::from(frame(1, 1, &Message { msg_type, commit: 5000, ..append(1, 2, 7, 1000) }).to_vec());

@@ -185,7 +185,7 @@ impl OpenStream {
         stream::poll_fn(move |context| {
             let mut chunk = chunks.poll_next_unpin(context);
             if chunk.is_pending() {
-                // The body reports the end of the connection, after the bytes that were read before.
+                // The body reports the end of the connection, after the bytes that precede it.
                 drop(self.connection.as_mut().poll(context));
                 chunk = chunks.poll_next_unpin(context);
             }
