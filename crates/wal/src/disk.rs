@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 
-/// The errors for a bad sector, and for a file system that has found itself corrupt.
+/// The error codes that indicate a bad sector, or corruption that the file system has detected.
 const MEDIUM_ERRORS: &[Errno] = &[
     Errno::IO,
     Errno::BADMSG,
@@ -44,16 +44,17 @@ pub trait Disk: Send + Sync {
     fn size(&self, path: &Path) -> Result<Option<u64>, DiskError>;
     /// Returns the free space of the file system that contains `dir`.
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError>;
-    /// Returns whether something is mounted at `dir`, so that it cannot be renamed.
+    /// Returns whether `dir` is a mount point. A mount point cannot be renamed.
     fn is_mount_point(&self, _dir: &Path) -> bool {
         false
     }
-    /// Returns whether overwriting a file needs free space that a newly allocated file would not.
+    /// Returns whether a file is copy-on-write, although a newly allocated file would not be.
+    /// Overwriting such a file needs free disk space.
     fn is_copy_on_write(&self, _path: &Path) -> Result<bool, DiskError> {
         Ok(false)
     }
-    /// Returns an open directory that was moved, replaced or mounted over, if any. One whose path
-    /// leads to another store takes precedence.
+    /// Returns an open directory that was moved, replaced or mounted over, if any. If there are
+    /// several, it prefers a directory whose path now leads to another store.
     fn moved_dir(&self) -> Option<MovedDir> {
         None
     }
@@ -65,11 +66,12 @@ pub trait Disk: Send + Sync {
     fn random(&self) -> Result<u64, getrandom::Error>;
 }
 
-/// An open directory to which its path no longer leads.
+/// An open directory that is no longer at the path where it was opened.
 #[derive(Debug, Clone)]
 pub struct MovedDir {
     pub path: PathBuf,
-    /// Whether the path leads to other data now. Otherwise a start there would find an empty store.
+    /// Whether the path now leads to another store's data. If not, a member that started at this
+    /// path would find an empty store.
     pub has_other_store: bool,
 }
 
@@ -273,8 +275,9 @@ impl Disk for RealDisk {
             let Ok(own) = device(dir) else { return false };
             return device(&dir.with_file_name(".")).is_ok_and(|parent| parent != own);
         }
-        // Device numbers miss a bind mount. On Linux, a rename across mounts fails even before the
-        // kernel looks for the file.
+        // Comparing device numbers would miss a bind mount. So try to rename a file that does not
+        // exist: on Linux, a rename across mounts fails with `EXDEV` before the kernel looks up the
+        // file.
         let renamed = fs::rename(dir.join("no-such-file"), dir.with_file_name("no-such-file"));
         renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
     }

@@ -9,8 +9,9 @@ use crate::mark::{Mark, Marked, Remedy};
 
 /// An error in a member's data directory: its log, its snapshots or its identity file.
 ///
-/// The messages about bad files name no remedy, which depends on the caller: a running member
-/// repairs the file, a starting member rejoins, and a backup needs another copy.
+/// The messages about corrupt or missing files name no remedy, because the remedy depends on the
+/// caller. A running member repairs the file, and a starting member rejoins its cluster. For a
+/// corrupt backup, the operator needs another copy.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -70,7 +71,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the mark that the data directory gets if this error proves it unsafe.
+    /// Returns the mark to set on the data directory, if this error proves the directory unsafe.
     ///
     /// An I/O error proves nothing about the data. Neither does a missing log, whose volume may not
     /// be mounted yet.
@@ -100,7 +101,8 @@ impl Error {
     /// Returns what must happen to the data directory, or `None` if it can stay as it is.
     pub fn remedy(&self) -> Option<Remedy> {
         match self {
-            // A start fails with such a mark only if the member cannot heal.
+            // A member normally heals such a directory by itself. If the start has failed with this
+            // mark, the member cannot heal, so the operator must move the directory aside.
             Error::Marked(marked) if marked.mark.remedy() == Remedy::Heal => Some(Remedy::MoveAside),
             Error::Marked(marked) => Some(marked.mark.remedy()),
             Error::Disk(error) => error.is_medium_error().then_some(Remedy::MoveAside),
@@ -123,7 +125,7 @@ impl Error {
         }
     }
 
-    /// Returns whether the content of a file is wrong or lost.
+    /// Returns whether the error means that a file is corrupt, missing or unreadable.
     pub fn is_bad_file(&self) -> bool {
         self.mark().is_some() || matches!(self, Error::Disk(error) if error.has_lost_data())
     }

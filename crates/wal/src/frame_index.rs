@@ -1,4 +1,6 @@
-//! Finds the frame that has an entry. The index exists only in memory, and recovery rebuilds it.
+//! Maps an entry index to the frame at which a reader starts to search for that entry.
+//!
+//! The frame index exists only in memory, and recovery rebuilds it.
 
 use std::collections::VecDeque;
 
@@ -7,13 +9,15 @@ use raftkv_base::rare_paths::Threshold;
 /// The minimum distance between two indexed frames of a segment.
 const SPACING_BYTES: Threshold<u64> = Threshold { normal: if cfg!(test) { 300 } else { 256 << 10 }, tiny: 1 << 10 };
 
-/// A sparse index from entries to frames. It lists the first frame with entries in each segment.
+/// A sparse index from entries to frames. It lists the first frame with entries in each segment,
+/// and further frames that are at least `SPACING_BYTES` apart.
 ///
-/// No frame after an indexed one has an entry with the same or a lower index. So the current
-/// versions of that entry and of all later ones are in the indexed frame, or after it.
+/// All entries after an indexed frame have a higher index than that frame's `first_index`. So a
+/// reader that starts at an indexed frame finds the current version of every entry from
+/// `first_index` on.
 #[derive(Debug, Default)]
 pub(crate) struct FrameIndex {
-    /// Sorted both by index and by location.
+    /// The indexed frames. They are sorted both by entry index and by location in the log.
     frames: VecDeque<IndexedFrame>,
 }
 
@@ -28,9 +32,10 @@ pub(crate) struct IndexedFrame {
 }
 
 impl FrameIndex {
-    /// Records the next frame that has entries.
+    /// Records a frame with entries that was appended to the log. The frame is not indexed if it is
+    /// close to the previous indexed frame.
     pub fn push(&mut self, frame: IndexedFrame) {
-        // The frame may overwrite entries.
+        // The new frame may overwrite entries. Remove the indexed frames whose entries it replaces.
         while self.frames.pop_back_if(|last| last.first_index >= frame.first_index).is_some() {}
         let is_near =
             |last: &IndexedFrame| last.segment == frame.segment && frame.position - last.position < SPACING_BYTES.get();
@@ -39,18 +44,20 @@ impl FrameIndex {
         }
     }
 
-    /// Forgets a segment and all before it.
+    /// Removes the frames of `segment` and of all earlier segments from the index.
     pub fn remove_through(&mut self, segment: u64) {
         while self.frames.pop_front_if(|first| first.segment <= segment).is_some() {}
     }
 
-    /// Returns the frame at which to begin the search for an entry. The entry is in that segment.
+    /// Returns the frame at which to begin the search for an entry. The entry is in the same
+    /// segment as that frame.
     pub fn find(&self, index: u64) -> Option<IndexedFrame> {
         let later = self.frames.partition_point(|frame| frame.first_index <= index);
         Some(self.frames[later.checked_sub(1)?])
     }
 
-    /// Returns how many more segments are obsolete if the log begins after `to` instead of `from`.
+    /// Returns how many segments become obsolete if a compaction moves the base of the log from the
+    /// index `from` to the index `to`.
     pub fn segments_between(&self, from: u64, to: u64) -> u64 {
         let oldest = self.frames.front().map_or(0, |frame| frame.segment);
         let first_needed = |base: u64| self.find(base + 1).map_or(oldest, |frame| frame.segment);

@@ -1,10 +1,11 @@
-//! The owner of a data directory.
+//! Records which member owns a data directory, and locks the directory.
 //!
 //! The file `LOCK` keeps a second process out. The file `identity` names the cluster and the member
 //! that own the directory. It also holds a directory ID, which distinguishes data directories of
 //! the same member. The replica checks both files before it opens the log.
 //!
-//! The log directory has a copy of `identity`, so that a disaster recovery survives its loss.
+//! The log directory has a copy of `identity`, so that a disaster recovery still works if the
+//! original is lost.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -46,8 +47,8 @@ impl DirectoryLock {
     pub fn take(data_dir: &Path) -> Result<DirectoryLock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
         let dir = Arc::new(File::open(data_dir).map_err(failed("open", data_dir))?);
-        // Lock both the directory and the file. The directory's lock survives `rm DIR/*`. But NFS
-        // cannot lock a directory.
+        // Lock both the directory and the file. The directory's lock survives `rm DIR/*`, which
+        // deletes the lock file. The file's lock is needed on NFS, which cannot lock a directory.
         let _dir_lock = match FileLock::exclusive(dir.clone()) {
             Ok(lock) => Some(lock),
             Err(TryLockError::WouldBlock) => return Err(Error::Locked(data_dir.to_owned())),
@@ -64,7 +65,7 @@ impl DirectoryLock {
 
     /// Returns whether a process holds the lock on a data directory. This creates no files.
     ///
-    /// It checks only the lock on the directory itself, which NFS lacks.
+    /// This checks only the lock on the directory itself, so it returns false on NFS.
     pub fn is_held(data_dir: &Path) -> bool {
         let Ok(dir) = File::open(data_dir) else { return false };
         matches!(FileLock::shared(dir.into()), Err(TryLockError::WouldBlock))
@@ -78,13 +79,14 @@ pub struct DirectoryIdentity {
     pub bootstrap_hash: u64,
     /// The member ID, or 0 until the cluster assigns one.
     pub member: MemberId,
-    /// Random and never 0. It is chosen when the directory is first used.
+    /// The directory ID. It is random, never 0, and chosen when the directory is first used.
     pub directory_id: u64,
     /// The cluster ID that a joining member expects. An initial member learns it from its log.
     pub cluster_id: Option<ClusterId>,
-    /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.
+    /// The lost clusters that this member's disaster recovery has replaced. Any surviving members
+    /// of those clusters must stop.
     pub replaces: Vec<ClusterId>,
-    /// The log was created. If it is missing now, it was lost.
+    /// Whether the log was created. If this is set and the log is missing, the log was lost.
     pub has_log: bool,
 }
 
@@ -143,8 +145,9 @@ impl DirectoryIdentity {
 
     /// Checks that the data directory has not been replaced with that of another store.
     ///
-    /// The check passes if the path holds no store, because a restart would begin with an empty
-    /// store there. The scrubber handles an identity file that is missing, corrupt or unreadable.
+    /// The check passes if the directory was moved and its path now holds no store, because a
+    /// restart would begin with an empty store there. It also passes if an identity file is
+    /// missing, corrupt or unreadable, because the scrubber handles those cases.
     pub fn check_owner(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
         if let Some(MovedDir { path, has_other_store: true }) = disk.moved_dir() {
             return Err(Error::DirectoryReplaced { dir: path });

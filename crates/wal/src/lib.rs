@@ -1,12 +1,13 @@
 //! The write-ahead log (WAL). It stores raft's persistent state: entries, votes and the initial
 //! members.
 //!
-//! - An append is durable before the node acknowledges it. One append is one frame and one sync.
+//! - An append is durable before the node acknowledges it. A batch of appends is normally written
+//!   as one frame, with one sync.
 //! - Recovery returns what was written, or fails with an error that names the file and the offset.
-//!   A torn write at the end of the log was never acknowledged, so the next append overwrites it.
-//!   A flipped bit in the last frame is corruption like any other.
-//! - After any error the log accepts no more appends. A failed sync leaves unknown data on the
-//!   disk.
+//!   A torn write at the end of the log was never acknowledged, so the next append overwrites it. A
+//!   flipped bit in the last frame is corruption like any other.
+//! - After any error the log accepts no more appends, because a failed sync leaves unknown data on
+//!   the disk.
 //!
 //! The replica opens the log. The node writes to it through the thread in [`writer`]. All file
 //! operations go through [`disk`]. `docs/design/formats.md` has the byte maps of all files.
@@ -14,13 +15,14 @@
 //! Read the files in this order:
 //!
 //! 1. Write: `record` encodes frames, `sector` stores them in checksummed sectors, and `segment` is
-//!    a file of those. `log` appends frames to segments, `spare` prepares the next segment, and
+//!    one file of sectors. `log` appends frames to segments, `spare` prepares the next segment, and
 //!    [`writer`] runs the log on its own thread.
-//! 2. Read: `recovery` reads the segments back, and returns the entries. `reader` reads old
-//!    entries while the log is open, with the help of `frame_index`.
+//! 2. Read: `recovery` reads the segments back, and returns the entries. `reader` reads old entries
+//!    while the log is open, with the help of `frame_index`.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
-//!    [`set_aside`] keeps the bad ones. `other_format` refuses directories of unknown formats.
+//!    [`set_aside`] keeps corrupt files for the operator. `other_format` refuses directories of
+//!    unknown formats.
 
 // Skip this crate on Windows. Its compile errors would bury the explanation from the
 // `compile_error!` in crates/support/tls/src/lib.rs.
@@ -82,7 +84,8 @@ pub struct Options {
 /// Changes that the node wants to make durable together.
 #[derive(Debug, Clone, Default)]
 pub struct Append {
-    /// Increases with each append. [`writer::WalEvent::Persisted`] reports it.
+    /// A number that increases with each append. [`writer::WalEvent::Persisted`] reports the number
+    /// when the append is durable.
     pub number: u64,
     /// An installed snapshot, which is already durable. It replaces the whole log, and the entries
     /// of this append follow it.
@@ -91,7 +94,8 @@ pub struct Append {
     /// index is at most one above the last entry of the log.
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
-    /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
+    /// The random ID of each peer's data directory, by member ID. If a peer shows up with another
+    /// ID, it has lost its disk.
     pub directory_ids: BTreeMap<MemberId, u64>,
 }
 
@@ -117,7 +121,8 @@ pub struct Recovered {
     /// Contiguous entries. They begin after `compacted`, or else at index 2, because index 1 stands
     /// for the initial state.
     pub entries: Entries,
-    /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
+    /// The random ID of each peer's data directory, by member ID. If a peer shows up with another
+    /// ID, it has lost its disk.
     pub directory_ids: BTreeMap<MemberId, u64>,
     /// The last entry that was compacted away or replaced by an installed snapshot.
     pub compacted: Option<LogPosition>,
@@ -128,7 +133,8 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Reads a log as [`Wal::open`] does, and fails if that would, but without modifying it.
+    /// Reads a log as [`Wal::open`] does, but without modifying any file. A log that is too damaged
+    /// to open causes the same error here.
     pub fn read_needed(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, Error> {
         let (found, _) = recovery::recover_needed(&disk, dir)?;
         let last = found.active.header.id;
@@ -150,8 +156,8 @@ impl Recovered {
         Ok((recovered, corruption))
     }
 
-    /// Like [`Recovered::read`], but begins after a snapshot, and skips any corruption before it.
-    /// Returns `None` if no intact entry follows the snapshot.
+    /// Like [`Recovered::read`], but returns only the entries after `snapshot`, and skips any
+    /// corruption before them. Returns `None` if no intact entry follows the snapshot.
     pub fn read_after(disk: Arc<dyn Disk>, dir: &Path, snapshot: LogPosition) -> Result<Option<Self>, Error> {
         let ids = segment::ids(disk.as_ref(), dir)?;
         let mut remaining = &ids[..];
@@ -167,7 +173,7 @@ impl Recovered {
         Ok(None)
     }
 
-    /// Describes the log in `segments`, whose records `replay` has read.
+    /// Builds the result from `replay`, which has applied the records in `segments`.
     fn new(replay: RecordReplay, disk: Arc<dyn Disk>, dir: &Path, segments: RangeInclusive<u64>) -> Self {
         Recovered {
             boot: replay.boot,
@@ -186,6 +192,7 @@ impl Recovered {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FreeSpace {
     Ok,
-    /// The disk is full. The node rejects proposals until the state is `Ok` again.
+    /// The disk is full. The node rejects writes that may enlarge the state, until there is space
+    /// again.
     Full,
 }

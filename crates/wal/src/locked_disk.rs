@@ -38,20 +38,22 @@ pub enum Durability {
 /// The real disk, together with the lock on a data directory.
 ///
 /// Each thread that changes the directory has a reference to this disk. So the directory stays
-/// locked until the last thread has ended, even one that hangs in a write after the member stops.
+/// locked until the last of these threads has ended, even if a thread still hangs in a write after
+/// the member has stopped.
 pub struct LockedDisk {
     /// The lock is replaced only if the data directory was deleted and is created again.
     lock: Mutex<DirectoryLock>,
     durability: Durability,
     data_dir: PathBuf,
-    /// The working directory at the start, if `data_dir` is relative.
+    /// The working directory at startup, if `data_dir` is relative. Otherwise it is empty.
     base: PathBuf,
-    /// The open directories by path: the data directory, `wal` and `snap`. Each may be a volume.
+    /// The held directories by path: the data directory, `wal` and `snap`. Each may be a separate
+    /// volume.
     held: Mutex<BTreeMap<PathBuf, Arc<File>>>,
 }
 
 impl LockedDisk {
-    /// Returns the disk of the directory that was locked at the path `data_dir`.
+    /// Creates the disk for the data directory at `data_dir`, which the caller has locked.
     pub fn new(lock: DirectoryLock, data_dir: &Path, durability: Durability) -> Result<Self, DiskError> {
         let base = if data_dir.is_relative() { std::env::current_dir() } else { Ok(PathBuf::new()) };
         let base = base.map_err(failed("resolve", data_dir))?;
@@ -59,7 +61,7 @@ impl LockedDisk {
         Ok(LockedDisk { lock: Mutex::new(lock), durability, data_dir: data_dir.to_owned(), base, held })
     }
 
-    /// Returns a directory that is held, or else opens it.
+    /// Returns the held directory for `path`. Opens the directory if it is not held.
     fn dir(&self, path: &Path) -> io::Result<Arc<File>> {
         if let Some(dir) = self.held.lock().get(path) {
             return Ok(dir.clone());
@@ -74,7 +76,8 @@ impl LockedDisk {
         Ok(dir)
     }
 
-    /// Opens the directory that is at this path within the data directory now.
+    /// Opens the subdirectory that is currently at `path`, even if another one is held for that
+    /// path.
     fn open_dir(&self, path: &Path) -> io::Result<Arc<File>> {
         let (parent, name) = self.locate(path)?;
         Ok(Arc::new(open_at(&parent, name, OFlags::RDONLY | OFlags::DIRECTORY)?))
@@ -95,8 +98,8 @@ impl LockedDisk {
 
     /// Creates a directory and its parents, up to the data directory.
     ///
-    /// If an operator has deleted a directory that is held, the new one takes its place, so that a
-    /// repair can write the state from memory.
+    /// If an operator has deleted a held directory, the new directory is held instead. A repair can
+    /// then write the state from memory back to the disk.
     fn make_dir(&self, path: &Path) -> io::Result<()> {
         let held = self.held.lock().get(path).cloned();
         if let Some(dir) = held
@@ -171,10 +174,10 @@ enum Whereabouts {
     Deleted,
 }
 
-/// Whether a data directory, or its log or snapshot directory, has a member's data.
+/// Returns whether a data directory, or its log or snapshot directory, contains a member's data.
 ///
-/// Other files do not count, such as a `lost+found`, or those of a member that has only waited for
-/// its cluster. A member that finds only such files starts with an empty store.
+/// Other files do not count, such as a `lost+found`, or the files of a member that was still
+/// waiting for its cluster. A member that finds only such files starts with an empty store.
 fn holds_store(path: &Path) -> io::Result<bool> {
     for dir in [path.to_owned(), path.join(LOG_DIR), path.join(SNAPSHOT_DIR)] {
         let Some(dir) = if_found(File::open(dir))? else { continue };
@@ -234,8 +237,8 @@ impl Disk for LockedDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
-        // A member that moves its log and its snapshots aside then creates new directories at the
-        // same paths, so stop holding the old one.
+        // Stop holding a directory that is renamed. A member that moves its log and its snapshots
+        // aside creates new directories at the same paths afterwards.
         self.held.lock().remove(from);
         let renamed = self.locate(from).and_then(|(from_dir, from_name)| {
             let (to_dir, to_name) = self.locate(to)?;
@@ -267,15 +270,16 @@ impl Disk for LockedDisk {
     }
 
     fn moved_dir(&self) -> Option<MovedDir> {
-        // Iterate over a copy. With the mutex locked, a volume that hangs would block the others.
+        // Iterate over a copy of the map. If the mutex stayed locked, one hung volume would block
+        // the operations on all other volumes.
         let held = self.held.lock().clone();
         let mut moved = Vec::new();
         for (path, dir) in held {
             let has_other_store = match self.whereabouts(&path, &dir) {
                 Ok(Whereabouts::Replaced) => true,
                 Ok(Whereabouts::Moved) => false,
-                // An unmount may expose a directory that belongs to root, or the path may now be a
-                // regular file.
+                // Treat these errors as a move. An unmount may expose a directory that belongs to
+                // root, or the path may now be a regular file.
                 Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotADirectory) => false,
                 Ok(Whereabouts::AtItsPath | Whereabouts::Deleted) | Err(_) => continue,
             };

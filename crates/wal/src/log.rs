@@ -5,8 +5,9 @@
 //! ones are *closed*. The [spare] becomes the next segment. The *boot number*
 //! increases with each start of the member.
 //!
-//! A new segment begins as a *draft*, under a temporary name. To *publish* it is to sync its first
-//! frame and give it its final name, so that recovery never finds a half-created segment.
+//! A new segment begins as a *draft*, under a temporary name. The log then *publishes* the draft:
+//! it syncs the first frame, and renames the file to its final name. This order ensures that
+//! recovery never finds a half-created segment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -51,18 +52,19 @@ pub struct Wal {
     /// `frame` contains a snapshot that replaces the log.
     frame_resets_log: bool,
     checkpoint: Checkpoint,
-    /// Segments with a lower ID may be corrupt or missing, or hold deleted data. So they are not
-    /// recycled.
+    /// Segments with a lower ID are *retired*: they may be corrupt or missing, or hold deleted
+    /// data. The log deletes retired segments instead of recycling them.
     first_trusted: u64,
-    /// The last attempt to replace the spare with a new file has failed.
+    /// The last attempt to replace the spare with a new file has failed, so the spare may still
+    /// contain old entries.
     has_old_spare: bool,
     /// An operation has failed or panicked, so the content of the disk is unknown.
     stopped: bool,
     pub(crate) stats: Arc<WalStats>,
 }
 
-/// Everything that the log stores besides entries. Each compaction writes it again, so that the
-/// older segments can be removed.
+/// Everything that the log stores besides entries. Each compaction writes the checkpoint again,
+/// because the older segments that it removes may hold the only copy of this state.
 #[derive(Debug)]
 struct Checkpoint {
     initial_members: Vec<Member>,
@@ -101,24 +103,26 @@ pub(crate) struct WalStats {
     pub(crate) frames: Arc<Mutex<FrameIndex>>,
 }
 
-/// The segments that the log needs, and the sequence number after its last durable frame.
+/// The range of segments that the log needs, and the end of its durable frames. The scrubber reads
+/// the extent to know which files and frames must exist.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Extent {
     pub(crate) first_segment: u64,
     pub(crate) last_segment: u64,
     pub(crate) next_sequence: u64,
-    /// The offset of the last durable frame in the last segment.
+    /// The position of the last durable frame in the last segment.
     pub(crate) last_frame: u64,
 }
 
 impl Wal {
-    /// Returns true if there is a log to open. An interrupted [`Wal::create`] leaves none.
+    /// Returns true if there is a log to open. An interrupted [`Wal::create`] leaves no log.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
         // A segment gets its name only after its first frame is durable.
         Ok(!segment::ids(disk, dir)?.is_empty())
     }
 
-    /// Deletes a closed log durably. Other files stay, such as the `lost+found` of a volume.
+    /// Durably deletes a log that is not open. Other files in the directory stay, such as the
+    /// `lost+found` of a volume.
     pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
         for id in segment::ids(disk, dir)? {
             disk.remove(&segment::path(dir, id))?;
@@ -175,7 +179,8 @@ impl Wal {
     }
 
     /// Opens an existing log. Recovers its content, discards a torn write and persists a new boot
-    /// number. It drops corrupt segments if a snapshot in the data directory covers them.
+    /// number. Corrupt or missing segments are dropped if a snapshot in the data directory covers
+    /// their entries.
     pub fn open(
         disk: Arc<dyn Disk>,
         options: &Options,
@@ -184,7 +189,9 @@ impl Wal {
     ) -> Result<(Wal, Recovered), Error> {
         let (mut found, damage) = recovery::recover_needed(&disk, &options.dir)?;
         if damage.is_some() {
-            // The process that wrote the snapshot may have been killed before this sync.
+            // The log is about to rely on a snapshot, so the snapshot's file name must be durable.
+            // The process that wrote the snapshot may have been killed before it synced the
+            // directory.
             disk.sync_dir(&options.dir.with_file_name(SNAPSHOT_DIR))?;
         }
 
@@ -202,7 +209,8 @@ impl Wal {
                 "discarded a torn write at the end of the WAL; this is expected after a crash or a power failure"
             );
         }
-        // This removes a copy-on-write spare, whose space the rewrite may need.
+        // Open the spare before the last frame is rewritten. Opening removes a copy-on-write spare,
+        // which frees disk space that the rewrite may need.
         let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
         let (offset, sectors) = &found.last_frame;
         found.active.rewrite(*offset, sectors)?;
@@ -227,8 +235,10 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    /// Deletes the segments that recovery has skipped because of `damage`. It first records where
-    /// the log begins now, so that the next start does not miss them.
+    /// Deletes the segments that recovery has skipped because of `damage`.
+    ///
+    /// A compaction first records where the log begins now. Otherwise the next start would report
+    /// the deleted segments as missing.
     fn drop_skipped_segments(&mut self, damage: &Error) -> Result<(), Error> {
         tracing::warn!(error = %damage, "dropping WAL segments that a snapshot covers; no data is lost. Check the disk");
         self.metrics.integrity_findings.get_or_create(&KindLabel { kind: FindingKind::File.name() }).inc();
@@ -290,7 +300,9 @@ impl Wal {
     }
 
     /// Removes the entries up to `position`. The compaction is durable before any segment is
-    /// removed. It writes a checkpoint even if those entries are already gone.
+    /// removed.
+    ///
+    /// This writes a checkpoint even if the entries up to `position` are already compacted.
     pub fn compact(&mut self, position: LogPosition) -> Result<(), Error> {
         let position = if position.index > self.checkpoint.base.index { position } else { self.checkpoint.base };
         self.run_or_stop(|wal| {
@@ -299,12 +311,14 @@ impl Wal {
         })
     }
 
-    /// Begins a new segment, so that the next compaction can remove all existing ones. The node
-    /// repairs a corrupt segment this way, and erases deleted data. It also renews the spare.
+    /// Begins a new segment, so that the next compaction can remove all existing segments.
     ///
-    /// This always creates a new file, because the node may already count on the spare's space. If
-    /// creating it fails, on a full disk or for any other reason, the log stays in the active
-    /// segment, and the failure is only logged.
+    /// The node calls this to repair a corrupt segment, and to erase deleted data from the disk.
+    /// The spare is replaced too, because a recycled spare still contains old entries.
+    ///
+    /// The new segment is always a new file and never the spare, because the node may already have
+    /// accepted appends that need the spare's space. If the file cannot be created, on a full disk
+    /// or for any other reason, the log continues in the active segment and only logs a warning.
     pub fn retire_segments(&mut self) -> Result<(), Error> {
         self.run_or_stop(|wal| {
             wal.first_trusted = wal.active.header.id + 1;
@@ -317,8 +331,8 @@ impl Wal {
                 return Ok(());
             }
 
-            // A segment may hold overwritten entries with indexes beyond the end of the log. They
-            // must not prevent its removal.
+            // A segment may hold overwritten entries with indexes beyond the end of the log. Cap
+            // its last index, or those entries would keep a compaction from removing the segment.
             for closed in &mut wal.closed {
                 closed.last_index = closed.last_index.min(wal.checkpoint.last_index);
             }
@@ -326,12 +340,13 @@ impl Wal {
         })
     }
 
-    /// Returns whether a file from before [`Wal::retire_segments`] still exists.
+    /// Returns whether a segment or spare that [`Wal::retire_segments`] has retired still exists.
     pub fn has_retired_files(&self) -> bool {
         self.has_old_spare || self.stats.extent.lock().first_segment < self.first_trusted
     }
 
-    /// Begins a new segment if a full disk would make appends to the active one fail.
+    /// Begins a new segment if the active one is copy-on-write. Such a file reserves no disk space,
+    /// so appends to it would fail on a full disk.
     fn leave_copy_on_write_segment(&mut self) -> Result<(), Error> {
         let active = segment::path(&self.options.dir, self.active.header.id);
         if !spare::reserves_space(self.disk.as_ref(), &active) {
@@ -340,8 +355,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Continues in a new file, which begins with a checkpoint. Returns false, after logging why,
-    /// if the file cannot be created.
+    /// Starts a new segment in a newly created file, with a checkpoint as its first frame. If the
+    /// file cannot be created, this logs the error and returns false.
     fn try_new_segment(&mut self) -> Result<bool, Error> {
         let previous = match self.rotate(None) {
             Ok(previous) => previous,
@@ -474,8 +489,8 @@ impl Wal {
             } else {
                 self.spare.recycle(&path)?
             }
-            // The removal of each segment is synced before the next one. Otherwise a crash could
-            // leave a gap between segments.
+            // Sync the directory after each removal. Otherwise a crash could undo an earlier
+            // removal but keep a later one, and leave a gap between segments.
             self.disk.sync_dir(&self.options.dir)?;
             tracing::info!(segment = oldest.id, "purged a WAL segment that a snapshot has made obsolete");
         }
@@ -519,8 +534,10 @@ impl Wal {
         self.write_frame(Some(full))
     }
 
-    /// Writes and syncs the frame. After `rotate`, pass the previous segment as `full`: this then
-    /// publishes the draft, and closes that segment.
+    /// Writes and syncs the frame.
+    ///
+    /// After `rotate`, the caller passes the previous segment as `full`. This function then also
+    /// publishes the draft, and closes the previous segment.
     fn write_frame(&mut self, full: Option<Segment>) -> Result<(), Error> {
         self.active.write(&mut self.frame)?;
         let started = Instant::now();
@@ -549,8 +566,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes a draft the active segment, and returns the previous one. The draft uses `spare`, or a
-    /// new file for `None`. After an error, the active segment is unchanged.
+    /// Makes a draft the active segment, and returns the previous segment. The draft uses the file
+    /// `spare`, or a new file if `spare` is `None`. After an error, the active segment is
+    /// unchanged.
     ///
     /// The caller writes the first frame and publishes the draft.
     fn rotate(&mut self, spare: Option<Box<dyn DiskFile>>) -> Result<Segment, Error> {

@@ -1,12 +1,12 @@
-//! Marks that keep a member from using its data directory.
+//! Marks: files that keep a member from starting with an unsafe data directory.
 //!
 //! A supervisor such as systemd restarts a member regardless of why it has stopped. So a member
-//! that finds its directory unsafe must record that before it exits. For example, member 2 learns
-//! from the leader that its own log has lost acknowledged entries. If member 2 forgot that in a
-//! restart, it could vote for a leader that lacks them.
+//! that finds its directory unsafe must record the finding before it exits. For example, member 2
+//! learns from the leader that its own log has lost acknowledged entries. If a restart made member
+//! 2 forget the loss, it could vote for a candidate that lacks those entries.
 //!
-//! A mark is a file in the data directory. Its name is the reason, so an empty file is enough on a
-//! full disk. Its content is only for the operator.
+//! A mark is a file in the data directory. The file name states the reason, so an empty file is
+//! enough when the disk is full. The content only gives details to the operator.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,18 +15,20 @@ use strum::VariantArray;
 
 use crate::disk::{Disk, DiskError, read_all};
 
-/// Why no member may run raft on the files in a data directory.
+/// The reason why no member may run raft on the files in a data directory.
 ///
-/// A directory may have several marks. The first in the order of these variants applies.
+/// A directory may have several marks. The variants are in order of precedence, and the first mark
+/// that is present applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum Mark {
     /// A restore has begun to write the directory.
     UnfinishedRestore,
     /// A disaster recovery has begun to replace the files.
     UnfinishedRecovery,
-    /// The member has begun to set its files aside. Its next start completes that.
+    /// The member has begun to set its files aside. Its next start moves the remaining files.
     UnfinishedSetAside,
-    /// The log contradicts the cluster's, and may hold the only copy of acknowledged writes.
+    /// The log has diverged from the cluster's log, and may hold the only copy of acknowledged
+    /// writes.
     Diverged,
     /// The member was removed from the cluster.
     Removed,
@@ -36,7 +38,7 @@ pub enum Mark {
     Displaced,
     /// Another process runs with a copy of the directory.
     Superseded,
-    /// The cluster knows the member by another directory.
+    /// The cluster has recorded a different data directory for this member.
     OtherDirectory,
     /// The log lacks entries that the member has acknowledged.
     DataLost,
@@ -46,15 +48,17 @@ pub enum Mark {
     MemberReplaced,
 }
 
-/// What lets a member with an unusable data directory run again.
+/// What must happen before a member with an unusable data directory can run again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
     /// The member sets its files aside, and rejoins under a new ID.
     Heal,
-    /// The directory has only a part of its files, until this operation is completed.
+    /// An operation was interrupted, and has left only some of the files. The directory is unusable
+    /// until the operation is completed.
     Finish(DirectoryOperation),
-    /// An operator moves the directory aside, and the member joins with an empty one. That is not
-    /// automatic, because an operator has decided that the member stays out, or must decide.
+    /// An operator moves the directory aside, and the member joins with an empty one. The member
+    /// does not do this by itself: either an operator has taken it out of the cluster on purpose,
+    /// or the situation needs an operator's decision.
     MoveAside,
 }
 
@@ -115,8 +119,8 @@ impl Mark {
         }
     }
 
-    /// Removes all marks of a directory durably. The mark with the highest precedence goes last, so
-    /// that the same mark still applies after a crash.
+    /// Removes all marks of a directory durably. The mark with the highest precedence is removed
+    /// last, so that the same mark still applies if a crash interrupts the removal.
     pub fn clear_all(disk: &dyn Disk, data_dir: &Path) -> Result<(), DiskError> {
         for mark in Mark::list(disk, data_dir)?.into_iter().rev() {
             disk.remove(&data_dir.join(mark.file_name()))?;
@@ -125,7 +129,7 @@ impl Mark {
         Ok(())
     }
 
-    /// Returns the marks of a directory, in their order.
+    /// Returns the marks of a directory, highest precedence first.
     pub fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<Mark>, DiskError> {
         let names = disk.list(data_dir)?;
         let has_file = |mark: &Mark| names.iter().any(|name| name == mark.file_name());
@@ -133,12 +137,13 @@ impl Mark {
     }
 }
 
-/// An empty file that records a restart because of a corrupt state. Unlike a mark, it does not keep
-/// the member from starting.
+/// The name of an empty file which records that the member has restarted because its state was
+/// corrupt. Unlike a mark, this file does not keep the member from starting.
 pub const RELOADED: &str = "reloaded";
 
-/// Records that the member exits to reload its corrupt state from the disk. Returns false if the
-/// record already exists, which means that the last reload has not helped.
+/// Records that the member exits because its state is corrupt, in order to reload the state from
+/// the disk. Returns false if the file already exists, which means that the last reload has not
+/// helped.
 pub fn set_reloaded(disk: &dyn Disk, data_dir: &Path) -> Result<bool, DiskError> {
     let is_first = disk.size(&data_dir.join(RELOADED))?.is_none();
     if is_first {
@@ -168,7 +173,7 @@ impl Marked {
     pub fn find(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Marked>, DiskError> {
         let Some(&mark) = Mark::list(disk, data_dir)?.first() else { return Ok(None) };
         let content = read_all(disk.open(&data_dir.join(mark.file_name()))?.as_ref())?;
-        // A crash may have left zeros.
+        // After a crash, the file may contain zeros instead of the details.
         let details = String::from_utf8_lossy(&content).trim_matches(['\0', '\n']).to_owned();
         Ok(Some(Marked { mark, data_dir: data_dir.to_owned(), details }))
     }

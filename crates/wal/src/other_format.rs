@@ -1,7 +1,8 @@
 //! Refuses a data directory whose format this version does not know.
 //!
-//! Such a directory must not pass for an empty or a corrupt one, which a member would overwrite,
-//! mark or set aside. The version that wrote the files needs them unchanged.
+//! A member must not mistake such a directory for an empty or a corrupt one, because it would then
+//! overwrite the files, mark them or set them aside. The version that wrote the files needs them
+//! unchanged.
 
 use std::path::Path;
 
@@ -14,10 +15,11 @@ use crate::set_aside::SET_ASIDE;
 use crate::snapshot::SnapshotReader;
 
 /// Fails with [`Error::OtherFormat`] if the data directory has an unknown format. Call this before
-/// anything writes to it.
+/// anything writes to the directory.
 ///
-/// The identity file decides. If it is lost or corrupt, any intact file of an unknown format does.
-/// Unreadable files are skipped, because the code that opens the directory reports them.
+/// The identity file determines the format. If that file is missing or corrupt, the directory is
+/// rejected if any intact file has an unknown format. Unreadable files are skipped, because the
+/// code that opens the directory reports them.
 pub fn reject_other_format(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
     if let Ok(Some(_)) = DirectoryIdentity::load(disk, data_dir) {
         return Ok(());

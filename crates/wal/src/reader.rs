@@ -1,7 +1,7 @@
 //! Reads old entries from an open log, for followers that need more than the leader has in memory.
 //!
-//! The reader opens the segments by itself, so it never delays an append. The [`FrameIndex`] tells
-//! it where to begin.
+//! The reader opens its own handles to the segment files, so it never delays an append. It looks up
+//! the frame at which to start in the [`FrameIndex`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ impl EntryReader {
     /// Returns the entries from the index `first` to `last`. They must be committed and durable,
     /// and all have the term of `last`. This blocks on the disk.
     ///
-    /// The term tells an entry from an overwritten one with the same index, which is still in the
-    /// files (Raft paper, section 5.3).
+    /// The files may still contain an overwritten entry with the same index. The term distinguishes
+    /// the two, because index and term identify an entry (Raft paper, section 5.3).
     ///
     /// # Errors
     ///

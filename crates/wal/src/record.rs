@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 use raftkv_cluster::{LogPosition, Member, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The maximum length of a frame, including its header. It is the same on all nodes and exceeds
+/// The maximum length of a frame, including its header. It is the same on all members and exceeds
 /// every configurable limit.
 pub const FRAME_BYTES_MAX: u64 = 8 << 20;
 /// Length u32, CRC32C of the payload u32, sequence u64, XXH3 of these fields u64.
@@ -44,7 +44,7 @@ pub enum Record {
         directory_id: u64,
     },
     /// The entries up to `base` were compacted away. The log holds the entries after `base` up to
-    /// the index `last`. If that is the index of `base`, a snapshot replaced the whole log.
+    /// the index `last`. If `last` equals the index of `base`, a snapshot replaced the whole log.
     Compacted {
         base: LogPosition,
         last: u64,

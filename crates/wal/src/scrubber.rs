@@ -1,9 +1,10 @@
 //! Verifies the files of a running member: everything that its next start will read.
 //!
-//! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it
-//! began, and ignores a file that the member has purged since.
+//! The log keeps changing during the verification. So the scrubber reads only frames that were
+//! durable when it began, and ignores files that the member has purged since.
 //!
-//! To *set a file aside* is to keep a copy for the operator, before a repair replaces the file.
+//! A file is *bad* if it is corrupt, missing or unreadable. Before a repair replaces a bad file,
+//! the scrubber *sets it aside*: it saves a copy for the operator.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,16 +21,18 @@ use crate::mark::clear_reloaded;
 use crate::snapshot::Snapshots;
 use crate::{Error, Wal, recovery, segment, set_aside};
 
-/// Dropping a whole file from the page cache at once would occupy a CPU for many milliseconds.
+/// Files are dropped from the page cache in steps of this size. Dropping a whole file at once would
+/// occupy a CPU for many milliseconds.
 const CACHE_DROP_STEP_BYTES: u64 = 2 << 20;
 
 /// Why the verification of a member's files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
-    /// Files are bad. They were set aside, so a repair may replace them.
+    /// Some files are bad. The scrubber has saved copies, so a repair may replace the files.
     #[error(transparent)]
     Repairable(Error),
-    /// Files are bad, but a repair would delete their only copy.
+    /// Some files are bad, and saving a copy has failed. A repair must not replace the files,
+    /// because it would delete their only copy.
     #[error("{error}; the repair was skipped, because no copy of the corrupt file could be saved: {cause}")]
     NotSetAside { error: Error, cause: DiskError },
     /// The files could not be checked, for example because the process is out of file descriptors.
@@ -60,12 +63,13 @@ impl Scrubber {
 
     /// Verifies both identity files, the log, and the `snapshot` after which the log starts.
     ///
-    /// If files are bad, this sets them aside and returns the error of the first one. It also
+    /// If files are bad, this sets them aside and returns the error of the first bad file. It also
     /// rewrites bad identity files. Repairing the snapshot and the log is left to the node.
     pub fn verify(&self, snapshot: LogPosition) -> Result<(), ScrubError> {
         let disk = self.disk.as_ref();
         self.identity.check_owner(disk, &self.data_dir)?;
-        // The next snapshot needs its directory.
+        // Create the snapshot directory again if it was deleted, because the next snapshot needs
+        // it.
         disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR)).map_err(Error::from)?;
 
         let mut bad_files = Vec::new();
@@ -103,10 +107,11 @@ impl Scrubber {
         }
     }
 
-    /// Returns whether a restart would miss the last frame, because its file was deleted, or replaced
-    /// with an older copy. The log would not notice, since it writes to the file that it has opened.
+    /// Returns whether a restart would miss the last frame, because its segment was deleted or
+    /// replaced with an older copy. The log itself would not notice, because it keeps writing to
+    /// the file that it has opened.
     ///
-    /// This reads only two headers. It sets nothing aside.
+    /// This check reads only the segment header and one frame header, and sets no file aside.
     pub fn is_last_frame_lost(&self) -> bool {
         let Extent { last_segment, last_frame, .. } = *self.stats.extent.lock();
         let path = segment::path(&self.data_dir.join(LOG_DIR), last_segment);
@@ -188,7 +193,8 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Drops a file from the page cache, which would hide what is on the disk.
+    /// Drops a file from the page cache, so that the next read comes from the disk. Cached pages
+    /// would hide corruption on the disk.
     fn drop_from_page_cache(&self, path: &Path) -> Result<(), Error> {
         let mut file = self.disk.open(path)?;
         let mut throttle = Throttle::default();
@@ -201,7 +207,7 @@ impl Scrubber {
     }
 }
 
-/// Adds the file at `path` if its content has failed the check. Returns any other error.
+/// Adds `path` to `bad_files` if the check has found the file bad. Returns any other error.
 fn add_if_bad(bad_files: &mut Vec<BadFile>, path: PathBuf, checked: Result<(), Error>) -> Result<(), Error> {
     match checked {
         Err(error) if error.is_bad_file() => bad_files.push(BadFile { path, error }),

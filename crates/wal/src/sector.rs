@@ -4,9 +4,9 @@
 //! while a sector with a flipped bit does not. That is how recovery tells a torn write from
 //! corruption. InnoDB's redo log has such blocks, too.
 //!
-//! The frames form one stream of bytes, and a *position* counts the bytes of that stream. An
-//! *offset* counts those of the file. For example, position 508 is the first byte of the second
-//! sector, at offset 4096 + 512.
+//! The frames form one stream of bytes. A *position* counts the bytes of that stream, and an
+//! *offset* counts the bytes of the file, including its header and the checksums. For example,
+//! position 508 is the first byte of the second sector, at offset 4096 + 512.
 
 use std::ops::Range;
 
@@ -44,8 +44,8 @@ fn sector_start(position: u64) -> u64 {
 }
 
 /// Returns the checksum of the sector at `offset`. The checksum has no salt, so the old sectors of
-/// a recycled file remain valid. It covers the offset, so a sector that was written to the wrong
-/// place fails it.
+/// a recycled file remain valid. The checksum covers the offset, so it detects a sector that was
+/// written to the wrong place.
 fn checksum(data: &[u8], offset: u64) -> [u8; 4] {
     ((xxh3_64(data) ^ offset) as u32).to_le_bytes()
 }
@@ -85,13 +85,13 @@ pub fn find_corrupt(file: &dyn DiskFile, positions: Range<u64>) -> Result<Option
     Ok(None)
 }
 
-/// Appends to the stream. It always writes whole sectors, so the next append writes the last one
-/// again, with more data and a new checksum.
+/// Appends to the stream. The writer always writes whole sectors. If the last sector is only partly
+/// filled, the next append writes it again, with more data and a new checksum.
 #[derive(Default)]
 pub struct SectorWriter {
     position: u64,
-    /// The sectors that are about to be written. Between two appends, it holds the data of the last
-    /// sector, unless that is full.
+    /// The sectors that are about to be written. Between two appends, the buffer holds the data of
+    /// a partly filled last sector.
     buffer: Vec<u8>,
 }
 

@@ -23,17 +23,19 @@ pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 pub const HEADER_BYTES: u64 = sector::FIRST_OFFSET;
 /// The ID of the first segment of a log.
 pub const FIRST_ID: u64 = 1;
-/// Frames below this size zero-fill the space ahead of the tail. A sync is slower if the file
-/// system must also mark blocks as written, and zero-filling pays that cost once for many frames.
-/// With large frames, it would write each byte twice.
+/// Frames below this size zero-fill the space ahead of the tail.
+///
+/// A sync is slower if the file system must also mark preallocated blocks as written. Zero-filling
+/// pays that cost once for many small frames. Large frames skip it, because it would write each
+/// byte twice.
 const SMALL_FRAME_BYTES: Threshold<u64> = Threshold { normal: 16 << 10, tiny: 200 };
 /// The segment is dropped from the page cache after this many bytes of large frames. The next
 /// frames then reuse the freed pages, which is much faster than allocating new ones.
 const CACHED_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 4 << 10 };
 /// The usual block size of a file system.
 const BLOCK_BYTES: u64 = 4096;
-/// The length of the first zero-fill in a run of small frames. It is short, because large frames
-/// may follow. Each further zero-fill doubles it, up to the maximum.
+/// The length of the first zero-fill in a run of small frames. The first zero-fill is short,
+/// because large frames may follow. Each further zero-fill is twice as long, up to the maximum.
 const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
 const ZERO_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
@@ -44,8 +46,8 @@ const CRC_AT: usize = 12;
 const CRC_END: usize = CRC_AT + 4;
 /// Magic, version, checksum, ID, salt, first sequence number and size.
 const FIELDS_BYTES: usize = 48;
-/// Offset of the end marker, a copy of the salt that indicates that another segment follows. It has
-/// its own sector, because it is written when the header is already durable.
+/// Offset of the end marker, a copy of the salt that indicates that another segment follows. The
+/// marker is written when the header is already durable, so it has its own sector.
 const END_MARKER_AT: usize = 512;
 const SUFFIX: &str = ".wal";
 /// Name of a segment whose first frame is not durable yet.
@@ -68,7 +70,7 @@ pub struct Segment {
     written: u64,
     /// The length of the last zero-fill.
     zero_ahead_bytes: u64,
-    /// Bytes of large frames since the segment last left the page cache.
+    /// The bytes of large frames written since the segment was last dropped from the page cache.
     cached_bytes: u64,
     /// The highest entry index in the segment that is still needed, or 0 if there is none.
     pub last_index: u64,
@@ -140,7 +142,8 @@ impl Segment {
         last_index: u64,
     ) -> Result<Segment, Error> {
         let sectors = SectorWriter::resume(file.as_ref(), tail)?;
-        // It is unknown which blocks after the tail were written before, so they get zeros again.
+        // It is unknown which blocks after the tail were written before, so they are zero-filled
+        // again.
         let written = sector::covering(0..tail).end;
         Ok(Segment {
             file,

@@ -1,4 +1,4 @@
-//! Keeps the files that a member no longer uses, but that may be the only copy of something.
+//! Keeps the files that a member no longer uses, because they may hold the only copy of some data.
 //!
 //! For example, a member with a corrupt log *heals*: it moves its files to `set-aside/`, and
 //! rejoins its cluster under a new ID. A member never deletes such files. Its status lists them
@@ -24,10 +24,10 @@ pub const OLD_CLUSTER: &str = "old-cluster";
 /// The directory with a copy of each file that a repair has replaced.
 const CORRUPT: &str = "set-aside-corrupt";
 
-/// A copy that is not complete yet. The next copy replaces it.
+/// The name of a copy that is not complete yet. The next copy replaces a leftover file.
 const UNFINISHED: &str = "copy.new";
 
-/// The unit in which a copy leaves out zeros and unreadable bytes.
+/// Files are copied in blocks of this size. The copy omits blocks that are all zeros or unreadable.
 const BLOCK_BYTES: usize = 4096;
 
 /// Returns the directories with files that were set aside.
@@ -47,11 +47,11 @@ pub fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<PathBuf>, DiskError>
     Ok(dirs)
 }
 
-/// Makes a durable copy of a bad file, which a repair is about to replace. Returns its path, or
-/// `None` if the file is gone.
+/// Makes a durable copy of a bad file, which a repair is about to replace. Returns the path of the
+/// copy, or `None` if the original is missing or cannot be opened because of a medium error.
 ///
-/// The file is not moved, because a restart must find it until the repair is complete. The copy's
-/// name ends in its checksum, so a repeated repair adds no second one.
+/// The original is not moved, because a restart must find it until the repair is complete. The
+/// copy's name ends in its checksum, so a repeated repair does not create a second copy.
 pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option<PathBuf>, DiskError> {
     let original = match disk.open(path) {
         Err(error) if error.has_lost_data() => return Ok(None),
@@ -67,11 +67,12 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let copy = dir.join(format!("{name}.{checksum:08x}"));
     if disk.size(&copy)?.is_some() {
-        // The earlier attempt may have ended before this sync.
+        // An earlier attempt has made this copy, but may have been interrupted before it synced the
+        // directory.
         disk.sync_dir(&dir)?;
         return Ok(Some(copy));
     }
-    // The repair needs as much space as the copy. Together they must not fill the disk.
+    // The repair needs as much disk space as the copy, so require free space for both.
     if disk.free_bytes(data_dir)? / 2 < content_bytes {
         return Err(failed("copy", path)(io::ErrorKind::StorageFull.into()));
     }
@@ -114,8 +115,8 @@ fn read_content(
     Ok(checksum)
 }
 
-/// Moves the log, the snapshots and the identity to the directory `target`, as far as they exist.
-/// This is durable when it returns.
+/// Moves the log, the snapshots and the identity file to the directory `target`, and skips any that
+/// do not exist. The move is durable when this returns.
 pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(), DiskError> {
     if let Some(dir) = mount_point(disk, data_dir) {
         return Err(failed("move", &dir)(io::Error::other(

@@ -5,8 +5,9 @@
 //! and makes it segment 8, without waiting for disk space. When a snapshot covers segment 3, that
 //! file becomes the next spare.
 //!
-//! The log thread takes the spare and recycles old segments. A second thread prepares new spares.
-//! Both hold the lock while they rename the file. A file named `spare` is always complete.
+//! The log thread takes the spare and recycles old segments. A second thread prepares new spares. A
+//! lock on the spare's state keeps the two threads from renaming the file at the same time. A file
+//! named `spare` is always complete.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,14 +24,18 @@ use crate::{FreeSpace, Options, sector};
 const NAME: &str = "spare";
 const UNFINISHED: &str = "spare.new";
 
-/// Removes the spare of a log that will never continue.
+/// Removes the spare of a log that will never be appended to again.
 pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
     disk.remove_if_exists(&dir.join(UNFINISHED))?;
     Ok(disk.remove_if_exists(&dir.join(NAME))?)
 }
 
-/// Returns whether the log can overwrite a file on a full disk. On btrfs, that is false for a file
-/// of version 0.4, and for a copy. If the check fails, a new file is the safe choice.
+/// Returns whether a file's disk space is reserved, so that the log can overwrite the file even on
+/// a full disk.
+///
+/// A copy-on-write file reserves no space. On btrfs, that applies to segments that version 0.4 has
+/// created, and to copied segments. If the check fails, this returns false, because allocating a
+/// new file is the safe choice.
 pub fn reserves_space(disk: &dyn Disk, path: &Path) -> bool {
     match disk.is_copy_on_write(path) {
         Ok(is_copy_on_write) => !is_copy_on_write,
@@ -52,7 +57,7 @@ pub struct Spare {
     ready: AtomicBool,
     /// The last attempt to prepare a spare found the disk full.
     full: AtomicBool,
-    /// Why the last attempt failed, unless the disk was full.
+    /// The error of the last attempt to prepare a spare, unless the cause was a full disk.
     error: Mutex<Option<String>>,
     /// The free disk space, measured when a segment was last allocated or freed.
     free_bytes: AtomicU64,
@@ -114,8 +119,10 @@ impl Spare {
         Ok(Some(self.disk.open(&draft)?))
     }
 
-    /// Turns an old segment into the spare, or removes it if a spare is ready or being prepared, or
-    /// if it has another size or is copy-on-write. The caller syncs the directory.
+    /// Turns an old segment into the spare. The caller syncs the directory.
+    ///
+    /// The segment is removed instead if a spare is already ready or being prepared, if the segment
+    /// has another size, or if it is copy-on-write.
     pub fn recycle(&self, old_segment: &Path) -> Result<(), Error> {
         let mut state = self.state.lock();
         if *state == SpareState::Absent
@@ -163,13 +170,16 @@ impl Spare {
         result
     }
 
-    /// Replaces a ready spare with a new file, because a recycled one still has its old entries.
-    /// Only the log thread may call this.
+    /// Replaces a ready spare with a new file, because a recycled spare still contains old entries.
+    ///
+    /// Only the log thread may call this. No lock is needed then, because the spare thread leaves a
+    /// ready spare alone.
     pub fn renew(&self) -> Result<(), Error> {
         if !self.is_ready() {
             return Ok(());
         }
-        // The node counts on the spare's space, so the old file stays until the new one exists.
+        // The node may have accepted appends that need the spare's space, so the old file stays
+        // until the new file exists.
         self.reserve().and_then(|()| self.publish()).inspect_err(|_| self.remove_unfinished())
     }
 
@@ -209,7 +219,7 @@ impl Spare {
         self.error.lock().clone()
     }
 
-    /// Records whether there was space for a spare. Either outcome replaces an earlier error.
+    /// Records whether the disk had space for a spare, and clears the error of an earlier attempt.
     fn set_full(&self, full: bool) {
         *self.error.lock() = None;
         self.full.store(full, Ordering::Relaxed);

@@ -19,7 +19,8 @@ use crate::error::Error;
 use crate::record::Record;
 use crate::{record, recovery, segment};
 
-/// A range of entries in the segments of a log, such as all that it held when it was opened.
+/// A range of entries in the segments of a log, for example all entries that the log held when it
+/// was opened. The entries stay on the disk until they are read.
 #[derive(Clone)]
 pub struct Entries {
     disk: Arc<dyn Disk>,
@@ -100,7 +101,7 @@ pub struct Reader<'a> {
     next_index: u64,
     /// The segments that are not open yet.
     segments: RangeInclusive<u64>,
-    /// Where to begin in the next segment.
+    /// The position at which to start reading the next segment. It is 0 after the first segment.
     position: u64,
     frame_reader: Option<FrameReader>,
     /// The remaining entries of the last frame.
@@ -110,9 +111,10 @@ pub struct Reader<'a> {
 impl Reader<'_> {
     /// Reads the entry at `next_index`.
     ///
-    /// The log may hold several entries with this index, because later ones replace earlier ones.
-    /// Entries with the same index and term are identical, so the first one with the recovered term
-    /// is the right one. The recovered entry with the following index always comes after it.
+    /// The log may hold several entries with this index, because later entries overwrite earlier
+    /// ones. Entries with the same index and term are identical, so the first entry with the term
+    /// that recovery found is the right one. The next entry of the recovered log is always stored
+    /// after this one, so the reader never has to go back.
     fn read_next(&mut self) -> Result<Entry, Error> {
         loop {
             while let Some(entry) = self.buffered.pop_front() {

@@ -21,7 +21,7 @@ pub struct FrameReader {
     /// The segment's seed for the checksums of frame headers.
     salt: u64,
     tail: u64,
-    /// The frames starting at `buffer_position`.
+    /// Bytes that were read from the segment, starting at `buffer_position`.
     buffer: Vec<u8>,
     buffer_position: u64,
 }
@@ -32,7 +32,7 @@ impl FrameReader {
         FrameReader { file, capacity, salt, tail: 0, buffer: Vec::new(), buffer_position: 0 }
     }
 
-    /// Continues at `position`, where a frame begins.
+    /// Moves the reader to `position`, which must be the start of a frame.
     pub fn seek(&mut self, position: u64) {
         self.tail = position;
         self.buffer_position = position;
@@ -59,11 +59,12 @@ impl FrameReader {
         read_frame_header(self.buffered(), self.salt).map_or(0, |header| header.frame_bytes() as u64)
     }
 
-    /// Returns the offset of a corrupt sector that belongs to the invalid frame at the tail. Call it
-    /// after `next` has returned `None`.
+    /// Returns the offset of a corrupt sector that belongs to the invalid frame at the tail.
+    /// Call it after `next` has returned `None`.
     ///
-    /// Without an intact header, only the sectors of the header count. If they are intact, the
-    /// header has never reached the disk, so no later sector can belong to an acknowledged frame.
+    /// If the frame has no intact header, only the sectors that would hold the header are checked.
+    /// If those sectors are intact, the header never reached the disk. The frame was then never
+    /// acknowledged, so its later sectors do not matter.
     pub fn find_corrupt_sector(&self) -> Result<Option<u64>, DiskError> {
         let end = self.tail + self.torn_bytes().max(FRAME_HEADER_BYTES as u64);
         sector::find_corrupt(self.file.as_ref(), self.tail..end.min(self.capacity))

@@ -8,12 +8,13 @@
 //! - **A [sector] of the frame fails its own checksum.** A crash leaves each sector old or new, and
 //!   both versions are intact.
 //!
-//! For example, the log ends with frame 9, which spans three sectors. If the second one still has
-//! its old content, the power has failed during the write. If it has a flipped bit instead, the
-//! member may have acknowledged the frame, and recovery fails.
+//! For example, the log ends with frame 9, which spans three sectors. If the second sector still
+//! has its old content, the power failed during the write, and recovery discards the frame. If that
+//! sector has a flipped bit instead, the member may have acknowledged the frame, so recovery fails.
 //!
-//! `frame_reader` reads the frames of a segment, and `replay` applies their records. `entries` then
-//! returns the entries, whose `terms` are known by then.
+//! Recovery makes two passes. In the first, `frame_reader` reads the frames of each segment, and
+//! `replay` applies their records. This pass keeps only the index and term of each entry, in
+//! `terms`. In the second pass, `entries` reads the entries themselves.
 
 pub mod entries;
 pub mod frame_reader;
@@ -44,11 +45,11 @@ pub struct RecoveredLog {
     pub closed: VecDeque<ClosedSegment>,
     pub active: Segment,
     pub index: FrameIndex,
-    /// Offset and bytes of the sectors with the last frame. `Wal::open` writes them again, because
-    /// they may exist only in the page cache.
+    /// The offset and the content of the sectors that hold the last frame. `Wal::open` writes these
+    /// sectors again, because they may exist only in the page cache.
     pub last_frame: (u64, Vec<u8>),
-    /// The length of the torn write at the end of the log, or 0 if its header is invalid, too. The
-    /// next frame replaces it.
+    /// The length of the torn write at the end of the log, which the next frame overwrites. It is 0
+    /// if there is no torn write, or if the torn frame has no valid header.
     pub cut_bytes: u64,
 }
 
@@ -57,8 +58,10 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     recover_segments(disk, dir, &segment::ids(disk, dir)?, None)
 }
 
-/// Reads the log that a member starts with, without changing a file. If that log omits segments
-/// which a snapshot covers, this also returns the damage in them.
+/// Reads the log that a member starts with, without modifying any file.
+///
+/// Corrupt or missing segments are skipped if a snapshot covers their entries. In that case, this
+/// also returns the error that describes the damage.
 pub fn recover_needed(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(RecoveredLog, Option<Error>), Error> {
     match recover(disk.as_ref(), dir) {
         Err(damage) if damage.is_bad_file() => match recover_after_snapshot(disk, dir)? {
@@ -69,10 +72,11 @@ pub fn recover_needed(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(RecoveredLog,
     }
 }
 
-/// Reads the log after the newest intact snapshot, and skips corrupt or missing segments before it.
+/// Reads the part of the log that follows the newest intact snapshot, and skips corrupt or missing
+/// segments before that part.
 ///
-/// Returns `None` unless the later segments have every entry after that snapshot, and a checkpoint.
-/// Without one, the skipped segments might have the last vote.
+/// Returns `None` unless the remaining segments contain every entry after the snapshot, and a
+/// checkpoint. Without a checkpoint, the member's last vote might be only in a skipped segment.
 fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<RecoveredLog>, Error> {
     let data_dir = dir.parent().unwrap_or(dir);
     let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
@@ -92,11 +96,14 @@ fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Rec
                 Err(Error::Disk(error)) if error.has_lost_data() => error.path,
                 Err(error) => return Err(error),
             };
-            // The names of segments sort like their IDs. Each attempt skips at least one.
+            // Retry with the segments after the bad file. Segment names sort like their IDs, so the
+            // paths can be compared. Each attempt drops at least one segment, so the loop ends.
             ids.remove(0);
             ids.retain(|id| segment::path(dir, *id) > bad_file);
         }
-        // A received snapshot may never have been installed. But the log must continue its own.
+        // A snapshot from another member may never have been installed, so an older snapshot may
+        // still match the log. But the log must continue a snapshot that this member has taken
+        // itself, so the search ends at such a snapshot.
         if snapshot.is_local {
             break;
         }
@@ -104,7 +111,7 @@ fn recover_after_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Rec
     Ok(None)
 }
 
-/// Reads the segments `ids`. With a `snapshot`, the log begins after that.
+/// Reads the segments `ids`. If a `snapshot` is given, the recovered log begins after it.
 fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&Meta>) -> Result<RecoveredLog, Error> {
     let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else {
         return Err(corrupt(dir, 0, "the directory contains no WAL segments"));
@@ -124,7 +131,8 @@ fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&
 
     let path = segment::path(dir, last);
     let (OpenedSegment { header, header_block, frames, .. }, scan) = scanner.scan_segment(disk, &path, last)?;
-    // A segment gets its end marker once the next one exists. So the last must not have one.
+    // A segment gets its end marker once the next segment exists. So a marker in the last segment
+    // means that a later segment was lost.
     match header.is_full(&header_block) {
         Ok(false) => {}
         Ok(true) => {
@@ -134,8 +142,8 @@ fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&
         Err(_) => return Err(corrupt(&path, 0, "the end marker in the segment header is invalid")),
     }
 
-    // The valid frames end at the tail. Rule out both signs of corruption from the module comment,
-    // so that what follows is unused space or a torn write.
+    // The valid frames end at the tail. The bytes after it are unused space or a torn write, unless
+    // they show one of the two signs of corruption in the module comment.
     let cut_bytes = frames.torn_bytes();
     let corrupt_sector = frames.find_corrupt_sector()?;
     let file = frames.into_file();
@@ -147,7 +155,7 @@ fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&
     if let Some(offset) = corrupt_sector {
         return Err(invalid(format!("is unreadable, because the sector at byte {offset} fails its checksum")));
     }
-    // A segment gets its name only after its first frame is durable.
+    // A segment gets its name only after its first frame is durable, so that frame cannot be torn.
     let Some(last_frame) = scan.last_frame else {
         return Err(invalid("is invalid, and a torn write cannot explain that at the start of a segment".to_owned()));
     };
@@ -156,7 +164,7 @@ fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&
     if let Some(snapshot) = snapshot {
         replay.begin_after(snapshot).map_err(|why| corrupt(&path, 0, why))?;
     }
-    // The oldest segments are gone, and no compaction record accounts for that.
+    // Without a base, the oldest segments are missing, and no compaction record explains why.
     if replay.base.is_none() {
         let missing = segment::path(dir, first.saturating_sub(1));
         return Err(corrupt(&missing, 0, "this segment is missing, but the log needs it"));
@@ -169,8 +177,9 @@ fn recover_segments(disk: &dyn Disk, dir: &Path, ids: &[u64], snapshot: Option<&
     Ok(RecoveredLog { replay, closed, active, index, last_frame, cut_bytes })
 }
 
-/// Replays the segments up to the first corruption. The oldest segments may be missing. Also
-/// returns the later segments, at which another attempt could begin.
+/// Replays the segments `ids` up to the first corruption. The oldest segments may be missing.
+///
+/// Also returns the IDs of the remaining segments, so that the caller can try again from there.
 pub fn read_until_corruption<'a>(disk: &dyn Disk, dir: &Path, ids: &'a [u64]) -> (RecordReplay, &'a [u64]) {
     let replay = RecordReplay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, ..Scanner::default() };
@@ -284,7 +293,8 @@ impl Scanner {
             return Err(corrupt(path, sector::offset(scan.tail), why));
         }
         let scan = self.scan_frames(path, &mut segment)?;
-        // This comes last, so that a disaster recovery gets the frames before the end of the file.
+        // Check the size only after the frames were replayed. A disaster recovery then still gets
+        // the intact frames of a truncated file.
         segment.check_size(path)?;
         if scan.is_reset {
             // A snapshot replaced the whole log, so no earlier segment is needed.

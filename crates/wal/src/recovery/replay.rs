@@ -27,7 +27,7 @@ pub struct RecordReplay {
     ///
     /// `None` if a compaction removed the oldest segments and its record has not been applied yet.
     pub base: Option<LogPosition>,
-    /// The end of the log in the last compaction record.
+    /// The index of the log's last entry, according to the latest compaction record.
     pub compacted_last: u64,
 }
 
@@ -94,18 +94,20 @@ impl RecordReplay {
             self.base = Some(position);
             Ok(())
         } else if self.base.is_none() && ends_at.is_none_or(|end| end == last) {
-            // Only the oldest entries are missing, or all of them. A later compaction may have
-            // removed their segments. Its record then sets `base`; otherwise recovery fails.
+            // Only the oldest entries are missing, or all of them. That is expected if a later
+            // compaction has removed their segments, and the record of that compaction will set
+            // `base`. If no such record follows, recovery fails.
             Ok(())
         } else {
             Err(format!("entries between {index} and {last} are missing"))
         }
     }
 
-    /// Makes the log begin after `snapshot`, if the records so far have every later entry.
+    /// Makes the log begin after `snapshot`. Fails unless the records applied so far contain every
+    /// entry after the snapshot.
     ///
-    /// The member's own snapshot is always a prefix of its log. A received one is only if the log
-    /// has recorded its installation.
+    /// A snapshot that the member has taken itself always covers a prefix of its log. A snapshot
+    /// from another member belongs to the log only if the log has recorded its installation.
     pub fn begin_after(&mut self, snapshot: &Meta) -> Result<(), String> {
         let position = snapshot.position();
         if !(snapshot.is_local || self.base == Some(position)) || !self.entries.continues(position) {

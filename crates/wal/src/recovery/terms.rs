@@ -18,7 +18,8 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// Returns the entries from the index `first` to `last`, which all have the same term.
+    /// Creates a single run: the entries from the index `first` to `last`, all with the term of
+    /// `last`.
     pub fn run(first: u64, last: LogPosition) -> Self {
         Terms { first, len: last.index + 1 - first, runs: vec![LogPosition { index: first, ..last }] }
     }

@@ -36,7 +36,7 @@ const END_BYTES: usize = 12;
 
 /// What may follow the end of a snapshot in its file. Any other bytes there count as corruption.
 ///
-/// The log never writes a trailer, but a tool that downloads a backup may append one.
+/// This crate never writes a trailer, but a tool that downloads a backup may append one.
 #[derive(Debug, Clone, Copy)]
 pub enum Trailer {
     /// The file must end with the snapshot.
@@ -64,8 +64,9 @@ pub struct SnapshotWriter<'a> {
     block_number: u64,
     data_bytes: u64,
     data_crc: u32,
-    /// The first disk error, which [`SnapshotWriter::end`] returns. On a full disk, writes still
-    /// appear to succeed, so that the error can say how much space the whole snapshot needs.
+    /// The first disk error, which [`SnapshotWriter::end`] returns. If the disk is full, later
+    /// writes still appear to succeed and are only counted. The error can then say how much space
+    /// the whole snapshot needs.
     failed: Option<DiskError>,
     /// Bytes that did not fit on the disk. Counting continues to the end of the snapshot data.
     missing_bytes: u64,
@@ -221,12 +222,12 @@ impl SnapshotReader {
         self.file_bytes
     }
 
-    /// Opens a member's snapshot and reads its metadata.
+    /// Opens a snapshot file in a member's data directory, and reads its metadata.
     pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
         SnapshotReader::open_backup(file, path, Trailer::Forbidden)
     }
 
-    /// Opens a backup, or a snapshot that serves as one.
+    /// Opens a backup, or a snapshot file that is used as a backup, and reads its metadata.
     pub fn open_backup(
         file: Box<dyn DiskFile>,
         path: &Path,
@@ -237,7 +238,7 @@ impl SnapshotReader {
         SnapshotReader::begin(read_at, file_bytes, path, trailer)
     }
 
-    /// Opens a backup that can only be read in order.
+    /// Opens a backup from a stream, which can only be read sequentially.
     pub fn open_stream(
         mut file: impl Read + Send + 'static,
         file_bytes: u64,

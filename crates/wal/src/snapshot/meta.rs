@@ -47,14 +47,15 @@ pub struct Meta {
     pub removed: BTreeSet<MemberId>,
     /// The removed members that may rejoin, oldest first.
     pub replaced: Vec<ReplacedMember>,
-    /// The members from before a restore or a recovery. Their machines may join without being
-    /// added.
+    /// The members that the cluster had before a restore or a disaster recovery. Their machines may
+    /// join the cluster without being added first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_members: Vec<Member>,
-    /// The log hashes at the start of the terms up to this entry.
+    /// The log hashes at the start of recent terms, up to the last entry in the snapshot.
     pub term_hashes: TermHashes,
-    /// Whether the member has taken this snapshot itself, instead of receiving it. Its log then
-    /// durably held the last entry.
+    /// Whether the member has taken this snapshot itself, instead of receiving it. If so, the
+    /// snapshot's last entry was durable in the member's log. A log without that entry has lost
+    /// data, unless the entry was compacted.
     pub is_local: bool,
 }
 

@@ -44,12 +44,14 @@ pub struct Snapshots {
     dir: PathBuf,
     /// The number of the next unfinished file.
     next_number: Arc<AtomicU64>,
-    /// Whether a file has not fit since [`Snapshots::take_lack_of_space`] was last called.
+    /// Whether a snapshot has failed on a full disk since [`Snapshots::take_lack_of_space`] was
+    /// last called.
     lacks_space: Arc<AtomicBool>,
     check_data: CheckData,
 }
 
-/// Checks that the state machine can restore the data of the snapshot at an index.
+/// A function that checks whether the state machine can restore a snapshot. Its arguments are the
+/// snapshot's index and its data.
 pub type CheckData = fn(u64, &mut dyn io::Read) -> Result<(), String>;
 
 impl Snapshots {
@@ -91,7 +93,8 @@ impl Snapshots {
         let result = write_data(&mut writer);
         writer.end(result).inspect_err(|error| self.note_failure(error))?;
         let size_bytes = unfinished.file.size_bytes();
-        // The file may replace its predecessor at once, so read it back from the disk.
+        // The new snapshot may replace the previous one at once, so verify it first. Dropping the
+        // file from the page cache makes the verification read from the disk.
         unfinished.file.sync()?;
         let mut written = self.disk.open(&unfinished.path)?;
         written.drop_from_page_cache(size_bytes);
@@ -104,7 +107,8 @@ impl Snapshots {
         self.lacks_space.fetch_or(error.is_disk_full(), Ordering::Relaxed);
     }
 
-    /// Returns whether a written or received snapshot has not fit since the last call.
+    /// Returns whether writing or receiving a snapshot has failed on a full disk since the last
+    /// call.
     pub fn take_lack_of_space(&self) -> bool {
         self.lacks_space.swap(false, Ordering::Relaxed)
     }
@@ -131,7 +135,7 @@ impl Snapshots {
         Ok(Incoming { unfinished: Unfinished::create(self, INCOMING)?, failed: false })
     }
 
-    /// Returns whether the directory has a part of a snapshot from another member.
+    /// Returns whether the directory contains a partly received snapshot.
     pub fn has_incoming(&self) -> Result<bool, Error> {
         Ok(self.disk.list(&self.dir)?.iter().any(|name| name.ends_with(INCOMING)))
     }
@@ -158,9 +162,11 @@ impl Snapshots {
     /// Returns the newest valid snapshot that belongs to the log, after verifying all of it.
     ///
     /// The log begins after `base` and ends at `last`. `term_at` returns the terms of its entries.
-    /// A snapshot belongs to the log if its index and term match `base` or an entry. Others are
-    /// skipped, such as one that was received but not installed. But a later snapshot that the
-    /// member has taken itself proves that the log has lost entries, which is an error.
+    /// A snapshot belongs to the log if its index and term match `base` or an entry. Other
+    /// snapshots are skipped, such as one that was received but not installed.
+    ///
+    /// The exception is a snapshot after `base` that the member has taken itself. If the log does
+    /// not match such a snapshot, the log has lost entries, and this returns an error.
     ///
     /// A corrupt snapshot is skipped with a warning if an older snapshot or the initial state can
     /// replace it. Otherwise this returns an error, because the log alone does not contain the
@@ -241,7 +247,7 @@ impl Snapshots {
         for position in &found[..surplus] {
             match self.disk.remove(&self.path(*position)) {
                 Ok(()) => tracing::info!(index = position.index, "deleted an old snapshot"),
-                // A concurrent purge was first.
+                // A concurrent purge has already removed the file.
                 Err(error) if error.source.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error.into()),
             }
@@ -295,7 +301,7 @@ impl Unfinished {
         Ok(Unfinished { snapshots: snapshots.clone(), path, file, published: false })
     }
 
-    /// Gives the file its final name, and makes that durable. The content must be durable.
+    /// Durably renames the file to its final name. The caller must have synced the content.
     fn publish(mut self, meta: &Meta) -> Result<(), Error> {
         let Snapshots { disk, dir, .. } = &self.snapshots;
         disk.rename(&self.path, &self.snapshots.path(meta.position()))?;
@@ -350,7 +356,8 @@ impl Incoming {
         let Unfinished { snapshots, path, .. } = &self.unfinished;
         let (meta, mut reader) = SnapshotReader::open(snapshots.disk.open(path)?, path)?;
         let restored = (snapshots.check_data)(meta.index, &mut reader);
-        // A bad checksum also fails the restore, but its error has the offset, so it comes first.
+        // A checksum mismatch also makes the restore fail. Report the checksum error first, because
+        // it includes the offset.
         reader.verify()?;
         restored.map_err(|why| Error::IncomingCorrupt { offset: 0, why })?;
         Ok(meta)

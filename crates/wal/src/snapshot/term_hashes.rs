@@ -6,8 +6,9 @@
 //! includes entry 500. If the member has the same hash there, one leader has written both logs from
 //! that point up to entry 500, so they are equal. Kafka compares its leader epochs in this way.
 //!
-//! A rolled-back cluster can use a term again, and the term's empty first entry is then the same on
-//! both sides. So a second hash is recorded at the term's first client request, whose ID is unique.
+//! A cluster that was rolled back can use a term number again. The term's first entry is empty, so
+//! it can be identical in both histories. A second hash is therefore recorded at the term's first
+//! client request, whose ID is unique.
 
 use std::collections::VecDeque;
 
@@ -34,8 +35,9 @@ pub struct TermHash {
 }
 
 impl TermHashes {
-    /// Records the hash of the next applied entry, if that is the first entry or the first client
-    /// request of its term. `log_hash` returns the hash of the log through it.
+    /// Records the log hash at a newly applied entry, if the entry is the first one or the first
+    /// client request of its term. `log_hash` returns the hash of the log up to and including the
+    /// entry.
     pub fn record(&mut self, entry: &Entry, log_hash: impl FnOnce() -> u64) {
         let is_request = !entry.context.is_empty() || entry.get_entry_type() == EntryType::EntryConfChangeV2;
         let is_boundary = self.0.back().is_none_or(|last| last.term != entry.term || (is_request && !last.is_request));
@@ -59,8 +61,8 @@ impl TermHashes {
         Some(self.0[earlier.checked_sub(1)?].log_hash)
     }
 
-    /// Returns whether another log matches this one up to `index`, given that log's term hash
-    /// there.
+    /// Returns whether another log matches this log up to `index`. `term_hash` is the other log's
+    /// term hash at that index.
     ///
     /// Returns false if the entry is too old to compare. A log without entries always matches.
     pub fn agree_with(&self, index: u64, term_hash: u64) -> bool {

@@ -233,8 +233,8 @@ fn term_at(log: &Content, index: u64) -> u64 {
     log.entries.iter().find(|entry| entry.index == index).expect("the log contains its committed entries").term
 }
 
-/// Corrupts a segment. Returns true if a frame was changed and its checksum corrected. Then
-/// recovery may return any log.
+/// Corrupts a segment. Returns true if a frame was changed and its checksum corrected. Recovery
+/// cannot detect such a forged frame, so it may return any log.
 fn corrupt_segment(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> {
     let dir = options().dir;
     let ids = segment::ids(disk, &dir).expect("the memory disk does not fail");

@@ -25,7 +25,7 @@ pub struct ManualWriter {
 }
 
 impl ManualWriter {
-    /// Returns a writer, and the value that does its work.
+    /// Returns a writer, and the `ManualWriter` that does the work of its threads.
     pub fn new(wal: Wal, events: impl Fn(WalEvent) + Send + 'static) -> (Writer, ManualWriter) {
         let (request_sender, spare_requests) = mpsc::channel();
         let (writer, log_thread) = Writer::new(wal, request_sender, Box::new(events));
@@ -34,8 +34,7 @@ impl ManualWriter {
         (writer, ManualWriter { log_thread, next: None, spare_requests, spare, work, preparer })
     }
 
-    /// Returns a `start_wal` function for `wire`, which leaves the
-    /// manual writer in `slot`.
+    /// Returns a `start_wal` function for `wire`. The function stores the manual writer in `slot`.
     pub fn start_into(slot: &mut Option<Self>) -> impl FnOnce(Wal, UnboundedSender<WalEvent>) -> Result<Writer, Error> {
         |wal, events| {
             // Sending fails after the node has ended. The events are not needed then.

@@ -81,8 +81,8 @@ impl MemoryDisk {
         shared.names.iter().map(|(path, id)| (path.clone(), shared.files[id].bytes.clone())).collect()
     }
 
-    /// Sets the path that leads elsewhere now, as after a mount. The files here stay usable, like
-    /// those of a directory that is held open.
+    /// Simulates that a directory's path now leads elsewhere, as after a mount. The files on this
+    /// disk stay usable, like those of a directory that is held open.
     pub fn set_moved_dir(&self, dir: Option<MovedDir>) {
         self.shared().moved_dir = dir;
     }
@@ -109,8 +109,8 @@ impl MemoryDisk {
         shared.names.values().map(|id| shared.files[id].bytes.len() as u64).sum()
     }
 
-    /// Returns the number of operations so far. Each call of a [`Disk`] or [`DiskFile`] method
-    /// counts as one.
+    /// Returns the number of operations so far. Each call of a [`Disk`] or [`DiskFile`] method that
+    /// can fail with an injected fault counts as one.
     pub fn operations(&self) -> u64 {
         self.shared().operations
     }
@@ -163,9 +163,9 @@ impl MemoryDisk {
 
     /// Simulates a power failure and a restart.
     ///
-    /// `survives` decides for each unsynced write of a sector, change of a file size and change of
-    /// a file name. In each directory, name changes survive in order. Files that were open return
-    /// errors from now on.
+    /// The caller's `survives` function decides whether each unsynced change reaches the disk: a
+    /// write to a sector, a new file size or a new file name. In each directory, name changes
+    /// survive in order. Files that were open return errors from now on.
     pub fn crash(&self, survives: &mut dyn FnMut() -> bool) {
         let mut shared = self.shared();
         let mut broken: BTreeSet<PathBuf> = BTreeSet::new();
@@ -389,7 +389,8 @@ impl Disk for MemoryDisk {
             if !shared.names.keys().any(|path| path.starts_with(from)) {
                 return Err(error("rename", from, io::ErrorKind::NotFound.into()));
             }
-            // Changes are kept by path, so those within a directory cannot wait beyond its rename.
+            // Pending name changes are recorded by path, and renaming a directory changes the paths
+            // inside it. So make those changes durable first.
             shared.sync_dir(from);
             shared.change(from, Change::Rename(from.to_owned(), to.to_owned()));
             Ok(())

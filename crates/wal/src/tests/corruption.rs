@@ -22,8 +22,8 @@ use crate::snapshot::{Meta, Snapshots};
 
 const DATA: &str = "/data";
 const SECTOR_BYTES: usize = 512;
-/// The short tests try one in this many truncations and flips. That reaches every field of four
-/// bytes, and each of the eight bits in turn.
+/// The short tests try one in this many truncations and bit flips. The sampled flips still reach
+/// every four-byte field, and each of the eight bit positions in turn.
 const SAMPLE_STEP: usize = 31;
 /// The two snapshots. The log is compacted up to the first one.
 const OLDER: LogPosition = position(4, 1);

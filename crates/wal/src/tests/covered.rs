@@ -1,4 +1,4 @@
-//! A start drops corrupt or missing segments that a snapshot covers, and no others.
+//! Startup drops corrupt or missing segments only if a snapshot covers their entries.
 
 use super::*;
 use crate::snapshot::{Meta, Snapshots};
@@ -6,7 +6,7 @@ use crate::snapshot::{Meta, Snapshots};
 const LAST_INDEX: u64 = 29;
 
 /// Returns a log of several segments that was never compacted, and a snapshot of entry `index`.
-/// The checkpoint of that snapshot follows the entry `checkpoint_after`.
+/// The log's only checkpoint is written after the entry `checkpoint_after`.
 fn log_with_snapshot(index: u64, is_local: bool, checkpoint_after: u64) -> (MemoryDisk, Model) {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
@@ -55,7 +55,8 @@ fn bad_segment_is_dropped_only_if_covered() {
                     assert!(disk.files() == files, "a refused start changes nothing");
                     continue;
                 }
-                // The log is complete again, even for a version that skips no segment.
+                // The repaired log is intact, so even a version that cannot skip segments can read
+                // it.
                 let (recovered, corruption) = Recovered::read(Arc::new(disk.clone()), &options().dir).unwrap();
                 assert!(corruption.is_none(), "{corruption:?}");
                 assert_eq!(Model::from(&recovered), model.clone().above(index));

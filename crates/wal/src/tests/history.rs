@@ -8,8 +8,8 @@ use super::*;
 #[derive(Debug, Clone)]
 enum Step {
     /// Appends `count` entries, starting `back` entries before the end. Committed entries are not
-    /// replaced. With `older`, the new entries have the term of the entry before them: a new leader
-    /// can replace entries with such older ones.
+    /// replaced. With `older`, the new entries have the term of the entry before them, because a
+    /// new leader can overwrite entries with entries of an older term.
     Append {
         count: u64,
         back: u64,
@@ -35,8 +35,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The positions that follow from the content. An empty log has the initial state, at index 1 and
-/// term 1. A compaction never removes the last entry, because that one is not committed.
+/// The log positions that the model's content implies. An empty log has the initial state, at index
+/// 1 and term 1. A compaction never removes the last entry, because that entry is not committed.
 impl Model {
     fn compacted_index(&self) -> u64 {
         self.entries.first_key_value().map_or(1, |(index, _)| index - 1)

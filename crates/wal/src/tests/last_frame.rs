@@ -1,4 +1,4 @@
-//! Recovery tells a torn last frame from one with a flipped bit.
+//! Recovery distinguishes a torn last frame from a last frame with a flipped bit.
 //!
 //! The frame shares its first sector with an earlier one. It holds a value of zeros or of other
 //! bytes, and its segment is new or recycled.
@@ -59,7 +59,8 @@ fn log_with_small_frames(is_recycled: bool) -> (MemoryDisk, Model) {
         }
     }
     if is_recycled {
-        // The first write in a block fills it up with zeros. A power cut can undo that.
+        // The first write to a block pads the block with zeros. A power cut can undo the padding,
+        // so put old frames back into the unused sectors.
         let path = segment_path(last_segment);
         let mut bytes = disk.content(&path).unwrap();
         let unused = HEADER_BYTES as usize + 2 * SECTOR_BYTES..;
@@ -76,7 +77,7 @@ fn tears(disk: &MemoryDisk, append: &Append) -> Vec<MemoryDisk> {
     let stale = disk.content(&path).unwrap();
     let disk = disk.fork();
     let (mut wal, _) = reopen(&disk).unwrap();
-    // The start has written a frame, and zeros after it. Keep only that frame.
+    // Opening the log has written a frame, and zeros after it. Keep the frame, but not the zeros.
     let used = wal.active.tail_offset().next_multiple_of(SECTOR_BYTES as u64) as usize;
     let old = [&disk.content(&path).unwrap()[..used], &stale[used..]].concat();
     wal.append(std::slice::from_ref(append)).unwrap();
@@ -100,7 +101,8 @@ fn tears(disk: &MemoryDisk, append: &Append) -> Vec<MemoryDisk> {
     (0..1 << sectors.len()).map(tear).collect()
 }
 
-/// Returns the content of a log, which must be that before or after the torn append.
+/// Recovers a log and returns its content, which must equal the content either before or after the
+/// torn append.
 fn must_recover(disk: &MemoryDisk, before: &Model, torn: &Append, case: &str) -> Model {
     let (_, recovered) = reopen(&disk.fork()).unwrap_or_else(|error| panic!("{case}: {error}"));
     let found = Model::from(&recovered);
@@ -150,7 +152,7 @@ fn flipped_bit_in_the_last_frame_is_corruption() {
     }
 }
 
-/// A write has never reached that sector, so it cannot hold an acknowledged one.
+/// No write has ever reached the flipped sector, so it cannot hold an acknowledged frame.
 #[test]
 fn flipped_bit_beyond_the_next_header_is_harmless() {
     for Case { disk, model, .. } in cases() {

@@ -478,8 +478,8 @@ fn segment_with_zeroed_frames_is_rejected() {
     assert!(error.contains("a torn write cannot explain that"), "{error}");
 }
 
-/// The last frame is torn. Its header shows that the frame before it was durable, so that one is
-/// corrupt, and not part of the torn write.
+/// The last frame is torn. Its header proves that the previous frame was durable, so the previous
+/// frame is corrupt, and not part of the torn write.
 #[test]
 fn corruption_before_a_torn_frame_is_rejected() {
     let disk = MemoryDisk::new();
@@ -528,8 +528,8 @@ fn old_frames_in_a_recycled_file_are_ignored() {
     }
 }
 
-/// An operator changed the segment size between two starts. Old segments keep theirs, and none of
-/// them becomes the next segment.
+/// An operator changed the segment size between two starts. Old segments keep their size, and are
+/// not recycled.
 #[test]
 fn log_continues_with_another_segment_size() {
     for segment_bytes in [SEGMENT_BYTES - 512, SEGMENT_BYTES + 512] {

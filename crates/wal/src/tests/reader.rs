@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Terms 2 and later overwrite the last entries of the term before, across frames and segments.
+/// Each new term overwrites the last entries of the previous term, across frames and segments.
 #[test]
 fn reader_returns_no_overwritten_entry() {
     for seed in 0..20 {

@@ -146,7 +146,7 @@ fn bad_file_without_room_for_a_copy_is_kept() {
 fn copy_needs_no_room_for_zeros() {
     let (disk, path) = (MemoryDisk::new(), Path::new("/data/mostly-zeros"));
     disk.set_content(path, [vec![7; 100], vec![0; 1 << 20]].concat());
-    // This disk has no holes, so the copy itself takes the full size.
+    // The memory disk has no sparse files, so the copy itself takes the full size.
     disk.set_capacity(Some(disk.used_bytes() + (3 << 19)));
     let copy = crate::set_aside::keep_copy(&disk, "/data".as_ref(), path).unwrap().unwrap();
     assert!(disk.content(&copy) == disk.content(path));

@@ -1,7 +1,7 @@
 //! The log thread. It writes queued appends in batches and reports the results.
 //!
-//! The node queues [`Work`] through a `Writer`, and receives [`WalEvent`]s. All appends that have
-//! queued up during one sync share the next one.
+//! The node queues [`Work`] through a `Writer`, and receives [`WalEvent`]s. All appends that queue
+//! up during one sync are written together, and share the next sync.
 //!
 //! Another thread prepares the [spare](crate::spare) on request.
 
@@ -82,8 +82,9 @@ impl LogThread {
         is_open
     }
 
-    /// Collects queued appends into the batch, up to its maximum size or the first [`Work`] that
-    /// must come after them. Returns the size of the batch and that work.
+    /// Collects queued appends into the batch. Stops when the batch is full, or at the first
+    /// [`Work`] that must run after the appends before it, such as a compaction. Returns the size
+    /// of the batch, and that work item if there is one.
     fn collect_batch(&mut self, first: Work) -> (u64, Option<Work>) {
         self.batch.clear();
         let mut bytes = 0;
@@ -118,8 +119,9 @@ impl LogThread {
         let queued = self.queued_bytes.fetch_sub(batch_bytes, Ordering::Release) - batch_bytes;
         self.wal.metrics.wal_queued_bytes.set(queued.cast_signed());
         (self.events)(WalEvent::Persisted { number });
-        // A new log requests its spare at once. Later segments wait, because a compaction may turn
-        // an old segment into the spare first.
+        // In the first segment of a new log, request the spare at once. In later segments, wait
+        // until a quarter is used, because a compaction may recycle an old segment as the spare in
+        // the meantime.
         if self.wal.active.header.id == FIRST_ID || self.is_quarter_full() {
             self.request_spare();
         }
@@ -132,7 +134,7 @@ impl LogThread {
             Some(Work::Compact(position)) => self.wal.compact(position),
             Some(Work::RetireSegments) => self.wal.retire_segments(),
             Some(Work::CheckRetired(reply)) => {
-                // The node no longer listens once it stops.
+                // Sending fails if the node is stopping and has dropped the receiver.
                 reply.send(self.wal.has_retired_files()).ok();
                 Ok(())
             }

@@ -8,9 +8,9 @@
 //! - when a segment is a quarter full. A compaction may provide the spare before that;
 //! - when the free space is too small for the next appends.
 //!
-//! The queue has no bound of its own, because the node must never wait for it. The node stops
-//! accepting proposals when [`Writer::queued_bytes`] is too high. All results reach the node
-//! through one callback.
+//! The queue has no bound of its own, because the node must never block on a full queue. Instead,
+//! the node stops accepting proposals when [`Writer::queued_bytes`] is too high. All results reach
+//! the node through one callback.
 
 pub(crate) mod log_thread;
 pub(crate) mod spare_thread;
@@ -94,19 +94,20 @@ impl Writer {
         self.send(Work::Append(append));
     }
 
-    /// Queues a compaction after the appends so far, see [`Wal::compact`]. This never blocks.
+    /// Queues a compaction behind the queued appends, see [`Wal::compact`]. This never blocks.
     ///
     /// A snapshot at `position` or a later one must already be durable.
     pub fn compact(&self, position: LogPosition) {
         self.send(Work::Compact(position));
     }
 
-    /// Queues [`Wal::retire_segments`] after the appends so far. This never blocks.
+    /// Queues [`Wal::retire_segments`] behind the queued appends. This never blocks.
     pub fn retire_segments(&self) {
         self.send(Work::RetireSegments);
     }
 
-    /// Queues [`Wal::has_retired_files`] after the compactions so far. This never blocks.
+    /// Queues [`Wal::has_retired_files`] behind the queued compactions, and returns a receiver for
+    /// the result. This never blocks.
     pub fn has_retired_files(&self) -> oneshot::Receiver<bool> {
         let (reply, response) = oneshot::channel();
         self.send(Work::CheckRetired(reply));
@@ -118,8 +119,8 @@ impl Writer {
         self.queued_bytes.load(Ordering::Acquire)
     }
 
-    /// Returns the sequence number of the write in progress, or 0 if the log thread is idle. The
-    /// node detects a hung disk by a write that stays in progress.
+    /// Returns the number of the write in progress, or 0 if the log thread is idle. Each write gets
+    /// a new number, so the node detects a hung disk when the number stays the same for too long.
     pub fn current_write(&self) -> u64 {
         self.current_write.load(Ordering::Relaxed)
     }
@@ -133,7 +134,8 @@ impl Writer {
         self.reader.clone()
     }
 
-    /// Estimates the disk space that a compaction to the index `to` frees, after one to `from`.
+    /// Estimates the disk space that a compaction up to the index `to` would free, if the log is
+    /// already compacted up to the index `from`.
     pub fn reclaimable_bytes(&self, from: u64, to: u64) -> u64 {
         self.stats.frames.lock().segments_between(from, to) * self.spare.segment_bytes
     }
@@ -141,8 +143,9 @@ impl Writer {
     /// Returns true if `bytes` more bytes fit into the existing segments, after everything that is
     /// queued. Otherwise it requests a spare segment. This never blocks.
     pub fn has_space_for(&self, bytes: u64) -> bool {
-        // The log thread takes the space for a batch, and then removes the batch from the queue.
-        // Reading in the opposite order counts the batch at least once.
+        // The log thread first subtracts a batch from the available space, and then from the queued
+        // bytes. Read the two counters in the opposite order. A concurrent write may then be
+        // counted twice, but it is never missed.
         let queued = self.queued_bytes();
         let active = self.stats.active_available_bytes.load(Ordering::Relaxed);
         let spare = self.spare.available_bytes();
@@ -157,7 +160,8 @@ impl Writer {
         fits
     }
 
-    /// Whether `bytes` more bytes need a spare segment that is not ready. The queue does not count.
+    /// Returns whether `bytes` more bytes exceed the space in the active segment while no spare is
+    /// ready. Queued appends are not counted.
     pub fn lacks_spare_for(&self, bytes: u64) -> bool {
         self.spare.available_bytes() == 0 && self.stats.active_available_bytes.load(Ordering::Relaxed) < bytes
     }
@@ -167,7 +171,8 @@ impl Writer {
         self.spare.free_bytes()
     }
 
-    /// Returns why the next segment cannot be prepared, unless the disk is full.
+    /// Returns the error of the last attempt to prepare a spare. A full disk is reported
+    /// separately, and does not count as an error here.
     pub fn spare_error(&self) -> Option<String> {
         self.spare.error()
     }
@@ -416,7 +421,7 @@ mod tests {
         writer.close();
     }
 
-    /// Otherwise nothing would count them while they are being written.
+    /// Otherwise the space check would miss the appends that are being written.
     #[tokio::test]
     async fn appends_count_as_queued_until_they_are_durable() {
         let disk = MemoryDisk::new();
