@@ -3,9 +3,10 @@
 //! The *node* is the task that runs raft. The startup monitor uses the same channel for the results
 //! of *discovery*, in which it asks other processes which cluster they belong to.
 //!
-//! A *stream* is an endless HTTP response with raft messages, so their receiver opens it. This
-//! member requests the *inbound* stream of a peer's messages, and the peer requests the *outbound*
-//! one.
+//! A *stream* is an endless HTTP response that carries raft messages. The member that receives the
+//! messages is therefore the one that sends the HTTP request. This member requests the *inbound*
+//! stream, which carries a peer's messages. The peer requests the *outbound* stream, which carries
+//! this member's messages.
 
 use std::collections::BTreeSet;
 use std::future;
@@ -39,16 +40,15 @@ pub enum PeerEvent {
     PartialMessage { peer: MemberId },
     /// A request from another member's node, such as a membership change.
     ///
-    /// The transport does not parse the request or the response; each has at most
-    /// `CALL_BYTES_MAX` bytes. Dropping `reply` tells the member that the outcome is
-    /// unknown.
+    /// The transport does not parse the request or the response; each has at most `CALL_BYTES_MAX`
+    /// bytes. Dropping `reply` tells the requesting member that the outcome is unknown.
     Call { body: Bytes, reply: oneshot::Sender<Bytes> },
     /// A snapshot from a verified sender. Its file is verified and durable.
     Snapshot { message: Message },
     /// A [`Peers::send_snapshot`](crate::Peers::send_snapshot) has finished. Sent once for each
     /// call.
     SnapshotSent { peer: MemberId, delivered: bool },
-    /// A peer has found the snapshot from this member corrupt.
+    /// A peer has rejected this member's snapshot as corrupt.
     SnapshotRejected,
     /// Another process, or the discovery monitor, asks for this member's view of the cluster.
     Describe { reply: oneshot::Sender<ClusterView> },
@@ -57,24 +57,26 @@ pub enum PeerEvent {
     /// This member has bootstrapped a single-member cluster, but discovery found that its address
     /// belongs to the cluster of the member at `by`.
     Displaced { by: PeerUrl },
-    /// Discovery found that the member at `by` already has a cluster, while this one bootstraps.
+    /// While this member was bootstrapping, discovery found that the member at `by` already has a
+    /// cluster.
     Preempted { by: PeerUrl },
     /// Discovery found a working cluster at `at`, while this member has been restored and is still
     /// the only member.
     OtherCluster { at: PeerUrl },
-    /// Discovery found members of other clusters that this member lists, or that list it. `urls`
-    /// replaces those of the previous event, and is empty once they are gone.
+    /// Discovery found members of other clusters that this member lists, or that list this member.
+    /// `urls` replaces the URLs of the previous event, and is empty once no such member remains.
     ForeignMembers { urls: Vec<PeerUrl> },
     /// Discovery found these voters in the log of a member of this cluster.
     PeerVoters { voters: Vec<MemberId> },
-    /// A member asks to join or to move. The transport has verified that it listens at its URL.
+    /// A member asks to join, or to move to a new URL. The transport has verified that the member
+    /// listens at its URL.
     Join { change: ClusterChange, reply: ChangeReply },
     /// A peer process introduces itself for the first time. `process` has its *directory ID*, the
     /// random number that identifies its data directory, and its *profile*, such as its name and
     /// client URLs.
     ///
-    /// The transport accepts the peer once the node has returned `Ok`. Otherwise, it asks again
-    /// when the peer reconnects.
+    /// The transport accepts the peer once the node has returned `Ok`. Otherwise, the transport
+    /// asks the node again when the peer reconnects.
     CheckPeer { peer: MemberId, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
     /// A process without a member's certificate claims to be `peer`. The node replies only if that
     /// member was removed, and records nothing.
@@ -88,14 +90,15 @@ pub enum PeerEvent {
     ///
     /// The transport coalesces reports that the node has not received yet.
     Unreachable { peer: MemberId },
-    /// All addresses of the peer refuse connections: its process is gone, and the hosts are up.
+    /// All addresses of the peer refuse connections. This means that the hosts are up, but the
+    /// peer's process is not running.
     ///
     /// Sent after each connection attempt.
     ConnectionRefused { peer: MemberId },
     /// The peer rejected this member. Sent after each connection attempt.
     ///
-    /// [`PeerRejection::is_from_peer`] tells whether it comes from the verified peer, or from any
-    /// process at the peer's address.
+    /// [`PeerRejection::is_from_peer`] tells whether the rejection comes from the verified peer, or
+    /// may come from any process at the peer's address.
     Rejected { peer: MemberId, rejection: PeerRejection },
 }
 

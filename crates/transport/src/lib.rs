@@ -80,9 +80,11 @@ pub use self::state::outbox::deduct_wait;
 use self::state::shared::Shared;
 use self::supervisor::PeerSupervisor;
 
-/// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
+/// The timeout for a response, and for the next byte of a stream. An idle stream sends keep-alives
+/// at a shorter interval, so that it does not time out.
 ///
-/// Like all waits for a peer, it grows with the election timeout. See [`raftkv_net::TimeoutScale`].
+/// Like all timeouts for a peer, this one grows with the election timeout. See
+/// [`raftkv_net::TimeoutScale`].
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections to and from all peers.
@@ -138,32 +140,34 @@ impl Transport {
 ///
 /// [`Transport`] implements it, and so does the simulated network.
 pub trait Peers: Send {
-    /// Queues each message for the peer in its `to`.
+    /// Queues each message for the peer that its `to` field names.
     ///
-    /// A queue that is full or has no stream drops the message, and reports the peer as
-    /// unreachable. A message to a member without a known address is dropped. Pass all messages of
-    /// an iteration in one call: each call wakes a peer's connection at most once.
+    /// If the peer's queue is full or has no stream, the transport drops the message and reports
+    /// the peer as unreachable. A message to a member without a known address is dropped too. Pass
+    /// all messages of one iteration of the node's loop in a single call, because each call wakes a
+    /// peer's connection at most once.
     fn send(&self, packets: Vec<Packet>);
 
-    /// Sends a snapshot: the MsgSnapshot, and the content that its metadata names.
+    /// Sends a snapshot: raft's MsgSnapshot, followed by the state that its metadata describes.
     ///
     /// The node receives one [`PeerEvent::SnapshotSent`], unless the transport closes first. At
     /// most four transfers run concurrently, one per peer; further calls fail immediately. Panics
     /// if the message is not a MsgSnapshot or carries data.
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot);
 
-    /// Returns whether the stream to a peer is open. A follower forwards writes only then.
+    /// Returns whether the stream to a peer is open. A follower forwards writes only while its
+    /// stream to the leader is open.
     fn can_send(&self, peer: MemberId) -> bool;
 
     /// Sends a request to a peer's node, such as a membership change. Returns the response.
     ///
-    /// Both have at most `CALL_BYTES_MAX` bytes.
+    /// The request and the response are each limited to `CALL_BYTES_MAX` bytes.
     fn call(&self, peer: MemberId, body: Bytes) -> ForwardFuture<Bytes>;
 
     /// Sets the leader that this member reports to its peers.
     ///
     /// If this member is not that leader, its queued appends and forwarded writes may be dropped.
-    /// Each call ends the snapshot transfers that this member has begun before it.
+    /// Each call also aborts the outgoing snapshot transfers that are in progress.
     fn set_leader(&self, leader: Option<MemberId>);
 
     /// Sets the summary of the log that this member sends in its handshakes.
@@ -177,23 +181,24 @@ pub trait Peers: Send {
     /// Connects to new members, and reconnects immediately if a member's URLs have changed. Removes
     /// peers that are no longer listed. Peers that were never listed stay.
     ///
-    /// `peers` has the URLs to dial, and `logged` those in the log. They differ if discovery has
-    /// found a member elsewhere. Either may be stale, so the transport tries both when it looks for
-    /// a second process on a copy of the member's data directory.
+    /// `peers` has the URLs to dial, and `logged` has the URLs that the log records. The two lists
+    /// differ if discovery has found a member at another URL. Either list may be stale, so the
+    /// transport tries both when it looks for a second process on a copy of the member's data
+    /// directory.
     fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>);
 
     /// Closes all connections with a member. If the member reconnects, the transport asks the node
     /// again whether to accept it.
     ///
-    /// Use it for removed members that [`Peers::set_peers`] never listed, for example after a
-    /// snapshot.
+    /// Use this method for a removed member that [`Peers::set_peers`] never listed, for example
+    /// after a snapshot.
     fn drop_peer(&self, id: MemberId);
 
-    /// Returns the status of all peers, by ID.
+    /// Returns the status of all peers, sorted by ID.
     fn status(&self) -> Vec<PeerStatus>;
 
-    /// Returns the Unix time of this member's system clock, and then of each peer that has
-    /// reported one, in milliseconds.
+    /// Returns the system clocks as Unix times in milliseconds: first this member's clock, and then
+    /// the clock of each peer that has reported one.
     fn system_clocks(&self) -> Vec<u64>;
 
     /// Stops all tasks and closes all connections. Queued messages are lost.
@@ -215,8 +220,9 @@ impl Peers for Transport {
                     self.supervisor.shared.record_dropped(&peer, dropped);
                 }
                 None => {
-                    // Counted outside of the macro, which skips its arguments when the level is
-                    // disabled. The loop ends only if the messages are consumed.
+                    // Count outside of the logging macro, which skips its arguments when the level
+                    // is disabled. Counting consumes the messages, and without that the loop would
+                    // never end.
                     let messages = group.count();
                     tracing::debug!(to, messages, "dropped messages to a member without a known address");
                 }
@@ -240,8 +246,8 @@ impl Peers for Transport {
 
     fn set_leader(&self, leader: Option<MemberId>) {
         self.supervisor.shared.set_leader(leader);
-        // A former leader drops its queued appends, because on a slow link they would keep its
-        // followers from electing the next one.
+        // A former leader drops its queued appends. On a slow link, those appends would keep its
+        // followers from electing the next leader.
         if leader != Some(self.supervisor.shared.identity.id) {
             for peer in self.supervisor.peers() {
                 peer.outbox.drop_entries();

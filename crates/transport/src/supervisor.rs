@@ -39,7 +39,7 @@ impl PeerSupervisor {
         self.peers.lock().get(&id).cloned()
     }
 
-    /// Returns all peers, by ID.
+    /// Returns all peers, sorted by ID.
     pub fn peers(&self) -> Vec<Arc<Peer>> {
         self.peers.lock().values().cloned().collect()
     }
@@ -109,9 +109,11 @@ impl PeerSupervisor {
         Ok(peer)
     }
 
-    /// Rejects a new process of a peer if it runs on a copy of the data directory. The evidence is
-    /// another process with the same directory ID, which responds at a URL that this member dials
-    /// or that the log records for the peer.
+    /// Rejects a new process of a peer if it runs on a copy of the peer's data directory.
+    ///
+    /// The new process counts as a copy if another process with the same directory ID responds at
+    /// one of the peer's URLs. Both the URLs that this member dials and those in the log are
+    /// checked.
     async fn reject_copy(
         &self,
         id: MemberId,
@@ -133,7 +135,8 @@ impl PeerSupervisor {
         Err(PeerRejection::Superseded)
     }
 
-    /// Sets the cluster ID, and resets the peers that reported a different one.
+    /// Sets the cluster ID, and removes the peers that have reported a different one. A listed peer
+    /// is then added again, so that its new connections go through the handshake.
     pub fn set_cluster_id(self: &Arc<Self>, cluster_id: ClusterId) {
         let identity = &self.shared.identity;
         identity.set_cluster_id(cluster_id);
@@ -171,14 +174,16 @@ impl PeerSupervisor {
         }
     }
 
-    /// Removes a peer unless the log lists it by now. Returns whether it is removed.
+    /// Removes a peer, unless the log has listed it in the meantime. Returns whether the peer is
+    /// removed.
     fn remove_unlisted(&self, peer: &Peer) -> bool {
-        // `set_members` lists a peer under the same lock.
+        // `set_members` takes the same lock, so it cannot list the peer between the check and the
+        // removal.
         let mut peers = self.peers.lock();
         if peer.is_listed() {
             return false;
         }
-        // If the peer was removed before, its ID may belong to a new one.
+        // If the peer has already been removed, a new `Peer` may have the same ID, and must stay.
         if !peer.stop.is_cancelled() {
             self.remove_from(&mut peers, peer.id);
         }

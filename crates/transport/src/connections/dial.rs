@@ -19,11 +19,11 @@ use tokio::time::timeout;
 
 use crate::state::peer::{Peer, PeerRoute};
 
-/// The timeout for each connection attempt, and for a DNS lookup. A slower lookup continues, and its
-/// answer serves the next attempt.
+/// The timeout for each connection attempt, and for a DNS lookup. A lookup that times out continues
+/// in the background, and the next attempt can fall back on its result.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why there is no connection to a URL.
+/// Why connecting to a URL failed.
 #[derive(Debug, thiserror::Error)]
 #[error("connect to {url}: {cause}{}", self.proxy_advice())]
 pub struct ConnectError {
@@ -32,8 +32,11 @@ pub struct ConnectError {
 }
 
 impl ConnectError {
+    /// Returns advice to append to the error if a proxy may have caused it.
+    ///
     /// A proxy that lacks a route for a server name closes the connection, or passes it to another
-    /// server. The certificate of that server looks like the result of a wrong secret.
+    /// server. That server presents a different certificate, so the error looks as if the secret
+    /// were wrong.
     fn proxy_advice(&self) -> &'static str {
         let has_server_name = self.url.host().trim_matches(['[', ']']).parse::<IpAddr>().is_err();
         if has_server_name && matches!(self.cause, DialError::Handshake(_)) {
@@ -44,10 +47,10 @@ impl ConnectError {
     }
 }
 
-/// An HTTP/1 connection: the end that sends requests, and the future that drives the socket.
+/// An HTTP/1 connection: the handle that sends requests, and the future that drives the socket.
 pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, B>);
 
-/// Returns [`CONNECT_TIMEOUT`], lengthened for this member's election timeout.
+/// Returns [`CONNECT_TIMEOUT`], scaled to this member's election timeout.
 fn connect_timeout(tls: &Tls) -> Duration {
     tls.timeout_scale.apply(CONNECT_TIMEOUT)
 }
@@ -167,8 +170,9 @@ pub fn is_connection_refused(error: &io::Error) -> bool {
 
 /// Returns whether to report the error of a `later` attempt instead of an `earlier` one.
 ///
-/// Any error replaces `ConnectionRefused`, so that error remains only if all attempts had it. A
-/// failed handshake replaces any error, because it shows that a process listens.
+/// Any error replaces `ConnectionRefused`, so `ConnectionRefused` is reported only if all attempts
+/// were refused. A failed handshake replaces any other error, because it shows that a process is
+/// listening.
 fn is_more_telling(later: &DialError, earlier: &DialError) -> bool {
     let was_refused = matches!(earlier, DialError::Connect(error) if is_connection_refused(error));
     was_refused || matches!(later, DialError::Handshake(_))

@@ -1,7 +1,8 @@
 //! The requests that need no membership: `GET /v1/discovery` for a [`Report`], and `POST
 //! /raft/join` for a member ID.
 //!
-//! Only TLS can verify the responses, because the sender does not know the cluster yet.
+//! The requester does not know the cluster yet, so it cannot check the identity headers of a
+//! response. Only TLS authenticates the responder.
 
 use std::time::Duration;
 
@@ -39,7 +40,8 @@ pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError
     Ok(report)
 }
 
-/// Tells a process that is starting at `url` where this member's cluster is.
+/// Sends this member's cluster ID and URLs to a process that is starting at `url`. That process
+/// then finds this member among its inbound peers.
 pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
     let Some(cluster_id) = own.cluster_id else { return };
     if let Err(error) = exchange_as_member(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
@@ -97,8 +99,8 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
 
 /// Returns every URL at which member `id` may run: the `dialed` ones, and then those in the log.
 ///
-/// The two differ if discovery has found the member elsewhere. Either may be stale, so the search
-/// for a duplicate tries both.
+/// The two lists differ if discovery has found the member at another URL. Either list may be stale,
+/// so the search for a duplicate process tries both.
 pub fn possible_urls(id: MemberId, dialed: Vec<PeerUrl>, logged: &[Member]) -> Vec<PeerUrl> {
     let mut urls = dialed;
     if let Some(member) = logged.iter().find(|member| member.id == id) {
@@ -111,8 +113,8 @@ pub fn possible_urls(id: MemberId, dialed: Vec<PeerUrl>, logged: &[Member]) -> V
     urls
 }
 
-/// Returns the first of `urls` at which a process has this directory ID, but another boot number.
-/// Then two processes run with copies of one data directory.
+/// Returns the first of `urls` at which a process reports this directory ID with a different boot
+/// number. Such a report means that two processes run on copies of one data directory.
 pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     urls: &[PeerUrl],
     directory_id: u64,
@@ -132,7 +134,7 @@ pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     None
 }
 
-/// Sends a request that names the URL's host, so that a proxy can route it.
+/// Sends a request with the URL's host in its `Host` header, so that a proxy can route it.
 async fn exchange_as_member(
     tls: &Tls,
     mut request: Request<Full<Bytes>>,

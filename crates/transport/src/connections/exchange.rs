@@ -1,7 +1,8 @@
 //! Sends single requests to a peer and checks that the response comes from that peer.
 //!
-//! A [`ForwardError`] says whether the peer may have received the request. If it has not, a
-//! forwarded membership change has had no effect. Otherwise its outcome is unknown.
+//! A [`ForwardError`] says whether the peer may have received the request. If the peer has not
+//! received it, a forwarded membership change has had no effect. Otherwise the outcome of the
+//! change is unknown.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -32,8 +33,8 @@ pub struct PeerResponse {
     pub response: Response<Bytes>,
     /// Time from the start of the request to the end of the response.
     pub round_trip: Duration,
-    /// This member's Unix time at the end of the response. It is read within the round trip, so
-    /// that a pause of this process does not look like a difference of the clocks.
+    /// This member's Unix time at the end of the response. The clock is read within the measured
+    /// round trip, so that a pause of this process is not mistaken for clock drift.
     pub local_micros: u64,
 }
 
@@ -74,7 +75,8 @@ pub async fn exchange(
                 keep_idle(peer, sender);
                 return match verify_response(shared, peer, &response).await {
                     Ok(_) => Ok(PeerResponse { response, round_trip, local_micros }),
-                    // A 4xx status means that the responder, whichever it is, has done nothing.
+                    // A 4xx status means that the request had no effect, even if the responder is
+                    // not the expected peer.
                     Err(error) if response.status().is_client_error() => Err(ForwardError::NotSent(error.to_string())),
                     Err(error) => Err(ForwardError::Unknown(error.to_string())),
                 };
@@ -91,7 +93,7 @@ pub async fn exchange(
 /// How an attempt on one connection has ended.
 enum ExchangeAttempt {
     Response(Response<Bytes>),
-    /// The connection returned the request without writing a byte.
+    /// The connection handed the request back without writing a byte, so a retry is safe.
     Unsent(Request<Full<Bytes>>),
 }
 
@@ -181,13 +183,14 @@ async fn check_responder(shared: &Shared, peer: &Peer, headers: &HeaderMap) -> R
 
 /// Returns the rejection in a response, if it can be trusted.
 ///
-/// Some rejections make this process stop. Only the verified peer can send those: another process
-/// may have taken over the peer's address.
+/// Some rejections make this process stop. They are trusted only if they come from the verified
+/// peer, because another process may have taken over the peer's address.
 pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
     let rejection = PeerRejection::from_headers(response.headers())?;
     let is_trusted = if rejection == PeerRejection::ClusterReplaced {
         // After a disaster recovery, the responder has another cluster ID, so `verify_response`
-        // would fail. It must name this member's cluster ID instead.
+        // would fail. Instead, the responder must list this member's cluster ID among the clusters
+        // that it has replaced.
         shared.identity.is_replaced_by(response.headers())
     } else if rejection.is_from_peer() {
         verify_response(shared, peer, response).await.is_ok()

@@ -2,12 +2,14 @@
 //!
 //! For example, a rolling update restarts member 3 and then member 2, and each gets a new IP
 //! address. While DNS caches the old records, both reach member 1, but neither reaches the other.
-//! They would have no quorum once member 1 restarts. So member 1 tells member 2 the address from
-//! which member 3 has connected, and member 2 tries it with the port of member 3's URL.
+//! The cluster would lose its quorum once member 1 restarts. So member 1 tells member 2 the IP
+//! address from which member 3 has connected, and member 2 dials that address with the port of
+//! member 3's URL.
 //!
-//! Such an address is only a *hint*. It is tried after the peer's URLs have failed, and in a task of
-//! its own, so that a wrong hint delays nothing. A connection to it passes the same certificate and
-//! identity checks as any other, and a failure there is not reported.
+//! Such an address is only a *hint*. A member tries hints after the peer's URLs have failed, and
+//! does so in a separate task, so that a wrong hint delays nothing. A connection to a hinted
+//! address must pass the same certificate and identity checks as any other. A failure at a hinted
+//! address is not reported.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,11 +31,14 @@ use crate::state::address_hints::Hint;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
-/// The hints are tried again at this interval, and at once if they change.
+/// The interval between attempts to connect to the hinted addresses. A change of the hints triggers
+/// an attempt immediately.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Offers the stream a connection to a hinted address whenever the peer's URLs fail, until the task
-/// is cancelled.
+/// Tries the hinted addresses while the peer's URLs fail, until this task is cancelled.
+///
+/// A successful connection goes into the peer's `hinted_slot`, where the task that opens the stream
+/// picks it up.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     loop {
         peer.until_urls_fail().await;
@@ -53,7 +58,8 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     }
 }
 
-/// Tries all hints at once, and returns a connection to the first address at which the peer responds.
+/// Tries all hints concurrently. Returns a connection to the first address at which the peer
+/// responds.
 async fn connect(shared: &Shared, peer: &Peer) -> Option<Connection> {
     let hints = shared.address_hints.of(peer.id);
     let mut attempts = FuturesUnordered::new();
@@ -72,13 +78,14 @@ async fn connect(shared: &Shared, peer: &Peer) -> Option<Connection> {
 /// Returns a new connection to the hinted address with the port of `url`, if the hinted process
 /// responds to a ping there.
 ///
-/// The address may have passed to another process. If that one runs on a copy of the peer's
-/// directory, it must not supersede the peer. If it is empty, a request that names this cluster
-/// would make it join, so the ping is anonymous.
+/// The address may have been reassigned to another process, which calls for two precautions. First,
+/// the responder must be the incarnation that the hint names. Otherwise a process on a copy of the
+/// peer's data directory could supersede the peer. Second, the ping is anonymous, because a request
+/// that names this cluster would make a process without data join the cluster.
 async fn try_hint(shared: &Shared, peer: &Peer, url: PeerUrl, hint: Hint) -> Option<Connection> {
     let address = SocketAddr::new(hint.address, url.port());
     if resolve_url(&shared.tls, &url).await.is_ok_and(|resolved| resolved.contains(&address)) {
-        // The stream already tries this address.
+        // DNS returns this address, so the task that opens the stream already dials it.
         return None;
     }
     let (mut sender, connection) = handshake(dial_address(&shared.tls, peer, address).await.ok()?).await.ok()?;

@@ -1,8 +1,8 @@
 //! The connections to one peer.
 //!
-//! `dial` opens one, or `reverse` has the peer open it. `exchange` sends a single request on it, as
-//! `discover` and `ping` do. A `stream` carries raft's messages. While DNS is stale, `hints` finds
-//! the peer's new address.
+//! `dial` opens a connection, and `reverse` lets the peer open it instead. `exchange` sends a
+//! single request on a connection; `discover` and `ping` build on it. A `stream` carries raft's
+//! messages. While the peer's DNS record is stale, `hints` finds the peer's new address.
 
 pub mod dial;
 pub mod discover;

@@ -1,12 +1,14 @@
 //! Pings each peer periodically, to measure the round-trip time and the drift of its system clock.
 //!
-//! Operators see the results, and the leader derives the cluster's Unix time from the clocks.
+//! The status and the metrics show the results to operators. The leader also derives the cluster's
+//! Unix time from the members' clocks.
 //!
 //! A response also has the fingerprints of the peer's TLS secrets, so that an operator can follow a
 //! rotation of the secret.
 //!
-//! The streams measure the round trip, too, and carry a [`digest`] of the rest. While they work and
-//! neither member's digest changes, most pings are skipped.
+//! The streams also measure the round-trip time, and they carry a [`digest`] of the other values
+//! that a ping reports. Most pings are therefore skipped, as long as the streams work and neither
+//! member's digest changes.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -24,11 +26,13 @@ use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
 const PING_INTERVAL: Duration = Duration::from_secs(4);
-/// At most this many pings in a row are skipped, because two clocks also drift apart slowly.
+/// The maximum number of consecutive pings that are skipped. An occasional ping is still needed,
+/// because two clocks also drift apart slowly.
 const SKIPPED_MAX: u32 = 7;
 /// A step of the system clock by this much changes the [`digest`].
 const CLOCK_STEP_MILLIS: u128 = 100;
-/// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.
+/// The longest round trip after which the peer's clock reading is still used for the cluster's
+/// time. A slower ping gives too imprecise a reading.
 const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
 /// The response to `GET /raft/probing`.
@@ -51,24 +55,28 @@ impl PingResponse {
     }
 }
 
-/// Returns a number that changes with this member's secrets and cluster ID, and when its system
-/// clock is set.
+/// Returns a digest of what a ping to this member would report.
+///
+/// The digest changes when this member's secrets or cluster ID change, and when its system clock is
+/// stepped.
 pub fn digest(shared: &Shared) -> u64 {
     let started_at = system_clock().saturating_sub(shared.uptime()).as_millis() / CLOCK_STEP_MILLIS;
     let reported = (started_at, shared.identity.cluster_id().map(ClusterId::get), shared.tls.fingerprints());
     crc32c::crc32c(&bincode::serialize(&reported).expect("the values are plain data")).into()
 }
 
-/// Decides which of the periodic pings would find nothing new.
+/// Decides which periodic pings can be skipped, because they would report nothing new.
 #[derive(Default)]
 struct PingSchedule {
-    /// The digests of this member and the peer before the last ping, if that was precise.
+    /// The digests of this member and of the peer just before the last ping. `None` if that ping
+    /// failed, or was too slow for a precise clock reading.
     pinged: Option<(u64, u64)>,
     skipped: u32,
 }
 
 impl PingSchedule {
-    /// Returns whether to skip a ping. `digests` is `None` if the streams have measured nothing.
+    /// Returns whether to skip a ping. `digests` is `None` if the streams have not measured a round
+    /// trip since the previous ping was due.
     fn skips(&mut self, digests: Option<(u64, u64)>) -> bool {
         let is_redundant = digests.is_some() && digests == self.pinged && self.skipped < SKIPPED_MAX;
         self.skipped += 1;

@@ -27,13 +27,14 @@ use crate::protocol::handshake::REVERSE;
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
-/// An unused connection is replaced at this interval, before a NAT gateway forgets it.
+/// An unused connection is replaced at this interval, before a NAT gateway drops it as idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Keeps the peer at `address` supplied with a reverse connection.
+/// Keeps a reverse connection to the peer at `address` open. Opens the next one whenever the peer
+/// uses the current one.
 pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infallible {
     loop {
         if let Err(error) = supply_one(shared, peer, address).await {

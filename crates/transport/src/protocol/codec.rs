@@ -1,4 +1,4 @@
-//! The two ends of a stream of frames.
+//! The encoder and the decoder for a stream of frames.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -76,7 +76,8 @@ impl FrameDecoder {
         Ok(Some(frame))
     }
 
-    /// Returns the newest timing frame that [`FrameDecoder::next`] has passed since the last call.
+    /// Returns the newest timing frame that [`FrameDecoder::next`] has decoded since the last call
+    /// to this method.
     pub fn take_timing(&mut self) -> Option<Timing> {
         self.timing.take()
     }

@@ -1,8 +1,9 @@
 //! The request and response headers that identify a member to its peers.
 //!
 //! A receiver checks the version first, then the header syntax, the bootstrap hash, the receiver ID
-//! and the cluster ID. It trusts nothing else from a member of another cluster, not even a claim
-//! that this member was removed. A member that does not know its cluster ID yet accepts any.
+//! and the cluster ID. The receiver trusts nothing else from a member of another cluster, not even
+//! a claim that the receiver was removed. A member that does not know its own cluster ID yet
+//! accepts any cluster ID.
 //!
 //! Two values identify a cluster. The *bootstrap hash* is the hash of its initial members, and is
 //! known from the start. The *cluster ID* is a random number that the first leader commits. It
@@ -26,8 +27,9 @@ use super::rejection::{PeerRejection, RequestError};
 /// The version of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of forwarded writes.
 ///
-/// Each request and response names a range: its own version, and the newest that its sender speaks.
-/// For example, raftkv 0.6 names 7 and 8 in its requests, and raftkv 0.5 names 7 twice.
+/// Each request and response names a range of versions: the version in which it is written, and the
+/// newest version that its sender speaks. For example, the requests of raftkv 0.6 name 7 and 8, and
+/// those of raftkv 0.5 name 7 for both.
 pub const VERSION: u64 = 8;
 
 pub const STREAM: &str = "/raft/stream/message";
@@ -42,7 +44,8 @@ pub const PING: &str = "/raft/probing";
 
 /// The `Host` of a request until [`set_host`] replaces it.
 const FIXED_HOST: HeaderValue = HeaderValue::from_static("raft");
-/// Marks a request with any other `Host`. A web page cannot set a header that begins with `Sec-`.
+/// Marks a request as coming from a member when its `Host` is not the fixed one. A web page cannot
+/// forge this header, because browsers do not let it set a header that begins with `Sec-`.
 const MEMBER: HeaderName = HeaderName::from_static("sec-raft-member");
 
 const FROM: HeaderName = HeaderName::from_static("x-raft-from");
@@ -63,13 +66,13 @@ const LOG: HeaderName = HeaderName::from_static("x-raft-log");
 pub struct LocalIdentity {
     pub id: MemberId,
     pub bootstrap_hash: u64,
-    /// Set once this member knows it.
+    /// Unset until this member learns its cluster ID.
     cluster_id: OnceLock<ClusterId>,
     /// The lost clusters that this member replaced in a disaster recovery.
     replaces: Vec<ClusterId>,
     sender: Sender,
     urls: HeaderValue,
-    /// The log as of the node's last tick.
+    /// The summary of this member's log, as of the node's last tick.
     pub log: Mutex<Option<LogSummary>>,
 }
 
@@ -77,10 +80,10 @@ pub struct LocalIdentity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pub incarnation: Incarnation,
-    /// The [`Profile`] as JSON. A receiver parses it only for a process that is new to it.
-    /// `None` if the sender believes that the receiver has it.
+    /// The [`Profile`] as JSON. A receiver parses the profile only for a process that it does not
+    /// know yet. `None` if the sender believes that the receiver already has the profile.
     profile: Option<HeaderValue>,
-    /// The summary of the sender's log. Only a request for a stream has one.
+    /// The summary of the sender's log. Only a request for the control stream includes it.
     pub log: Option<LogSummary>,
 }
 
@@ -98,7 +101,8 @@ impl Sender {
 
     /// Parses the sender's profile and returns its process.
     ///
-    /// If the profile is omitted, the sender must try again after it has reopened its stream.
+    /// Fails with `Busy` if the profile was omitted. The sender must then reopen its stream, which
+    /// sends the profile, and retry.
     pub fn process(&self) -> Result<Process, RequestError> {
         let Incarnation { directory_id, boot } = self.incarnation;
         let profile = serde_json::from_slice(self.profile.as_ref().ok_or(RequestError::Busy)?.as_bytes());
@@ -146,8 +150,9 @@ impl LocalIdentity {
         LocalIdentity { replaces, ..self }
     }
 
-    /// Returns whether the responder replaced this member's cluster in a disaster recovery. It
-    /// proves that by knowing this member's cluster ID.
+    /// Returns whether the responder replaced this member's cluster in a disaster recovery. As
+    /// proof, the responder must list this member's cluster ID among the clusters that it has
+    /// replaced.
     pub fn is_replaced_by(&self, headers: &HeaderMap) -> bool {
         let Some(own) = self.cluster_id.get() else { return false };
         let replaced = headers.get(&REPLACES).and_then(|ids| parse_cluster_ids(ids.to_str().ok()?));
@@ -284,7 +289,8 @@ impl LocalIdentity {
     }
 }
 
-/// Creates a request for a report. It has no peer headers, because client ports serve it, too.
+/// Creates a request for a discovery report. The request has no peer headers, because client ports
+/// also serve this endpoint.
 pub fn discovery_request(url: &PeerUrl) -> Request<Full<Bytes>> {
     Request::get(DISCOVERY).header(HOST, url.authority()).body(Full::default()).expect("a peer URL is ASCII")
 }
@@ -300,25 +306,29 @@ pub fn invitation(url: &PeerUrl, cluster_id: ClusterId, own_urls: &[PeerUrl]) ->
     request
 }
 
-/// Creates a joining member's request for an ID. It does not identify a cluster.
+/// Creates a joining member's request for a member ID. The request does not identify a cluster.
 pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
     let mut request = Request::post(JOIN).header(HOST, FIXED_HOST).body(Full::new(body)).expect("the path is valid");
     insert_versions(request.headers_mut());
     request
 }
 
-/// Names the receiver's host in a request, so that a proxy can route it.
+/// Sets a request's `Host` header to the receiver's host, so that a proxy can route the request.
 pub fn set_host(headers: &mut HeaderMap, url: &PeerUrl) {
     headers.insert(HOST, HeaderValue::try_from(url.authority()).expect("a peer URL is ASCII"));
     headers.insert(MEMBER, HeaderValue::from_static("1"));
 }
 
-/// Removes the profile from a request or a response, whose receiver has it already.
+/// Removes the profile from a request or a response. Use this when the receiver already has the
+/// profile.
 pub fn omit_profile(headers: &mut HeaderMap) {
     headers.remove(PROFILE);
 }
 
-/// Returns whether a member has omitted its profile from a request. It then has the receiver's.
+/// Returns whether a member has omitted its profile from a request.
+///
+/// A member does so only while its stream from the receiver is open. It then already has the
+/// receiver's profile, so the response can omit the profile too.
 pub fn has_omitted_profile(headers: &HeaderMap) -> bool {
     headers.contains_key(MEMBER) && !headers.contains_key(PROFILE)
 }
@@ -338,14 +348,15 @@ pub fn is_too_old(headers: &HeaderMap) -> bool {
     newest_version(headers).is_some_and(|newest| newest < VERSION)
 }
 
-/// Returns the newest version that the sender of `headers` speaks, if they name any.
+/// Returns the newest version that the sender of `headers` speaks, or `None` if the headers name no
+/// version.
 pub fn newest_version(headers: &HeaderMap) -> Option<u64> {
     decimal(headers, &NEWEST).or(decimal(headers, &PROTOCOL))
 }
 
-/// Checks the two headers that every request has.
+/// Checks the `Host` and version headers, which every request has.
 ///
-/// The first check blocks requests from web pages. After DNS rebinding, a page can set every
+/// The `Host` check blocks requests from web pages. After DNS rebinding, a page can set every
 /// `X-Raft-*` header, but neither [`FIXED_HOST`] nor [`MEMBER`].
 pub fn check_host_and_version(headers: &HeaderMap) -> Result<(), RequestError> {
     if headers.get(HOST) != Some(&FIXED_HOST) && !headers.contains_key(MEMBER) {

@@ -1,7 +1,7 @@
 //! The header that a node adds to each raft message. `docs/design/formats.md` has its byte map.
 //!
-//! Raft itself ignores the header. With it, members share the cluster's time, choose a healthy
-//! leader, and compare hashes to detect corruption, all without extra messages.
+//! Raft itself ignores the header. Members use it to share the cluster's time, to choose a healthy
+//! leader, and to compare hashes that reveal corruption, all without extra messages.
 
 use raft::eraftpb::Message;
 use raftkv_channels::clock::Timestamp;
@@ -20,37 +20,40 @@ impl From<Message> for Packet {
     }
 }
 
-/// The state of the sender at the moment when a message leaves.
+/// The state of the sender at the moment when it sends a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct MessageHeader {
-    /// The sender's term. A message that has waited for the disk may have an older one.
+    /// The sender's current term. The raft message itself may have an older term, if it has waited
+    /// for a disk write.
     pub term: u64,
-    /// The cluster's time, if the sender leads.
+    /// The cluster's time, if the sender is the leader.
     pub time: Option<Timestamp>,
     pub health: ReportedHealth,
     pub hashes: Option<Hashes>,
-    /// In an append, the hash of the log before its entries.
+    /// In an append, the hash of the sender's log up to the entry that precedes the appended
+    /// entries.
     pub previous_log_hash: Option<u64>,
 }
 
 /// How well a member can store entries and lead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReportedHealth {
-    /// Its disk hangs, while the others commit entries.
+    /// The member's disk hangs, while the other members commit entries.
     pub is_hung: bool,
-    /// Its disk is full.
+    /// The member's disk is full.
     pub is_full: bool,
-    /// Many committed entries wait for its state machine, or that has stopped advancing.
+    /// Many committed entries are waiting to be applied, or the member's state machine has stopped
+    /// advancing.
     #[serde(rename = "is_congested")]
     pub has_apply_backlog: bool,
     /// An integrity check has failed, and the member cannot repair the fault while it runs.
     pub is_corrupt: bool,
-    /// Its disk is much slower than those of a majority. Only a leader hears from enough members to
-    /// tell.
+    /// The member's disk is much slower than the disks of a majority. Only a leader hears from
+    /// enough members to detect this.
     pub is_slow: bool,
-    /// It should lead only if no other voter has a higher priority.
+    /// The member should lead only if no other voter has a higher priority.
     pub is_last_resort: bool,
-    /// The number of other voters from which it has an open stream.
+    /// The number of other voters from which the member has an open stream.
     pub connected_voters: u8,
     /// `None` until the member has measured enough appends.
     pub disk_latency: Option<DiskLatency>,
@@ -69,6 +72,7 @@ pub struct Hashes {
     pub index: u64,
     pub log: u64,
     pub state: u64,
-    /// The log hash at the start of that entry's term, for a peer that has compacted the entry.
+    /// The log hash at the start of that entry's term. A peer that has already compacted the entry
+    /// compares this hash instead.
     pub term: u64,
 }

@@ -1,8 +1,9 @@
 //! The formats of the peer protocol, without I/O.
 //!
-//! A `frame` carries a message with its `header`. The `codec` of a stream writes and reads them in
-//! `version_8` of the protocol. A connection begins with a `handshake`, or ends in a `rejection`.
-//! `stream_kind` says which stream carries a message. `versioned_report` encodes a discovery report.
+//! A `frame` carries a message with its `header`. The `codec` writes and reads the frames of a
+//! stream, in the encoding that `version_8` defines. A connection begins with a `handshake`, which
+//! may fail with a `rejection`. `stream_kind` says which stream carries a message.
+//! `versioned_report` encodes a discovery report.
 
 pub mod codec;
 pub mod frame;

@@ -12,12 +12,12 @@ use super::frame::FrameError;
 /// The header that carries the error code.
 pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");
 
-/// The whole response to plain text at a port that requires TLS.
+/// The complete HTTP response to a plaintext request at a port that requires TLS.
 pub const NEEDS_TLS_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nx-raft-rejection: needs-tls\r\nconnection: close\r\n\
     content-length: 55\r\n\r\nthis peer port requires TLS and a member's certificate\n";
 
-/// What `needs-tls` means to a requester that has used TLS.
+/// The error message for a requester that receives `needs-tls` although it has used TLS.
 pub const CERTIFICATE_REJECTED: &str = "the peer rejected this member's certificate; see the peer's log for the reason";
 
 /// Returns whether a response says that the requester lacks TLS, or a member's certificate.
@@ -25,9 +25,10 @@ pub fn needs_tls(headers: &HeaderMap) -> bool {
     headers.get(REJECTION).is_some_and(|code| code == "needs-tls")
 }
 
-/// The code of a process that is reading its data directory, or checking that it may use it.
+/// The rejection code of a process that is reading its data directory, or checking that it may use
+/// the directory.
 pub const LOADING: &str = "loading";
-/// The code of a process without data, which waits to bootstrap or join a cluster.
+/// The rejection code of a process that has no data, and is waiting to bootstrap or join a cluster.
 pub const EMPTY: &str = "empty";
 
 /// Describes a responder that has not started raft yet. Returns `None` for any other response.
@@ -97,7 +98,7 @@ impl PeerRejection {
         }
     }
 
-    /// Returns whether the responder must prove its identity before this rejection is believed. The
+    /// Returns whether the responder must prove its identity before this rejection is trusted. The
     /// other rejections mean that an unrelated or incompatible process listens at the peer's
     /// address.
     pub fn is_from_peer(self) -> bool {

@@ -1,7 +1,8 @@
 //! The two streams that carry a member's messages to a peer, each on its own connection.
 //!
-//! A message cannot overtake the bytes that are in a connection. At 10 Mbit/s, an entry of 1 MiB
-//! takes almost a second, so entries have a stream of their own.
+//! A message cannot overtake the bytes that were already written to its connection. At 10 Mbit/s,
+//! an entry of 1 MiB would delay the next heartbeat by almost a second. Entries therefore have
+//! their own stream, which avoids this head-of-line blocking.
 
 use std::time::Duration;
 
@@ -9,11 +10,15 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::handshake::{ENTRY_STREAM, STREAM};
 
-/// A message overtakes those on the other stream only if that has delivered a byte within this
-/// time. It is the default heartbeat interval, and grows with the election timeout.
+/// How long a stream may receive nothing before it counts as stalled.
+///
+/// A message overtakes earlier messages on the other stream only if that stream has received a byte
+/// within this time. The value is the default heartbeat interval, and it grows with the election
+/// timeout.
 pub const STREAM_SILENCE_MAX: Duration = Duration::from_millis(100);
 
-/// One of the two streams. Its value is an index into arrays with an element for each.
+/// One of the two streams. The discriminant serves as an index into arrays that have one element
+/// per stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamKind {
     /// Heartbeats, votes, reads, leader requests and all responses.
@@ -25,7 +30,10 @@ pub enum StreamKind {
 impl StreamKind {
     pub const ALL: [StreamKind; 2] = [StreamKind::Control, StreamKind::Entries];
 
-    /// Returns the stream of a message. An empty append must not overtake the entries before it.
+    /// Returns the stream that carries a message.
+    ///
+    /// An empty append also takes the entry stream, because it must not overtake the entries before
+    /// it.
     pub fn of(message: &Message) -> Self {
         match message.msg_type {
             MessageType::MsgAppend => StreamKind::Entries,

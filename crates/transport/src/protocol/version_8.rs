@@ -1,9 +1,9 @@
-//! The frames of protocol version 8, which carry only what the receiver does not know.
+//! The frames of protocol version 8, which use delta encoding.
 //!
-//! Both ends of a stream remember the numbers in its earlier frames, and a frame has only the
-//! differences. For example, the next heartbeat of an idle leader differs from its last one in the
-//! sequence number and the two times, so it takes 13 bytes. The encoding is
-//! lossless: the receiver gets exactly the packet that was sent.
+//! Both ends of a stream remember the numeric fields of its earlier frames, and a frame carries
+//! only the differences. For example, a heartbeat of an idle leader differs from the previous
+//! heartbeat only in the sequence number and the two clock readings, so it takes 13 bytes. The
+//! encoding is lossless: the receiver gets exactly the packet that was sent.
 //!
 //! ```text
 //! length    varint   bytes that follow
@@ -17,7 +17,8 @@
 //! *Changes* are a varint with a bit for each field that differs, and then each difference as a
 //! zigzag varint. All fields start at 0. A receiver skips the fields that it does not know.
 //!
-//! A lost or repeated frame would falsify all later ones, so the checksum covers the whole stream.
+//! A lost or repeated frame would corrupt the fields of all later frames. The checksum therefore
+//! covers the whole stream up to this frame, and not just the frame itself.
 
 use std::mem;
 
@@ -31,16 +32,18 @@ use raftkv_cluster::MemberId;
 use super::frame::{FRAME_BYTES_MAX, FrameError, PeerFrame, parse_message, put_message, varint};
 use super::header::{DiskLatency, Hashes, MessageHeader, Packet, ReportedHealth};
 
-/// The longest length field. Every frame is longer, so a reader may always wait for these bytes.
+/// The maximum size of the length field. Every frame is longer than this, so a reader can always
+/// wait for this many bytes before it parses the length.
 pub const LENGTH_BYTES_MAX: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 const TIMING_TYPE: u8 = 255;
 const MESSAGE_TYPES: usize = MessageType::MsgRequestPreVoteResponse as usize + 1;
 
-/// The numbers that describe the sender. Those that change often come first, where their bits fit
-/// one byte.
+/// The numeric fields that describe the sender. The fields that change often come first, so that
+/// the bitmask of changed fields usually fits in one byte.
 type SenderFields = [u64; 16];
-/// The numbers that depend on the type of the message, in the same kind of order.
+/// The numeric fields that are tracked separately for each message type. Here too, the fields that
+/// change often come first.
 type MessageFields = [u64; 9];
 
 /// The content of a frame.
@@ -56,9 +59,10 @@ pub enum Decoded {
 pub struct Timing {
     /// The sender's monotonic clock.
     pub sent_micros: u64,
-    /// The last `sent_micros` from the receiver, plus the time since it arrived; or 0.
+    /// The last `sent_micros` that the sender got from the receiver, plus the time since that frame
+    /// arrived. 0 if there is nothing to echo.
     pub echo_micros: u64,
-    /// Changes when a ping of the sender would find something new.
+    /// A digest that changes when a ping to the sender would report something new.
     pub ping_digest: u64,
 }
 
@@ -69,7 +73,8 @@ pub struct StreamHistory {
     timing: [u64; 3],
     sender: SenderFields,
     messages: [MessageFields; MESSAGE_TYPES],
-    /// The encoder's last time and hashes. A frame without them repeats these, which costs nothing.
+    /// The last time and hashes that were encoded. For a packet without a time or hashes, the
+    /// encoder repeats these values, because an unchanged field takes no bytes.
     time: Timestamp,
     hashes: Hashes,
     /// The encoder's buffer for the type and the changes of a frame.
@@ -151,7 +156,8 @@ pub fn read_length(bytes: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
     }
 }
 
-/// Returns the numbers of a frame, and clears them in its message, so that protobuf omits them.
+/// Returns the numeric fields of a frame, and clears them in the frame's message, so that protobuf
+/// omits them.
 fn take_fields(
     frame: &mut PeerFrame,
     last_time: &mut Timestamp,
@@ -161,8 +167,8 @@ fn take_fields(
     let ReportedHealth { is_hung, is_full, has_apply_backlog, is_corrupt, is_slow, is_last_resort, .. } = *health;
     *last_time = time.unwrap_or(*last_time);
     *last_hashes = hashes.unwrap_or(*last_hashes);
-    // The context of a read or of a forwarded write is a request ID, of which usually only the
-    // counter changes.
+    // The context of a read or of a forwarded write is a request ID. Usually only its counter
+    // changes, so the ID is delta-encoded as three numeric fields.
     let context = first_context(message);
     let request = RequestId::from_bytes(context);
     if request.is_some() {
@@ -202,7 +208,8 @@ fn take_fields(
     (sender, fields)
 }
 
-/// Returns the context of a message's first entry, or its own if it has no entries.
+/// Returns the context of a message's first entry, or the message's own context if it has no
+/// entries.
 fn first_context(message: &mut Message) -> &mut Bytes {
     message.entries.first_mut().map_or(&mut message.context, |entry| &mut entry.context)
 }
@@ -266,7 +273,7 @@ fn read_changes<const N: usize>(bytes: &mut &[u8], known: &mut [u64; N]) -> Resu
     Ok(*known)
 }
 
-/// Returns a bit for each flag, starting with the lowest.
+/// Packs flags into a bitmask. The first flag becomes the lowest bit.
 fn pack_flags<const N: usize>(flags: [bool; N]) -> u64 {
     flags.into_iter().rfold(0, |bits, flag| (bits << 1) | u64::from(flag))
 }

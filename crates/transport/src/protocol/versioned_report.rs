@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use super::handshake::{VERSION, newest_version};
 
-/// The version in the reports of raftkv 0.3 to 0.6. Only the response headers tell these apart.
+/// The version in the reports of raftkv 0.3 to 0.6. Only the response headers distinguish 0.6 from
+/// the older releases.
 const VERSION_IN_OLD_REPORTS: u64 = 7;
 
 /// A report as a process serves it.
@@ -33,8 +34,9 @@ pub fn parse_report(url: &PeerUrl, headers: &HeaderMap, mut body: Value) -> Resu
     match body["peer_protocol"].as_u64() {
         Some(version @ (VERSION | VERSION_IN_OLD_REPORTS)) => {
             let report = serde_json::from_value(body["report"].take()).map_err(|error| unusable(&error.to_string()))?;
-            // Two kinds of responses lack the header: those of a client port, which reports only a
-            // running member, and those of 0.5 while it starts.
+            // Two kinds of responses have no version header. A client port sends none, but it only
+            // ever reports a running member. Any other report without the header comes from a
+            // process of raftkv 0.5 that is still starting.
             let is_starting_0_5 =
                 version < VERSION && newest_version(headers).is_none() && !matches!(report, Report::Member(_));
             if is_starting_0_5 { Err(too_old(url)) } else { Ok(report) }

@@ -1,6 +1,6 @@
 //! Adds a joining member or moves a running one, and writes that to the audit log.
 //!
-//! The lines have the same fields as those of a change that a client requests.
+//! The audit lines have the same fields as those for a membership change that a client requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

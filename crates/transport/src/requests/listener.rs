@@ -46,8 +46,8 @@ use crate::supervisor::PeerSupervisor;
 const FIRST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The header timeout of later requests, which also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size of a connection's read and write buffers. They are small, because entries in a buffer
-/// can no longer be dropped.
+/// The size of a connection's read and write buffers. The buffers are small, because the outbox can
+/// no longer drop entries once they are in a buffer.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of inbound peer connections.
 const CONNECTIONS_MAX: usize = 256;
@@ -103,14 +103,14 @@ impl Protocol for PeerProtocol {
 
 /// Rejects one request of a process whose certificate is from the peer CA, but is not a member's.
 ///
-/// A removed member is such a process, and must learn that it was removed.
+/// A removed member has such a certificate, and still needs to learn that it was removed.
 async fn reject_non_member(shared: &Shared, connection: Connection) {
     let service = service_fn(|request: Request<Incoming>| async move {
         let Some(rejection) = removal(shared, request.headers()).await else {
             return Ok::<_, Infallible>(error_response(&RequestError::NeedsTls));
         };
         let mut response = error_response(&rejection.into());
-        // The removed member believes only a peer that identifies itself.
+        // The removed member trusts this rejection only if the responder identifies itself.
         shared.identity.insert_response_headers(response.headers_mut(), None);
         Ok(response)
     });
@@ -226,7 +226,8 @@ async fn route(
     let requester = shared.identity.check_request(request.headers())?;
     let incarnation = requester.sender.incarnation;
     let peer = supervisor.accept_peer(requester).await?;
-    // This precedes the response, so of two peers that connect together, one learns of the other.
+    // Record the address before responding. If two peers connect at the same time, at least one of
+    // them then finds the other's address in its response.
     shared.address_hints.record_source(peer.id, from.ip(), incarnation);
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
@@ -291,7 +292,8 @@ async fn call(shared: &Shared, body: Incoming) -> Result<Response<PeerResponseBo
     Ok(encoded_json(response.ok_or(RequestError::Timeout)?))
 }
 
-/// Reads a body of at most `bytes_max`. All bodies in memory share one limit.
+/// Reads a body of at most `bytes_max` bytes. All bodies that are being read share one memory
+/// limit.
 async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<Bytes, RequestError> {
     // A body of unknown length counts as `bytes_max`.
     let length = body.size_hint().upper().unwrap_or(bytes_max as u64);
@@ -335,7 +337,8 @@ fn error_response(error: &RequestError) -> Response<PeerResponseBody> {
             let allowed = HeaderValue::try_from(allowed.as_str()).expect("a method is ASCII");
             headers.insert(ALLOW, allowed);
         }
-        // The rest of the body may still be on the connection, or the sender is broken.
+        // Close the connection, because the rest of the request body may still be unread, or the
+        // sender is faulty.
         RequestError::Frame(_)
         | RequestError::NeedsTls
         | RequestError::Malformed(_)

@@ -1,7 +1,8 @@
 //! The requests between members.
 //!
-//! `call` and `send_snapshot` send them. `listener` serves them, with `receive_snapshot`.
-//! `startup_port` takes its place until raft starts.
+//! `call` and `send_snapshot` send requests. `listener` serves them, and passes snapshots on to
+//! `receive_snapshot`. Until raft starts, `startup_port` serves the peer port instead of
+//! `listener`.
 
 pub mod call;
 mod join;

@@ -36,7 +36,7 @@ type Sink = Box<dyn SnapshotSink>;
 
 /// Receives a snapshot from a verified peer.
 ///
-/// The node receives its message once the file is verified and durable.
+/// The node receives the `MsgSnapshot` only once the file is verified and durable.
 pub async fn receive_snapshot(
     shared: &Arc<Shared>,
     peer: &Peer,
@@ -99,7 +99,8 @@ fn check_message(shared: &Shared, peer: &Peer, frame: PeerFrame) -> Result<Messa
     Ok(message)
 }
 
-/// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
+/// Reads the frame that precedes the file. Also returns the first bytes of the file, if they
+/// arrived in the same chunk.
 async fn read_frame(body: &mut Incoming, stall_timeout: Duration) -> Result<(PeerFrame, Bytes), RequestError> {
     let mut decoder = FrameDecoder::default();
     let mut read_bytes = 0;
@@ -168,9 +169,10 @@ async fn read_chunk(body: &mut Incoming, stall_timeout: Duration) -> Result<Opti
     chunk.map_err(|_| RequestError::Malformed("the body is incomplete"))
 }
 
-/// Writes all blocks. The file may be incomplete when the channel closes.
+/// Writes blocks to a new file until the channel closes.
 ///
-/// The task that reads the body then fails and drops the sink, which removes the file.
+/// The channel also closes if the transfer fails, which leaves the file incomplete. In that case
+/// the sink is dropped unfinished, which removes the file.
 fn write_file(files: &dyn SnapshotFiles, mut blocks: mpsc::Receiver<Bytes>) -> io::Result<Sink> {
     let mut sink = files.receive()?;
     while let Some(block) = blocks.blocking_recv() {

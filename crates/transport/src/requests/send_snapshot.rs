@@ -36,8 +36,9 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// Starts to send the snapshot that `message` names.
 ///
 /// The node receives one [`PeerEvent::SnapshotSent`], however the transfer ends. Snapshots are not
-/// queued: without a free slot, the transfer fails immediately. It also fails when this member
-/// stops leading, because the peer would ignore the snapshot, and its link is needed for the next.
+/// queued: without a free slot, the transfer fails immediately. The transfer also fails when this
+/// member loses leadership. The peer would ignore the snapshot, and needs its bandwidth for the
+/// next one.
 pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Message, snapshot: OutgoingSnapshot) {
     assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "only a MsgSnapshot comes with a file");
     assert!(message.get_snapshot().data.is_empty(), "the snapshot is in the file, not in the message");
@@ -48,8 +49,8 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
     shared.tasks.spawn(async move {
         let shared = owned;
         let result = match slot {
-            // `send` frees the slot before the event below, on which the node may send the next
-            // snapshot.
+            // `send` frees the slot before the event below is sent, because the node may react to
+            // that event by sending the next snapshot.
             Ok(slot) => tokio::select! {
                 biased;
                 sent = slot.send(&shared, &message, snapshot) => sent,
@@ -147,7 +148,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     }
 }
 
-/// Writes the file in blocks, until its end or until the receiver of the blocks is dropped.
+/// Serializes the snapshot file into blocks. Stops early if the channel's receiver is dropped.
 fn write_blocks(write: WriteSnapshot, blocks: mpsc::Sender<io::Result<Bytes>>) {
     // A write waits while the queue to the connection is full.
     let enqueue = WriteFn(|bytes| {

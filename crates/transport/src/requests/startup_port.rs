@@ -1,8 +1,9 @@
 //! Serves the peer port until raft starts.
 //!
-//! Startup can take long, and peers must not mistake this member for one that is down. So the port
-//! answers discovery requests with a [`Report`], such as "loading" or "empty", and all others with
-//! 503. It also records the callers in [`InboundPeers`], because they reveal an existing cluster.
+//! Startup can take a long time, and peers must not mistake this member for one that is down. So
+//! the port answers discovery requests with a [`Report`], such as "loading" or "empty", and all
+//! other requests with 503. The port also records the members that connect in [`InboundPeers`],
+//! because they reveal an existing cluster.
 
 use std::convert::Infallible;
 use std::io;
@@ -41,7 +42,8 @@ pub struct StartupPort {
 impl StartupPort {
     /// Serves `report` on the listeners.
     pub fn serve(listeners: Vec<Listener>, tls: Tls, report: Report, inbound_peers: InboundPeers) -> io::Result<Self> {
-        // The task uses duplicates, so that the port stays bound when the transport takes over.
+        // The task serves duplicates of the sockets, so that the port stays bound when the
+        // transport takes over.
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let report = watch::Sender::new(report);
         let stop = CancellationToken::new();
@@ -64,7 +66,7 @@ impl StartupPort {
 
 /// Answers one connection as a member that is loading its data, and records the peer.
 pub async fn record_inbound_peer(connection: Connection, inbound_peers: InboundPeers) {
-    // No data directory is open. The ID 0 matches none.
+    // No data directory is open, so report the ID 0, which no directory has.
     let (_, report) = watch::channel(Report::Loading { directory_id: 0, boot: 0 });
     Reporter { report, inbound_peers, timeout: IO_TIMEOUT }.serve(connection, CancellationToken::new()).await;
 }

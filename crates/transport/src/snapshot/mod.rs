@@ -1,9 +1,9 @@
 //! Snapshot transfers between members, with `POST /raft/snapshot`.
 //!
 //! The request body is a frame with the raft message, followed by a snapshot file. The sender
-//! produces that from its state while it sends, so it needs no disk. Each side keeps only a few
-//! blocks in memory, regardless of the file size. An interrupted transfer is not resumed: the
-//! sending node receives an event, and raft starts a new one.
+//! serializes the file from its state during the transfer, so it needs no disk. Each side keeps
+//! only a few blocks in memory, regardless of the file size. An interrupted transfer is not
+//! resumed: the sending node receives an event, and raft starts a new transfer.
 //!
 //! The transport does not know the file's format. The owner of the files implements
 //! [`SnapshotFiles`] and verifies each received file before the node uses it.
@@ -23,7 +23,8 @@ pub const FILE_BYTES_MAX: u64 = 64 << 30;
 pub const BLOCK_BYTES: usize = 256 << 10;
 /// The maximum number of blocks queued between the connection and the file I/O thread.
 pub const BLOCKS_QUEUED_MAX: usize = 4;
-/// The largest frame ahead of the file. Its message has no entries and no data.
+/// The size limit of the frame that precedes the file. The frame's message has no entries and no
+/// snapshot data.
 pub const MESSAGE_FRAME_BYTES_MAX: usize = 64 << 10;
 /// A transfer fails after this time without progress.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -19,7 +19,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The snapshots that this member and one peer exchange.
 pub struct Transfers {
     peer: MemberId,
-    /// One permit: a peer gets one snapshot at a time.
+    /// Has a single permit, so that this member sends the peer one snapshot at a time.
     pub send_slot: Arc<Semaphore>,
     sent_bytes: Counter,
     received_bytes: Counter,
@@ -55,7 +55,7 @@ impl Transfers {
         meter
     }
 
-    /// Returns the progress of the snapshot that is being sent, or else received.
+    /// Returns the progress of the outgoing snapshot, or of the incoming one if none is being sent.
     pub fn progress(&self) -> Option<SnapshotProgress> {
         if let Some(meter) = self.sending.lock().upgrade() {
             let sent_bytes = meter.done_bytes();
@@ -119,7 +119,7 @@ impl TransferMeter {
         self.estimated_bytes.max(self.done_bytes())
     }
 
-    /// Returns when the transfer has made no progress for [`STALL_TIMEOUT`].
+    /// Waits until the transfer has made no progress for [`STALL_TIMEOUT`].
     ///
     /// After the last byte, the timeout is [`RESPONSE_TIMEOUT`].
     pub async fn stalled(&self, scale: TimeoutScale) {

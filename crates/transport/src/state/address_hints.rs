@@ -1,7 +1,7 @@
 //! The IP addresses from which the members have connected to each other.
 //!
-//! Each member records the source addresses of its peers, and sends them to every peer that opens a
-//! stream. [`hints`](crate::connections::hints) explains how they are used.
+//! Each member records the source addresses of its peers' connections, and sends these addresses to
+//! every peer that opens a stream. [`hints`](crate::connections::hints) explains how they are used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,20 +17,21 @@ use crate::protocol::handshake::Incarnation;
 /// The response header with the responder's [`Sources`] as JSON.
 const HEADER: HeaderName = HeaderName::from_static("x-raft-peer-addresses");
 
-/// A process of a peer that has passed a member's handshake, and the address that it came from.
+/// A peer process that has passed a member's handshake, and the IP address that the process
+/// connected from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Hint {
     pub address: IpAddr,
     pub incarnation: Incarnation,
 }
 
-/// The last connection of each peer to one member.
+/// The source of each peer's most recent connection, as one member has observed it.
 type Sources = BTreeMap<MemberId, Hint>;
 
-/// What this member and each of its peers have observed.
+/// The source addresses that this member and each of its peers have observed.
 ///
-/// The observations stay apart, because one member may be out of date, or may see only the address
-/// of a NAT gateway.
+/// Each member's observations are stored separately, because one member's may be out of date, or
+/// may show only the address of a NAT gateway.
 pub struct AddressHints {
     own_id: MemberId,
     by_observer: watch::Sender<BTreeMap<MemberId, Sources>>,
@@ -41,13 +42,13 @@ impl AddressHints {
         AddressHints { own_id, by_observer: watch::Sender::default() }
     }
 
-    /// Records the connection of a peer whose request has passed the handshake.
+    /// Records the source address of a peer whose request has passed the handshake.
     pub fn record_source(&self, peer: MemberId, address: IpAddr, incarnation: Incarnation) {
         let hint = Hint { address: address.to_canonical(), incarnation };
         self.by_observer.send_if_modified(|all| all.entry(self.own_id).or_default().insert(peer, hint) != Some(hint));
     }
 
-    /// Adds this member's observations to a response.
+    /// Adds the source addresses that this member has observed to the headers of a response.
     pub fn insert_header(&self, headers: &mut HeaderMap) {
         if let Some(sources) = self.by_observer.borrow().get(&self.own_id) {
             let json = serde_json::to_vec(sources).expect("the addresses are plain data");
@@ -55,8 +56,8 @@ impl AddressHints {
         }
     }
 
-    /// Records the observations in a response of `peer` that has passed the handshake. A member of
-    /// 0.6 sends none.
+    /// Records the source addresses that `peer` reports in a response. The response must have
+    /// passed the handshake. A member that runs raftkv 0.6 does not send this header.
     pub fn record_header(&self, peer: MemberId, headers: &HeaderMap) {
         let parse = |json: &HeaderValue| serde_json::from_slice::<Sources>(json.as_bytes()).ok();
         if let Some(sources) = headers.get(HEADER).and_then(parse) {
@@ -64,18 +65,18 @@ impl AddressHints {
         }
     }
 
-    /// Returns where each member has last seen `peer`.
+    /// Returns the addresses from which `peer` last connected to each member.
     pub fn of(&self, peer: MemberId) -> BTreeSet<Hint> {
         self.by_observer.borrow().values().filter_map(|sources| sources.get(&peer).copied()).collect()
     }
 
-    /// Returns a future that completes at the next new observation after this call.
+    /// Returns a future that completes when the observations next change after this call.
     pub fn changed(&self) -> impl Future<Output = ()> + use<> {
         let mut changes = self.by_observer.subscribe();
         async move { changes.changed().await.expect("the tasks of the transport share the sender") }
     }
 
-    /// Forgets a removed peer, and what it has observed.
+    /// Forgets the addresses of a removed peer, and the addresses that this peer has reported.
     pub fn forget(&self, peer: MemberId) {
         self.by_observer.send_modify(|all| {
             all.remove(&peer);

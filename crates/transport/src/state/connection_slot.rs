@@ -1,4 +1,4 @@
-//! Holds a connection to a peer, which this member takes if it cannot dial the peer's URLs.
+//! Holds a spare connection to a peer, which this member uses if it cannot dial the peer's URLs.
 //!
 //! Each peer has two slots. The module `reverse` fills one with a connection that the peer has
 //! dialed, and the module `hints` fills the other with a connection to a hinted address.
@@ -20,7 +20,8 @@ impl ConnectionSlot {
         self.connection.send_replace(Some(connection));
     }
 
-    /// Takes the connection, unless the peer has closed it. The peer then opens the next one.
+    /// Takes the connection. Returns `None` if the slot is empty, or if the peer has closed the
+    /// connection.
     pub fn take(&self) -> Option<Connection> {
         let mut connection = self.connection.send_replace(None)?;
         // Poll once, without waiting.

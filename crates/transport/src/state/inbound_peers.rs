@@ -15,8 +15,8 @@ use raftkv_cluster::PeerUrl;
 use crate::protocol::handshake;
 use crate::protocol::rejection::{PeerRejection, RequestError};
 
-/// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect
-/// again.
+/// The maximum number of recorded URLs. Further URLs are ignored until the next
+/// [`InboundPeers::take`]. They can be recorded later, because their members will connect again.
 const URLS_MAX: usize = 64;
 
 /// The URLs that inbound peers have advertised. Clones share the set.
@@ -24,8 +24,8 @@ const URLS_MAX: usize = 64;
 pub struct InboundPeers(Arc<Mutex<BTreeSet<PeerUrl>>>);
 
 impl InboundPeers {
-    /// Records the sender of a request if it belongs to an established cluster. A cluster with
-    /// another protocol version counts, because it has data, too.
+    /// Records the sender of a request if the sender belongs to an established cluster. A cluster
+    /// with another protocol version counts too, because it also holds data.
     pub(crate) fn record(&self, headers: &HeaderMap) {
         let checked = handshake::check_host_and_version(headers);
         let is_member = matches!(checked, Ok(()) | Err(RequestError::Rejected(PeerRejection::Version)));

@@ -1,7 +1,8 @@
 //! The peer processes that the node has accepted.
 //!
 //! Only the node, which runs raft, knows the membership and each member's data directory. So the
-//! transport asks it about each new *incarnation* of a peer: a directory ID and a boot number.
+//! transport asks the node whether to accept each new *incarnation* of a peer. An incarnation is
+//! one process, identified by its directory ID and boot number.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,8 @@ impl KnownPeers {
 
         let mut known = self.known.lock();
         if known.forget_count != forget_count {
-            // A peer was removed meanwhile. If it was this one, the result is stale.
+            // A peer was removed while the node was being asked. It may have been this peer, so the
+            // node's response may be stale.
             return Err(RequestError::Busy);
         }
         known.processes.insert(peer, incarnation);

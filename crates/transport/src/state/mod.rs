@@ -1,7 +1,8 @@
-//! What the tasks of the transport share.
+//! The state that the tasks of the transport share.
 //!
-//! `shared` holds all of it: the `known_peers`, the `inbound_peers`, the `address_hints`, the
-//! `tasks`, and each `peer` with its `outbox`, its `timings` and its `connection_slot`s.
+//! `shared` holds the state that spans all peers: the `known_peers`, the `inbound_peers`, the
+//! `address_hints` and the `tasks`. `peer` holds the state of a single peer, including its
+//! `outbox`, its `timings` and its `connection_slot`s.
 
 pub mod address_hints;
 pub mod connection_slot;

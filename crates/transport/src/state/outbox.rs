@@ -1,9 +1,10 @@
 //! The queue of outgoing messages for one peer.
 //!
-//! The node enqueues messages without waiting. Each of the two *streams*, long-lived HTTP responses
-//! to the peer, dequeues those of its kind. An outbox that is full or has no control stream drops
-//! new messages, and raft retransmits those that still matter. Forwarded writes are also dropped
-//! once they have waited for their whole timeout.
+//! The node enqueues messages without waiting. Two *streams*, which are long-lived HTTP responses
+//! to the peer, dequeue them: the entry stream takes appends and forwarded writes, and the control
+//! stream takes all other messages. An outbox that is full or has no control stream drops new
+//! messages, and raft retransmits those that still matter. Forwarded writes are also dropped if
+//! their timeout expires while they are queued.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -38,7 +39,8 @@ struct OutboxQueues {
     bytes: usize,
     /// The last sequence number that was used. The first message has number 1.
     sequence: u64,
-    /// The number of the newest control stream and its entry stream. Older ones get no messages.
+    /// Identifies the current pair of streams, and increases with each new control stream. Streams
+    /// of an older generation get no messages.
     generation: u64,
     streams: [Option<AttachedStream>; 2],
     is_closed: bool,
@@ -66,7 +68,7 @@ pub struct StreamId {
 
 /// The result of [`Outbox::take`].
 pub enum TakenMessages {
-    /// The first message has the number `sequence`. The others follow without gaps.
+    /// A batch of messages with consecutive sequence numbers, starting at `sequence`.
     /// `other_sequence` is the number of the last message that the other stream took, or 0.
     Messages { sequence: u64, other_sequence: u64, messages: Vec<Packet> },
     /// The queue is empty. The next message wakes the stream.
@@ -101,7 +103,7 @@ impl Outbox {
                 stream.last_progress = now;
             } else if now - stream.last_progress > stream.stall_timeout {
                 // The peer has stopped reading, or its host is gone without closing the connection.
-                // TCP would wait much longer.
+                // Close the connection now, because TCP would take much longer to time out.
                 stream.connection.cancel();
             }
             stream.waker.take()
@@ -113,8 +115,8 @@ impl Outbox {
 
     /// Adds a stream. A control stream closes the peer's earlier streams.
     ///
-    /// Closes the new stream instead if the peer is removed, or if it is an entry stream for which
-    /// no control stream waits.
+    /// Closes the new stream instead if the peer has been removed. An entry stream is also closed
+    /// unless a control stream is attached and has no entry stream yet.
     pub fn attach(&self, kind: StreamKind, connection: CancellationToken, stall_timeout: Duration) -> StreamId {
         let mut queues = self.queues.lock();
         if kind == Control {
@@ -124,7 +126,7 @@ impl Outbox {
         let is_expected = kind == Control || (queues.is_attached() && queues.streams[kind as usize].is_none());
         if queues.is_closed || !is_expected {
             connection.cancel();
-            // Generations start at 1.
+            // Generations start at 1, so this ID never matches an attached stream.
             return StreamId { kind, generation: 0 };
         }
         let last_progress = Instant::now();
@@ -133,11 +135,11 @@ impl Outbox {
         StreamId { kind, generation: queues.generation }
     }
 
-    /// Removes a stream that has ended, and closes the other one. Returns `None` if it is no longer
-    /// attached.
+    /// Removes a stream that has ended, and closes the other stream. Returns `None` if the ended
+    /// stream was no longer attached.
     ///
-    /// Drops the queued messages and returns their count. They could be stale by the time the peer
-    /// opens the next streams.
+    /// Otherwise drops the queued messages and returns their count. The messages could be stale by
+    /// the time the peer opens the next streams.
     pub fn detach(&self, id: StreamId) -> Option<usize> {
         let mut queues = self.queues.lock();
         queues.stream(id)?;
@@ -145,7 +147,8 @@ impl Outbox {
         Some(queues.clear())
     }
 
-    /// Dequeues a batch for a stream. Registers the waker if there is no message for it.
+    /// Dequeues a batch of messages for a stream. If its queue is empty, registers `waker` to be
+    /// woken by the next message.
     pub fn take(&self, id: StreamId, waker: &Waker) -> TakenMessages {
         let mut queues = self.queues.lock();
         // This is the first message's number. Each `pop` advances the counter.
@@ -264,8 +267,11 @@ impl OutboxQueues {
     }
 }
 
-/// Deducts the time that forwarded writes have waited in an outbox from their timeout, which the
-/// leader counts from their arrival. Returns false if no time is left, so that they must be dropped.
+/// Subtracts the time that forwarded writes have spent in an outbox from their timeout. Returns
+/// false if no time is left, in which case the caller must drop the message.
+///
+/// The leader starts the timeout only when the message arrives, so the time in the outbox would
+/// otherwise not count. All other messages are left unchanged.
 pub fn deduct_wait(message: &mut Message, waited: impl FnOnce() -> Duration) -> bool {
     if message.msg_type != MessageType::MsgPropose || message.entries.is_empty() {
         return true;
@@ -277,7 +283,8 @@ pub fn deduct_wait(message: &mut Message, waited: impl FnOnce() -> Duration) -> 
 
 /// Returns the approximate size of a message in memory.
 ///
-/// It runs on the node's task. The exact size would require visiting every field.
+/// This function runs on the node's task, so it must be cheap. The exact size would require
+/// visiting every field.
 fn memory_size(Packet { message, .. }: &Packet) -> usize {
     const MESSAGE_BYTES: usize = 420;
     const ENTRY_BYTES: usize = 112;
@@ -321,7 +328,7 @@ mod tests {
         }
     }
 
-    /// An empty append announces the commit of the entries before it.
+    /// An empty append announces the commit of the entries before it, so it must not overtake them.
     #[test]
     fn empty_append_waits_for_earlier_ones() {
         let outbox = Outbox::default();

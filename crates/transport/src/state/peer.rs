@@ -1,9 +1,9 @@
 //! One peer: its addresses, its outbox and its connection state.
 //!
 //! All tasks that talk to the peer share this state. The peer's raft messages arrive on two
-//! *streams*, which open and close together, and count as one here. An *incarnation* is one run of
-//! its process. A peer is *listed* if this member's log has it as a member; a lagging log may lack a
-//! new one.
+//! *streams*. They open and close together, so this module calls the pair "the stream". An
+//! *incarnation* is one run of the peer's process. A peer is *listed* if this member's log has it
+//! as a member; a lagging log may not list a new member yet.
 
 use std::mem;
 use std::net::SocketAddr;
@@ -38,10 +38,10 @@ use crate::snapshot::progress::Transfers;
 /// The size of the deduplication window. Frames on different connections may arrive up to this many
 /// positions out of order.
 const WINDOW_FRAMES: usize = 8192;
-/// The maximum number of concurrent calls per peer. Further ones wait.
+/// The maximum number of concurrent calls per peer. Further calls wait.
 const CALLS_MAX: usize = 8;
 /// After a failed connection attempt, requests fail fast for this long. The stream has its own
-/// backoff. Together they dial a dead peer at most 10 times per second.
+/// backoff. Together, the requests and the stream dial a dead peer at most 10 times per second.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// A peer that has never been reached gets this long to start before it is logged as unreachable.
 const START_GRACE: Duration = Duration::from_secs(10);
@@ -75,7 +75,8 @@ pub struct Peer {
     /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
     address: Mutex<Address>,
-    /// Whether the stream is closed, and the last attempt has not found the peer at its URLs.
+    /// Whether the stream is closed, and the last attempt to open it did not reach the peer at any
+    /// of its URLs. The `hints` task tries other addresses while this is true.
     urls_fail: watch::Sender<bool>,
     received: Mutex<ReceivedFrames>,
     /// Cancelled and replaced when a handshake shows that the peer has restarted.
@@ -98,7 +99,7 @@ struct Address {
     no_connect_before: Option<Instant>,
     /// The route of the peer's stream, while it is open.
     route: Option<PeerRoute>,
-    /// Cancelled when the URLs change. Closes the connections to the old ones.
+    /// Cancelled when the URLs change, which closes the connections to the old URLs.
     connections: CancellationToken,
 }
 
@@ -111,7 +112,7 @@ pub enum PeerRoute {
     Reverse,
 }
 
-/// Limits for log lines that a peer can cause at any rate.
+/// Rate limits for the log lines that a peer could otherwise trigger without bound.
 #[derive(Default)]
 pub struct LogThrottles {
     pub superseded: LogThrottle,
@@ -122,7 +123,7 @@ pub struct LogThrottles {
 /// The newest incarnation of the peer, and the frames received from it.
 struct ReceivedFrames {
     incarnation: Incarnation,
-    /// A window for each stream, because one may be far ahead of the other.
+    /// A deduplication window for each stream, because one stream may be far ahead of the other.
     windows: [SeenWindow; 2],
 }
 
@@ -224,7 +225,8 @@ impl Peer {
         address.urls = urls.into();
         address.preferred = 0;
         address.no_connect_before = None;
-        // Any process may listen at the old URLs from now on.
+        // Close the existing connections, because an unrelated process may now listen at the old
+        // URLs.
         self.reconnect(address);
     }
 
@@ -253,15 +255,17 @@ impl Peer {
 
     /// Returns the token that is cancelled when the URLs change or the peer is removed.
     ///
-    /// Get the token before [`Peer::urls`], and run every connection to these URLs under it.
+    /// Get the token before calling [`Peer::urls`], and run every connection to those URLs under
+    /// the token. In the opposite order, a connection to an old URL could miss the cancellation.
     pub fn connections(&self) -> CancellationToken {
         self.address.lock().connections.clone()
     }
 
-    /// Returns whether the peer was removed, or this member is stopping. Then there are no further
-    /// connections.
+    /// Returns whether the peer was removed, or this member is stopping. In both cases, no further
+    /// connections are opened.
     pub fn is_stopping(&self) -> bool {
-        // Cancellation reaches child tokens first, so `stop` itself may not show it yet.
+        // Check a child token. Cancellation reaches child tokens first, so `stop` itself may not be
+        // marked as cancelled yet.
         self.connections().is_cancelled()
     }
 
@@ -299,9 +303,11 @@ impl Peer {
         address.urls.get(address.preferred).cloned()
     }
 
-    /// Names the host of the peer's URL in a request, so that a proxy can route it.
+    /// Sets a request's `Host` header to the host of the peer's URL, so that a proxy can route the
+    /// request.
     ///
-    /// While the peer's stream is open, the peer has this member's profile, so the request omits it.
+    /// While the peer's stream is open, this method also removes this member's profile from the
+    /// headers. The peer has already received the profile with the request for that stream.
     pub fn adapt_request(&self, headers: &mut HeaderMap) {
         let address = self.address.lock();
         if let Some(url) = address.urls.get(address.preferred) {
@@ -322,7 +328,8 @@ impl Peer {
         let mut address = self.address.lock();
         address.route = route;
         address.no_connect_before = None;
-        // The other connections may lead to another process, or may have died with the stream.
+        // Discard the unused connections. They may lead to another process, or may have died with
+        // the stream.
         self.idle.lock().clear();
         drop(self.hinted_slot.take());
         self.set_urls_fail(false);
@@ -336,7 +343,8 @@ impl Peer {
         self.urls_fail.send_replace(fail);
     }
 
-    /// Waits until the stream is closed, and the peer is not found at its URLs.
+    /// Waits until the stream is closed, and an attempt to open it has failed at all of the peer's
+    /// URLs.
     pub async fn until_urls_fail(&self) {
         self.urls_fail.subscribe().wait_for(|fail| *fail).await.expect("this value has the sender");
     }
@@ -375,9 +383,10 @@ impl Peer {
 
     /// Rejects an incarnation that is older than the newest known one on the same data directory.
     ///
-    /// The older process has exited and its packets arrive late, or it runs on a copy of the
-    /// directory and must stop. A new incarnation is recorded. Boot numbers of different
-    /// directories are not compared: the node decides which directory is the member's.
+    /// Either the older process has exited and its packets arrive late, or it runs on a copy of the
+    /// directory and must stop. A new incarnation is accepted and recorded. Boot numbers of
+    /// different directories are not compared, because the node decides which directory belongs to
+    /// the member.
     pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRejection> {
         let mut received = self.received.lock();
         let is_same_directory = received.incarnation.directory_id == incarnation.directory_id;
@@ -404,7 +413,8 @@ impl Peer {
         Ok(())
     }
 
-    /// Closes the unused connections to the peer's previous process, and ends all waits for it.
+    /// Closes the unused connections to the peer's previous process, and cancels all operations
+    /// that are waiting for that process.
     fn on_restart(&self) {
         self.idle.lock().clear();
         drop(self.reverse_slot.take());
@@ -414,8 +424,8 @@ impl Peer {
 
     /// Runs `wait`, but fails as soon as a handshake shows that the peer has restarted.
     ///
-    /// A machine that reboots forgets its connections without closing them, so only a timeout would
-    /// end the wait otherwise.
+    /// A machine that reboots loses its connections without closing them. Without this check,
+    /// `wait` would continue until it times out.
     pub async fn unless_restarted<T>(&self, wait: impl Future<Output = T>) -> Result<T, String> {
         let restarted = self.restarted.lock().clone();
         restarted.run_until_cancelled(wait).await.ok_or_else(|| "the peer has restarted".to_owned())
@@ -430,8 +440,8 @@ impl Peer {
         if boot > received.incarnation.boot {
             *received = ReceivedFrames::new(Incarnation { boot, ..received.incarnation });
         }
-        // A frame below the window counts as a duplicate: raft tolerates every lost message, but
-        // not every duplicate.
+        // A frame that is older than the window counts as a duplicate. Dropping it is the safe
+        // choice, because raft tolerates every lost message, but not every duplicate.
         Ok(received.windows[kind as usize].insert(sequence) == Seen::New)
     }
 
@@ -444,22 +454,24 @@ impl Peer {
         health.stream = Some(stream);
         self.up.set((stream == StreamState::Open).into());
         if stream == StreamState::Open {
-            // An election may follow, and its winner needs the peer's clock.
+            // Ping the peer now. An election may follow, and the new leader needs a reading of the
+            // peer's clock.
             self.ping_now.notify_one();
         }
         if error.is_some() {
             health.last_error = error;
         }
 
-        // Members that start together find each other's ports closed, or not ready yet.
+        // Members that start together find each other's ports closed, or not ready yet. That is
+        // normal, so it is not logged during the grace period.
         let is_new = health.first_attempt.get_or_insert_with(Instant::now).elapsed() < START_GRACE;
         let may_be_starting =
             is_new && health.logged.is_none() && matches!(stream, StreamState::Unreachable | StreamState::Starting);
         if may_be_starting || health.logged == Some(stream) {
             return;
         }
-        // `Open` is recorded once per stream. There is no later chance to log it, so the throttle
-        // does not apply.
+        // `Open` is recorded only once per stream, so a suppressed line would never be logged
+        // later. The throttle therefore does not apply to it.
         if stream != StreamState::Open && !health.log_throttle.is_due() {
             return;
         }

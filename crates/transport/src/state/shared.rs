@@ -33,7 +33,8 @@ pub const BODY_BYTES_MAX: usize = 64 << 20;
 /// The state that all connections share.
 pub struct Shared {
     pub identity: LocalIdentity,
-    /// The URL of the client port, for a client that has come to the peer port.
+    /// The URL of the client port. The error for a client that connects to the peer port by mistake
+    /// points to this URL.
     pub client_url: Option<String>,
     pub metrics: Arc<Metrics>,
     pub events: EventSender,
@@ -44,9 +45,9 @@ pub struct Shared {
     /// The number of inbound peer connections.
     pub connections: Gauge,
     /// Passes a reverse connection to the listener once the peer has sent a request on it. While
-    /// the channel is full, this member opens no replacement for that connection.
+    /// the channel is full, this member does not open the next reverse connection to that peer.
     pub reversed_sender: mpsc::Sender<Connection>,
-    /// The listener's end of that channel.
+    /// The receiving end of `reversed_sender`, which the listener reads.
     pub reversed_receiver: Mutex<mpsc::Receiver<Connection>>,
     /// One permit for each byte of a request body.
     pub body_bytes: Semaphore,
@@ -98,12 +99,12 @@ impl Shared {
         })
     }
 
-    /// Returns [`IO_TIMEOUT`], lengthened for this member's election timeout.
+    /// Returns [`IO_TIMEOUT`], scaled to this member's election timeout.
     pub fn io_timeout(&self) -> Duration {
         self.tls.timeout_scale.apply(IO_TIMEOUT)
     }
 
-    /// Reads the monotonic clock.
+    /// Returns the time since the transport started, on the monotonic clock.
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
@@ -117,7 +118,7 @@ impl Shared {
         self.leader.send_replace(leader);
     }
 
-    /// Returns a receiver that sees a change whenever the node reports a new leader or term.
+    /// Returns a watch receiver that is notified whenever the node reports a new leader or term.
     pub fn watch_leader(&self) -> watch::Receiver<Option<MemberId>> {
         self.leader.subscribe()
     }

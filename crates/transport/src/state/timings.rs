@@ -1,19 +1,24 @@
-//! Measures the round trip to a peer with the timing frames on the two streams.
+//! Measures the round-trip time to a peer with the timing frames on the control streams of both
+//! directions.
 //!
-//! For example, member 1 sends its clock, 5,000 ms. Member 2 sends its next timing frame 300 ms
-//! after that one has arrived, so it echoes 5,300. If member 1 reads the echo at 5,340, the round
-//! trip is 40 ms. The clocks need not agree, and no frame waits for a response.
+//! For example, member 1 sends a timing frame with its clock reading, 5,000 ms. Member 2 sends its
+//! own next timing frame 300 ms after member 1's frame has arrived, so it echoes 5,300 ms. If
+//! member 1 receives the echo at 5,340 ms, the round trip took 40 ms. The clocks need not agree,
+//! and no frame waits for a response.
 
 use std::time::Duration;
 
 use crate::protocol::version_8::Timing;
 
-/// The timing frames of one peer's process. `now` is always this member's monotonic clock.
+/// The state of the timing exchange with one process of a peer. In all methods, `now` is this
+/// member's monotonic clock.
 #[derive(Default)]
 pub struct Timings {
-    /// The peer's clock in its last frame, and when that arrived, until it is echoed.
+    /// The clock reading in the peer's last timing frame, and the local time at which that frame
+    /// arrived. Cleared once this member has echoed the reading.
     unechoed: Option<(u64, Duration)>,
-    /// The digest in the last frame that has completed a round trip, until it is taken.
+    /// The peer's ping digest, from the last frame that completed a round trip. Cleared by
+    /// `take_ping_digest`.
     ping_digest: Option<u64>,
 }
 

@@ -23,8 +23,8 @@ pub fn frame(bytes: &[u8]) {
     check_short_frames(bytes, chunk_lengths);
 }
 
-/// Decodes any bytes as the content of valid frames. Encoding the messages and
-/// decoding them again gives the same messages.
+/// Decodes arbitrary bytes as the content of valid frames. Checks that encoding the resulting
+/// messages and decoding them again gives the same messages.
 fn check_short_frames(bytes: &[u8], chunk_lengths: &[u8]) {
     let (frames, _) = decode_stream(&short_frames_with(bytes), chunk_lengths);
     let (mut encoder, mut again) = (FrameEncoder::default(), BytesMut::new());
@@ -35,8 +35,8 @@ fn check_short_frames(bytes: &[u8], chunk_lengths: &[u8]) {
     assert_eq!(format!("{decoded:?}"), format!("{:?}", (frames, None::<FrameError>)), "the encoding is lossless");
 }
 
-/// Returns a stream with valid lengths and checksums. In `bytes`, one byte before each
-/// frame's content gives its size.
+/// Wraps arbitrary bytes in frames with valid lengths and checksums. In `bytes`, each frame's
+/// content is preceded by one byte that gives its size.
 fn short_frames_with(mut bytes: &[u8]) -> Vec<u8> {
     let (mut stream, mut checksum) = (Vec::new(), 0);
     while let Some((size, rest)) = bytes.split_first() {

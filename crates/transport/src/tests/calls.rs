@@ -13,7 +13,8 @@ async fn call_from_a_rejected_member_is_not_sent() {
     assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "{outcome:?}");
 }
 
-/// The leader stops after it has received a membership change. It may have appended it.
+/// The leader stops after it has received a membership change. The outcome is unknown, because the
+/// leader may have appended the change.
 #[tokio::test]
 async fn call_without_a_response_is_unknown() {
     let (one, mut two) = pair().await;

@@ -35,7 +35,7 @@ fn frame_with(content: &[u8]) -> Vec<u8> {
     [&[4 + content.len() as u8][..], &crc32c::crc32c(content).to_be_bytes(), content].concat()
 }
 
-/// Returns an append, a heartbeat for a read, and the next one. Each field has a value of its own.
+/// Returns an append and two consecutive heartbeats for reads. Each field has a distinct value.
 fn sample() -> [PeerFrame; 3] {
     let disk_latency = Some(DiskLatency { median_millis: 8, slowest_millis: 7 });
     let header = MessageHeader {
@@ -89,7 +89,8 @@ fn frames_have_the_documented_bytes() {
     assert_eq!(decode(&expected, 1), Ok(sample().to_vec()));
 }
 
-/// It has neither time nor hashes, and only the counter of its request ID changes.
+/// A forwarded write carries neither time nor hashes, and only the counter of its request ID
+/// changes.
 #[test]
 fn forwarded_write_adds_little_to_its_command() {
     let [_, heartbeat, _] = sample();
@@ -124,7 +125,7 @@ fn health_flags_have_the_documented_order() {
     }
 }
 
-/// Each of these would change the numbers in all later frames.
+/// A lost, repeated or swapped frame would corrupt the delta-encoded fields of all later frames.
 #[test]
 fn lost_repeated_or_swapped_frame_is_rejected() {
     let frames = encode_each(&sample());

@@ -105,7 +105,7 @@ async fn joiner_that_responds_gets_an_id() {
     assert_eq!(response, Ok(Ok(MemberId(4))));
 }
 
-/// Otherwise a mistyped URL could remove a member that is only down.
+/// Without this check, a joiner with a mistyped URL could replace a member that is only down.
 #[tokio::test]
 async fn joiner_must_respond_at_the_claimed_address() {
     let mut one = Node::alone(1);

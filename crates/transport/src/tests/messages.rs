@@ -251,8 +251,8 @@ async fn silent_stream_sends_keep_alives() {
     assert_eq!(start.elapsed().as_millis().div_ceil(100), 45, "a message does not wait for the next keep-alive");
 }
 
-/// The message takes 30 s on this link, and the outbox disconnects a peer that reads nothing for 5
-/// s.
+/// The message takes 30 s on this link. The outbox disconnects a peer that reads nothing for five
+/// seconds, but must not disconnect a peer that reads slowly.
 #[tokio::test(start_paused = true)]
 async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
@@ -268,7 +268,8 @@ async fn slow_link_gets_time_for_a_long_message() {
     assert!(start.elapsed() > Duration::from_secs(30) && !connection.is_cancelled());
 }
 
-/// Otherwise the follower would suspect the leader.
+/// Without these reports, a follower would suspect that the leader has failed while a long message
+/// is still arriving.
 #[tokio::test(start_paused = true)]
 async fn slowly_arriving_message_is_reported() {
     let (url, (events, mut received)) = (PeerUrl::parse("http://a:1").unwrap(), mpsc::channel(100));
@@ -333,7 +334,7 @@ async fn message_from_a_long_pause_is_discarded() {
     }
 }
 
-/// Two followers exchange no messages.
+/// Two followers exchange no raft messages, so only keep-alives keep their streams open.
 #[tokio::test(start_paused = true)]
 async fn stream_without_messages_stays_open() {
     let (one, two) = (quiet_peer(1), quiet_peer(2));
@@ -370,7 +371,8 @@ async fn busy_stream_sends_a_timing_each_second() {
     assert_eq!(timed_beats, [10, 20, 30]);
 }
 
-/// Two followers exchange no messages, and here no pings either.
+/// Two followers exchange no raft messages, and this test sends no pings. Only the keep-alives can
+/// measure the round trip.
 #[tokio::test(start_paused = true)]
 async fn keep_alives_measure_the_round_trip() {
     let read = async |reader: &Arc<Shared>,
@@ -387,7 +389,8 @@ async fn keep_alives_measure_the_round_trip() {
     assert!(of_one.status().round_trip_seconds.is_some() && of_two.status().round_trip_seconds.is_some());
 }
 
-/// The requests come from 0.6, from this version, and from one that also speaks the next protocol.
+/// The requests come from raftkv 0.6, from this release, and from a future release that also speaks
+/// the next protocol version.
 #[tokio::test]
 async fn stream_opens_for_any_range_with_version_8() {
     let one = Node::alone(1);

@@ -340,8 +340,8 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
     }
 }
 
-/// Tells `node` of the next process of member `id`, as a handshake does. The connections of the
-/// previous process stay open, as they seem to after a reboot.
+/// Tells `node` that member `id` has restarted, as a handshake does. The connections of the
+/// previous process stay open, just as they appear to after a machine reboots.
 fn announce_restart(id: u64, node: &Node) {
     let peer = node.transport.supervisor.peer(MemberId(id)).unwrap();
     peer.check_incarnation(Incarnation { directory_id: directory_id(id), boot: 2 }).unwrap();

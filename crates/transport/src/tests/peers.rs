@@ -4,7 +4,8 @@ use super::*;
 use crate::connections::dial::{dial, is_connection_refused};
 use crate::state::peer::Peer;
 
-/// The other members are already dialing it. Its connections make them retry immediately.
+/// The other members are already dialing the last member. When it connects to them, they retry
+/// immediately.
 #[tokio::test]
 async fn last_member_to_start_connects_to_all_peers() {
     let (listeners, (late, late_url)) = ([listen(), listen()], reserve_port());
@@ -245,7 +246,7 @@ async fn connections_to_a_peers_old_url_are_closed() {
     assert_eq!(one.message().await.index, 1);
 }
 
-/// The backoff has grown at the old URL.
+/// The backoff has grown during the failed attempts at the old URL.
 #[tokio::test]
 async fn new_url_skips_the_backoff() {
     let ((old, old_url), (new, new_url)) = (listen(), listen());

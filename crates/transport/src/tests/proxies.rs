@@ -37,7 +37,8 @@ async fn requests_name_the_host_of_the_url() {
     assert_eq!(respond(&listener, "POST /raft/call", "200 OK").await.1, url.authority());
 }
 
-/// A proxy passes only one path at first. The member must not follow a leader without its entries.
+/// At first, a proxy forwards only the path of the control stream. The member must not follow a
+/// leader whose entries it cannot receive.
 #[tokio::test]
 async fn control_stream_alone_delivers_nothing() {
     let (listener, url) = listen();

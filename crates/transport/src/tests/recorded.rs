@@ -1,5 +1,5 @@
-//! Compares the headers, paths and rejection codes with those that 0.6 sends. `frames` pins the
-//! frames.
+//! Compares the headers, paths and rejection codes with those that raftkv 0.6 sends. The tests in
+//! `frames` pin the bytes of the frames.
 
 use raftkv_cluster::discovery::Report;
 use strum::VariantArray;
@@ -24,7 +24,8 @@ fn request_head(request: &Request<Full<Bytes>>) -> String {
     head(&format!("{} {}", request.method(), request.uri()), request.headers())
 }
 
-/// Other tests check that a member decodes what it encodes.
+/// Other tests check only that a member decodes what it encodes, which would not reveal an
+/// incompatible change.
 #[test]
 fn headers_match_those_of_the_last_release() {
     let urls = ["http://kv1:9021", "http://kv1:9022"].map(|url| PeerUrl::parse(url).unwrap());
@@ -60,7 +61,7 @@ fn headers_match_those_of_the_last_release() {
     .concat();
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/release/formats/0.6/peer-headers.txt");
-    // That release also speaks version 7, and names it first.
+    // raftkv 0.6 also speaks version 7, and names it as the start of its version range.
     let recorded = std::fs::read_to_string(path).unwrap();
     let recorded = recorded.replace("x-raft-version: 7", "x-raft-version: 8").replace("protocol\":7", "protocol\":8");
     assert!(text == recorded, "the peer protocol has changed to:\n{text}");

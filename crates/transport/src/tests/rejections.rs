@@ -92,7 +92,8 @@ async fn other_member_at_peer_address_is_not_used() {
     assert_eq!(one.rejected().await, (2, PeerRejection::WrongReceiver));
 }
 
-/// A member of 0.5 does not reject the version, because it rejects the `Host` first.
+/// A member that runs raftkv 0.5 rejects the `Host` header before it checks the version, so its
+/// rejection code is not `version`.
 #[tokio::test]
 async fn response_of_0_5_is_recognized_by_its_version() {
     let response = "400 Bad Request\r\nX-Raft-Rejection: malformed\r\nX-Raft-Version: 7\r\nX-Raft-Newest-Version: 7";

@@ -467,7 +467,8 @@ async fn former_leader_stops_its_transfer() {
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
 }
 
-/// The receiver is verifying the file, for which the sender would wait a minute.
+/// The receiver is verifying the file. Unless the restart ends the transfer, the sender would wait
+/// up to a minute for the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_of_either_side_ends_the_transfer() {
     for restarted in [1, 2] {

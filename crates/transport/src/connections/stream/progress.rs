@@ -1,15 +1,16 @@
-//! Lets a message overtake those on the peer's other stream only while that stream advances.
+//! Holds back the messages on one stream while the peer's other stream is stalled.
 //!
-//! A link can pass small packets and lose large ones. If heartbeats kept arriving while the entries
-//! are stuck, a leader that can commit nothing would stay. So a stalled stream stops the other one,
-//! and the peer falls silent.
+//! A faulty link can pass small packets and lose large ones. If heartbeats kept arriving while the
+//! entries are stuck, a leader that cannot commit anything would remain the leader. So a stalled
+//! stream also stops delivery from the other stream. The node then hears nothing from the peer, as
+//! if the link were down.
 //!
 //! For example, the leader sends append 7 on the entry stream, and then heartbeat 8 on the control
-//! stream. The heartbeat's frame names 7 as the last message on the other stream. If 7 has arrived,
-//! or if the entry stream has received a byte in the last 100 ms, the node gets the heartbeat at
-//! once. Otherwise the heartbeat waits for the next byte.
+//! stream. The heartbeat's frame names 7 as the last message on the other stream. If append 7 has
+//! arrived, or if the entry stream has received a byte in the last 100 ms, the node gets the
+//! heartbeat immediately. Otherwise the heartbeat waits for the next byte on the entry stream.
 //!
-//! A frame names only an earlier one, so the two streams never wait for each other.
+//! A frame only ever waits for a frame that was sent earlier, so the two streams cannot deadlock.
 
 use std::time::Duration;
 
@@ -37,14 +38,16 @@ impl StreamProgress {
         StreamProgress { streams: Default::default(), silence_max }
     }
 
-    /// Records that bytes have arrived, and that the node has the messages up to `sequence`.
+    /// Records that bytes have arrived on a stream, and that its messages up to `sequence` have
+    /// been delivered to the node.
     pub fn record(&self, kind: StreamKind, sequence: u64) {
         let stream = &self.streams[kind as usize];
         *stream.last.lock() = (sequence, Some(Instant::now()));
         stream.advanced.notify_one();
     }
 
-    /// Waits while a stream is silent, although it has not delivered the message with `sequence`.
+    /// Waits until a stream has delivered the message with `sequence`, or has received bytes within
+    /// the last `silence_max`.
     pub async fn wait_while_stalled(&self, kind: StreamKind, sequence: u64) {
         let stream = &self.streams[kind as usize];
         loop {

@@ -1,7 +1,8 @@
 //! Delays between attempts to open a stream.
 //!
-//! The backoff is reset whenever the peer shows signs of life, so that a restarted peer is reached
-//! at once. The rate limit keeps a peer that does so constantly from causing a busy loop.
+//! The backoff is reset whenever the peer shows signs of life, for example by connecting to this
+//! member. A restarted peer is therefore reached immediately. A separate rate limit prevents a busy
+//! loop if a peer keeps resetting the backoff.
 
 use std::time::Duration;
 

@@ -23,16 +23,18 @@ use crate::state::outbox::{StreamId, TakenMessages};
 use crate::state::peer::Peer;
 use crate::state::shared::Shared;
 
-/// An idle stream sends a keep-alive at this interval. The reader times out after at least 5 s,
-/// so it tolerates two late ones.
+/// An idle stream sends a keep-alive at this interval. The reader times out after at least 5 s, so
+/// it tolerates two late keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1500);
-/// A busy control stream sends a timing frame with its next messages after this time.
+/// Once this time has passed since the last timing frame, a busy control stream sends another one
+/// ahead of its next messages.
 const TIMING_INTERVAL: Duration = Duration::from_secs(1);
 /// Frames are sent in chunks of at most this size, so that the outbox can distinguish a slow
 /// connection from a stalled one.
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// The body of the response. It encodes messages on the connection's task, when they are sent.
+/// The body of the response. Messages are encoded on the connection's task, just before they are
+/// sent.
 pub struct MessageStream {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -91,7 +93,8 @@ impl MessageStream {
         self.last_timing = Instant::now();
         let timing = match self.id.kind {
             StreamKind::Control => self.peer.timings.lock().next(self.shared.uptime(), ping::digest(&self.shared)),
-            // Only a keep-alive. A round trip would include the wait behind entries.
+            // On the entry stream, the frame serves only as a keep-alive. A round trip measured
+            // here would include the time that the frame waits behind entries.
             StreamKind::Entries => Timing::default(),
         };
         self.encoder.encode_timing(&mut self.buffer, timing);
@@ -99,7 +102,8 @@ impl MessageStream {
 
     /// Waits until the stream has been idle for [`KEEP_ALIVE_INTERVAL`].
     fn poll_keep_alive(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        // The timer is reset only when it fires. A reset with each message would cost more.
+        // The timer is reset only when it fires, which is cheaper than resetting it for each
+        // message.
         loop {
             ready!(self.keep_alive.as_mut().poll(context));
             let due = self.last_write + KEEP_ALIVE_INTERVAL;
@@ -128,8 +132,8 @@ impl Drop for MessageStream {
     fn drop(&mut self) {
         if let Some(dropped) = self.peer.outbox.detach(self.id) {
             self.shared.record_dropped(&self.peer, dropped);
-            // Messages that left the outbox may be lost in the connection. Report that even if none
-            // was dropped here.
+            // Messages that had already left the outbox may have been lost with the connection. So
+            // report the peer as unreachable even if the outbox dropped no message.
             self.shared.events.report_unreachable(self.peer.id);
         }
     }
